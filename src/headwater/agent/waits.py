@@ -67,9 +67,13 @@ class AgentWait(WakeUp):
 
     async def wait_async(self, timeout_s: float = math.inf) -> bool:
         """See `WakeUp`."""
-        step = _step.get()
-        with nullcontext() if step is None or step.has_returned else step.waiting(self):
+        with self.lasting():
             return await super().wait_async(timeout_s)
+
+    def lasting(self) -> AbstractContextManager[None]:
+        """Surrounds all rounds of a wait, so that a deadline names it between them, too."""
+        step = _step.get()
+        return nullcontext() if step is None or step.has_returned else step.waiting(self)
 
 
 class StepWaits:
@@ -107,14 +111,16 @@ class StepWaits:
 
     @contextmanager
     def waiting(self, wait: AgentWait) -> Iterator[None]:
-        """Surrounds each wait."""
+        """Surrounds each wait. Blocks for one wait may be nested."""
+        is_outermost = wait not in self.open
         try:
             self.open.add(wait)  # first, so that an interruption either wakes it or is seen here
             self._check(wait)
             yield
             self._check(wait)
         finally:
-            self.open.discard(wait)
+            if is_outermost:
+                self.open.discard(wait)
 
     def _check(self, wait: AgentWait) -> None:
         if self._error is not None and not wait.is_of_act:

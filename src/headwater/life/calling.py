@@ -134,6 +134,8 @@ class AgentCall:
         self.released: Collection[int] = ()
         """The ids of earlier calls whose keys that life has released for new use."""
         self.message_id = 0
+        self._first = threading.Lock()
+        """Taken by whichever comes first: the start of the sending, or its timeout."""
         self.seen: dict[int, StoredReply] = {}
         """The replies that arrived before the message's id was known."""
         self.attempts = 0
@@ -164,7 +166,7 @@ class AgentCall:
         elif sent := call_within(self._left_s(), partial(self._context.waves.submit, sending)):
             sent.result()
         else:
-            raise self._in_doubt()
+            raise self._unconfirmed()
 
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread. Concurrent calls share their requests."""
@@ -173,7 +175,7 @@ class AgentCall:
         with self._waiting(), self.served() as reader:
             while self.outcome is None:
                 if self.may_send():
-                    await self._in_time(waves.join(self.sending(reader), "send"), self._in_doubt)
+                    await self._in_time(waves.join(self.sending(reader), "send"), self._unconfirmed)
                 elif not await self.wake.wait_async(self._pause_s()):
                     self._check(reader)
             return self.value()
@@ -189,7 +191,8 @@ class AgentCall:
     def _waiting(self) -> Iterator[None]:
         self.wake.awaited = AwaitedAgent(self._context.config, self.agent_id, self._is_endless)
         try:
-            yield
+            with self.wake.lasting():
+                yield
         finally:
             self.wake.awaited = None  # or the call and its reply would be a reference cycle
 
@@ -207,6 +210,8 @@ class AgentCall:
 
     def sending(self, reader: ReplyReader) -> Staged[None]:
         """Store the message, or learn the id of the one with its key."""
+        if not self._first.acquire(blocking=False):
+            return
         context, agent_id = self._context, self.agent_id
         send = partial(context.inboxes.calling, agent_id, self._payload, self._topic, self.key)
         try:
@@ -224,10 +229,12 @@ class AgentCall:
         return self._stored_by_s - time.monotonic()
 
     def _unsent(self) -> Unavailable:
-        return Unavailable(f"agent {self.agent_id!r} was not read in time; nothing was sent")
+        return Unavailable(f"agent {self.agent_id!r} was not reached in time; nothing was sent")
 
-    def _in_doubt(self) -> InDoubt:
+    def _unconfirmed(self) -> Unavailable | InDoubt:
         """Not a `ResultTimeout`, which promises that the message is stored."""
+        if self._first.acquire(blocking=False):  # it was still queued behind other calls
+            return self._unsent()
         return InDoubt(
             f"agent {self.agent_id!r}: the brokers did not confirm the call's message in time, so "
             "it may or may not arrive; if the call has a key, repeat it with the same key"

@@ -98,7 +98,7 @@ class ResultWatch(FollowedAgent):
     def wait(self) -> Any:
         """See ``Client.result``."""
         wake = self._new_wait()
-        with closing(self):
+        with closing(self), wake.lasting():
             while (done := self._look()) is None:
                 if self._records > _UNPACED:
                     pause(_PACE_S)
@@ -108,7 +108,7 @@ class ResultWatch(FollowedAgent):
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread while nothing happens."""
         wake = self._new_wait()
-        with closing(self):
+        with closing(self), wake.lasting():
             done = await self._context.waves.of_reads.join(self._beginning(), "result")
             while done is None:
                 if self._records > _UNPACED:

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 import threading
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -14,12 +14,15 @@ import pytest
 import headwater
 from headwater import AsyncClient, Done, HostedAgent, Wait
 from headwater.agent.inbox_writer import InboxWriter
+from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.life import calling
+from headwater.life.results import ResultWatch
 from headwater.node import step_drivers
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.watchdog import awaited_by
+from headwater.waves import alone
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 
@@ -243,6 +246,27 @@ def test_any_other_cycle_is_named_by_the_errors_of_its_deadlines(hw, node):
     hw.cancel("a", "b")
 
 
+@pytest.mark.parametrize(
+    ("wait", "owner", "method"),
+    [("call", InboxWriter, "_is_admitted"), ("result", ResultWatch, "_look")],
+)
+def test_a_deadline_names_a_wait_between_its_rounds(hw, node, monkeypatch, wait, owner, method):
+    asks, answers, real = threading.Event(), threading.Event(), getattr(owner, method)
+
+    def hang(*args):
+        asks.set()
+        return answers.wait(PATIENCE_S) and real(*args)
+
+    monkeypatch.setattr(owner, method, hang)
+    name = started(hw, Waiter, wait)
+    try:
+        assert asks.wait(PATIENCE_S)
+        assert awaited_by(node.host, node.host.slots[name]).endswith("of agent 'silent'")
+    finally:
+        answers.set()
+        hw.cancel(name)
+
+
 def test_a_caller_that_keeps_the_place_of_its_callee_is_told_so(hw, node):
     hw.start("callee", kind=Single)
     hw.start("caller", kind=Single, task="callee")
@@ -298,6 +322,22 @@ def test_the_timeout_of_a_call_covers_requests_that_hang(
         asyncio.run(call())
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_call_that_times_out_behind_others_is_never_sent(hw, monkeypatch, is_async):
+    name, waves, queued = started(hw, Silent), hw._context.waves, []
+
+    def queue(call):
+        queued.append(call)
+        return Future()
+
+    with monkeypatch.context() as patch, pytest.raises(headwater.Unavailable, match="nothing"):
+        patch.setattr(waves, "submit", queue)
+        (awaiting if is_async else blocking)(hw, "call", name, 1, timeout=0.5)
+    for call in queued:
+        alone(call)
+    assert not hw.inbox(name)
+
+
 def quarantine(hw, name):
     hw.stop(name)
     hw._directory.set_status(name, "Silent", RouteStatus.QUARANTINED, 9, "it crashed nodes")
@@ -346,3 +386,15 @@ def test_result_call_and_watch_agree_on_how_an_agent_has_ended(hw, status):
             assert type(result.exception()) is type(call.exception()) is error
             assert status in ("deleted", "cancelled") or outcome.error in str(result.exception())
             assert status == "deleted" or str(call.exception()) == str(result.exception())
+
+
+def test_they_also_end_if_only_a_route_says_so_as_in_format_3(hw):
+    with hw.agent("old") as agent, agent.change() as state:
+        state.step = 1
+    route = route_without_node("old", "Old", RouteStatus.QUARANTINED, agent.epoch, "it crashed")
+    hw._directory.derive({"old": route})
+    versions = blocking(hw, "watch", "old", until_finished=True, timeout=PATIENCE_S)
+    assert versions[-1].outcome.status == "quarantined"
+    for method, args in (("result", ()), ("call", (1,))):
+        with pytest.raises(headwater.AgentFailed, match="it crashed"):
+            blocking(hw, method, "old", *args, timeout=PATIENCE_S)
