@@ -59,7 +59,7 @@ class End(NamedTuple):
 def as_headwater_error(
     name: str, error: BaseException, kind: type[HeadwaterError] = TerminalError
 ) -> HeadwaterError:
-    """A Headwater error as it is. Any other is a bug: it is logged, and described by a ``kind``."""
+    """Return a Headwater error unchanged. Log any other as a bug, and return a ``kind`` for it."""
     if isinstance(error, HeadwaterError):
         return error
     log.error("%s failed unexpectedly", name, exc_info=error)

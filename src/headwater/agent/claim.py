@@ -152,9 +152,11 @@ class Claimer:
         self,
         tracker: HeartbeatTracker | None = None,
         objection: Callable[[Head], str] | None = None,
+        *,
+        is_of_act: bool = True,
     ) -> Takeover:
         """A new :class:`Takeover` for this process."""
-        return Takeover(self._recovery, self._lease, self, tracker, objection)
+        return Takeover(self._recovery, self._lease, self, tracker, objection, is_of_act=is_of_act)
 
     def ask_for_release(self, agent_id: str, node_id: str, epoch: int) -> None:
         """See :func:`ask_for_release`."""
@@ -286,7 +288,7 @@ class ExpiryProbes:
 class Takeover:
     """Claims agents as they become free. ``tracker``: one that the caller feeds; None: this reads
     the heartbeats itself. ``objection`` says why an agent is not to be claimed; no other claim
-    can come between its answer and this one.
+    can come between its answer and this one. ``is_of_act`` is as in `AgentWait`.
     """
 
     def __init__(
@@ -296,9 +298,10 @@ class Takeover:
         claimer: Claimer,
         tracker: HeartbeatTracker | None = None,
         objection: Callable[[Head], str] | None = None,
+        *,
+        is_of_act: bool = True,
     ) -> None:
-        self.is_of_act = True
-        """False if a program opens the agents for itself; see `AgentWait`."""
+        self._is_of_act = is_of_act
         self._objection = objection
         self._recovery = recovery
         self._lease = lease
@@ -398,7 +401,7 @@ class Takeover:
             # A probe is read within moments, and the claims are not to wait for a read of the log.
             read_s = max(read_s, self._probes.written_s) if wanted else now_s
             what = f"agent {next(iter(wanted))!r}" if wanted else "an agent"
-            with AgentWait(f"the claim of {what}", is_of_act=self.is_of_act).blocking():
+            with AgentWait(f"the claim of {what}", is_of_act=self._is_of_act).blocking():
                 if wanted and now_s >= read_s + min(
                     _READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)
                 ):

@@ -292,8 +292,7 @@ class Client:
         """
         self._check()
         names = dict.fromkeys(map(check_agent_id, as_ids(agent_ids)))
-        takeover = self._context.claimer.takeover(heartbeats, objection)
-        takeover.is_of_act = False
+        takeover = self._context.claimer.takeover(heartbeats, objection, is_of_act=False)
         timeout_s = as_duration(timeout, "timeout").total_seconds()
         taken = takeover.run(names, same_session, timeout_s, replicas or {}, ours=ours, owner=owner)
         with closing(taken):

@@ -70,7 +70,7 @@ class AgentSlot:
     """The state of one agent on this node. Only its own methods set its fields."""
 
     __slots__ = (
-        "_checks", "_clock", "_is_admitted", "_is_excused", "_is_suspect", "_lock", "_position",
+        "_checks", "_clock", "_is_admitted", "_is_reported", "_is_suspect", "_lock", "_position",
         "_releasing", "_retry_s", "_waits", "abandoned", "active_s", "agent_id", "backing_off",
         "claiming", "counted_version", "deferred_steps", "done", "end_cause", "end_reason",
         "ending", "error_cause", "failed_in_step", "failure", "gone", "has_blocked", "held", "kind",
@@ -100,7 +100,7 @@ class AgentSlot:
         """Whether its next step has had its turn, after ``admit`` refused it."""
         self._is_suspect = False
         """Whether it was taken over, and so may have crashed its last node."""
-        self._is_excused = False
+        self._is_reported = False
         """Whether a heartbeat has counted its wait for a limit as its first step."""
         self.claiming = True
         self.paused = self.read_only = self.backing_off = self.done = self.gone = False
@@ -189,14 +189,14 @@ class AgentSlot:
         """The agent's log has this route's status. One of a former kind has to be noted again."""
         self.noted = route.status if route.kind == self.kind.name else None
 
-    def excuse(self, *, is_excused: bool) -> None:
+    def note_reported_wait(self, *, is_reported: bool) -> None:
         """Remember whether the last heartbeat has counted a wait for a limit as its first step."""
-        self._is_excused = is_excused
+        self._is_reported = is_reported
 
-    def end_excuse(self) -> bool:
+    def end_reported_wait(self) -> bool:
         """A wait for a limit ends. Returns whether a heartbeat must report that before the step."""
-        was_excused, self._is_excused = self._is_excused, False
-        return was_excused and self._is_suspect
+        was_reported, self._is_reported = self._is_reported, False
+        return was_reported and self._is_suspect
 
     # Claims.
 
@@ -291,9 +291,7 @@ class AgentSlot:
                 self.next_step_s = min(self.next_step_s, now_s)
             if (wait_s := self._due_s() - now_s) > 0:
                 return min(wait_s, _LONGEST_TIMER_S)
-            if (
-                not self._checks.lease_holds()
-            ):  # after a suspension, the watchdog may not have run yet
+            if not self._checks.lease_holds():  # the watchdog may lag after a suspension
                 return _FENCING_S
             self.backing_off, self._waits = False, None
             if self._checks.bars_step(self, run):

@@ -171,8 +171,8 @@ Execute = Callable[[Command, ReplyStream], None]
 
 
 class CommandQueue:
-    """Calls ``execute`` for each command, once those that it must follow are done. It calls
-    ``on_open`` for each new command, since :meth:`flush` is needed from then on.
+    """Calls ``execute`` for each command. A command waits for earlier ones that it depends on.
+    ``on_open`` is called when a command arrives; the owner then calls :meth:`flush` until it ends.
     """
 
     def __init__(

@@ -99,7 +99,7 @@ class Handover:
             error = transfer.failed[result.agent_id]
             log.info("agent %s stays on this node: %s", result.agent_id, error)
             if result.cause == NO_ROOM:  # a drain has begun meanwhile, which does not know of it
-                self._leave(released[result.agent_id])
+                self._leave([released[result.agent_id]])
         for agent_id, error in transfer.failed.items():
             cause = transfer.causes.get(agent_id, ERROR)
             yield AgentResult(agent_id=agent_id, ok=False, error=error, cause=cause)
@@ -130,25 +130,25 @@ class Handover:
                     del kinds[agent_id]
                 if transfer.remaining_s <= 0 or not transfer.released:
                     break
-        for slot in kept:
-            if slot.agent_id in kinds and slot.gone:
-                self._leave(slot)
+        self._leave([slot for slot in kept if slot.agent_id in kinds and slot.gone])
         for slot in slots:
             if slot.agent_id in kinds:
                 error = errors.get(slot.agent_id, "no other node started it")
                 yield _result(slot, f"not moved: {error}")
 
-    def _leave(self, slot: AgentSlot) -> None:
-        """Let any node claim a released agent, unless it has finished, or was stopped, deleted or
-        claimed elsewhere meanwhile.
+    def _leave(self, slots: list[AgentSlot]) -> None:
+        """Let any node claim released agents, except those that have finished, or were stopped,
+        deleted or claimed elsewhere meanwhile.
         """
-        if slot.done or not (self._leaves_agents and slot.was_claimed):
-            return
-        if (route := self._fleet.route(slot.agent_id)) is None:
+        slots = [s for s in slots if self._leaves_agents and s.was_claimed and not s.done]
+        routes = {slot.agent_id: self._fleet.route(slot.agent_id) for slot in slots}
+        if unread := [agent_id for agent_id, route in routes.items() if route is None]:
             with suppress(HeadwaterError):  # a node may claim a start before it reads any route
-                route = self._host.life.directory.route(slot.agent_id)
-        if route and (route.epoch < slot.epoch or (route.epoch == slot.epoch and route.needs_node)):
-            self._host.outbox.leave(slot)
+                routes.update(zip(unread, self._host.life.directory.routes(unread), strict=True))
+        for slot in slots:
+            route, epoch = routes[slot.agent_id], slot.epoch
+            if route and (route.epoch < epoch or (route.epoch == epoch and route.needs_node)):
+                self._host.outbox.leave(slot)
 
     def _placements(
         self, kinds: dict[str, str], nodes: Callable[[], list[FleetNode]]

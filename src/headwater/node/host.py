@@ -100,7 +100,7 @@ class AgentHost:
         self.stepped: set[AgentSlot] = set()
         self.on_claim: Callable[[AgentSlot, Session], None] = lambda *_: None
         self.on_step: Callable[[AgentSlot, AgentRun], None] = lambda *_: None
-        """These two only observe, for `headwater up`."""
+        """For `headwater up`, which prints progress, and resumes agents after a reload."""
         self.routes = RouteChecks(self.life, self.kinds_by_name, tasks, wiring.route)
         self._wiring = wiring
         self._heartbeats = heartbeats
@@ -138,10 +138,8 @@ class AgentHost:
         its steps end before it moves them.
         """
         with self._lock:  # that of `claim`, so each agent is either in the list or refused
-            self.draining, self.restarting = (
-                self.draining or not restarts,
-                self.restarting or restarts,
-            )
+            self.draining |= not restarts
+            self.restarting |= restarts
             return list(self.slots.values())
 
     def driver(self, slot: AgentSlot) -> AsyncStepDriver | ThreadStepDriver:

@@ -128,9 +128,9 @@ class Places:
 
     def proceed(self, slot: AgentSlot, then: Callable[[], object]) -> None:
         """End a wait for a place or a permit. An agent that crashes each node right after its wait
-        would never be quarantined if the last heartbeat still excused it.
+        would never be quarantined if the last heartbeat still reported that wait.
         """
-        self._wiring.announce(slot, then) if slot.end_excuse() else then()
+        self._wiring.announce(slot, then) if slot.end_reported_wait() else then()
 
     # The work.
 

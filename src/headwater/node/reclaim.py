@@ -44,7 +44,7 @@ _CHECK_SLOTS_S, _CHECK_EACH_S = 0.1, 50e-6
 _START_S = 15.0
 _CHECK_STOLEN_S, _RETURNED_S = 0.25, 0.5
 _UNCLAIMED_S = 5.0
-"""A program that has not claimed an agent so long after its release has given up."""
+"""How long an agent that was released for a program waits for that program's claim."""
 
 
 class Reclaimer:
@@ -221,18 +221,12 @@ class OrphanClaimer:
                 self._stolen.update([self._added.popleft()])
             if self._host.mode is NodeMode.RUNNING:
                 free = [route for name in list(self._stolen) if (route := self._if_free(name))]
-                self.claim(free, "a program released it", self._patience_s(_RETURNED_S))
-
-    def _patience_s(self, least_s: float) -> float:
-        return round_trips_of(self._host.client.config).patience_s(least_s, CLAIM_TRIPS)
+                self.claim(free, "a program released it", claim_patience_s(self._host, _RETURNED_S))
 
     def _if_free(self, agent_id: str) -> Route | None:
         """The route of an agent to claim now. One that needs no further check is forgotten."""
-        route, theft, now_s = (
-            self._fleet.route(agent_id),
-            self._stolen.pop(agent_id),
-            self._host.clock(),
-        )
+        theft = self._stolen.pop(agent_id)
+        route, now_s = self._fleet.route(agent_id), self._host.clock()
         if route is None or not route.needs_node or agent_id in self._host.slots:
             return None
         if route.node_id != self._node_id and route.epoch >= theft.epoch:
@@ -248,11 +242,16 @@ class OrphanClaimer:
         if head.owned:
             free = now_s - self._fleet.heartbeats.last_s(head.incarnation) > head.lease_ms / 1000
         else:
-            has_given_up = now_s - theft.since_s > self._patience_s(_UNCLAIMED_S)
+            has_given_up = now_s - theft.since_s > claim_patience_s(self._host, _UNCLAIMED_S)
             free = head.epoch > theft.epoch or has_given_up
         if not free:
             self._stolen[agent_id] = theft
         return route if free else None
+
+
+def claim_patience_s(host: AgentHost, least_s: float) -> float:
+    """How long to allow for a claim: ``least_s``, or more if the brokers are slow."""
+    return round_trips_of(host.client.config).patience_s(least_s, CLAIM_TRIPS)
 
 
 def claim_routed(

@@ -222,7 +222,7 @@ def agent_record(slot: AgentSlot) -> dict[str, Any]:
     epoch, version, size = slot.position()
     mode = slot.mode
     is_limited = mode is AgentMode.WAITING and not slot.waiting
-    slot.excuse(is_excused=is_limited and not slot.steps)
+    slot.note_reported_wait(is_reported=is_limited and not slot.steps)
     record = {
         "agent_id": slot.agent_id,
         "kind": slot.kind.name,

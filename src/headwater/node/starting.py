@@ -14,19 +14,17 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
-from headwater.agent.claim import CLAIM_TRIPS
 from headwater.clock import back_off, jittered, suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import Route, RouteStatus
-from headwater.kafka.round_trips import round_trips_of
 from headwater.node.claiming import RouteAction, route_action
 from headwater.node.commands import MOST_AGENTS
 from headwater.node.fleet import FleetFollower
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.places import FIRST_CHOICE_S
-from headwater.node.reclaim import claim_routed
+from headwater.node.reclaim import claim_patience_s, claim_routed
 from headwater.recovery import Recovered
 from headwater.state.life import start_of
 
@@ -112,10 +110,6 @@ def start_gate(
 
 def _is_same(route: Route, derived: Route) -> bool:
     return replace(route, updated_at=derived.updated_at) == derived
-
-
-def _patience_s(host: AgentHost, least_s: float) -> float:
-    return round_trips_of(host.client.config).patience_s(least_s, CLAIM_TRIPS)
 
 
 class PendingStarts:
@@ -284,7 +278,7 @@ class PendingStarts:
             chosen = assignment.starter(route.agent_id, route.kind)
             return chosen == me or bool(route.needed_version)
 
-        before_s = suspended_clock() - _patience_s(self._host, FIRST_CHOICE_S)
+        before_s = suspended_clock() - claim_patience_s(self._host, FIRST_CHOICE_S)
         yield from self._lines[kind.name].in_order(is_own, before_s)
 
     def _attempt(self, chosen: list[_PendingStart]) -> None:
@@ -300,11 +294,8 @@ class PendingStarts:
             self._start([each for each in chosen if not places.is_barred(each.route.agent_id)])
         finally:
             # The routes that were just written must be read first. One jitter keeps the batch.
-            now_s, first_s, share = (
-                suspended_clock(),
-                _patience_s(self._host, _RETRY_S),
-                jittered(1.0),
-            )
+            now_s, first_s = suspended_clock(), claim_patience_s(self._host, _RETRY_S)
+            share = jittered(1.0)
             self._congested = -math.inf, set()
             with self._lock:
                 for each in (e for e in chosen if self._known.get(e.route.agent_id) is e):
@@ -323,7 +314,8 @@ class PendingStarts:
             host.publish_route(agent_id)
             del routes[agent_id]
         # Only a repeated attempt waits for longer: the steps of all others wait with it.
-        timeout_s = _patience_s(host, _CLAIM_S) if any(e.attempts for e in chosen) else _CLAIM_S
+        is_repeated = any(each.attempts for each in chosen)
+        timeout_s = claim_patience_s(host, _CLAIM_S) if is_repeated else _CLAIM_S
         claim_routed(host, routes.values(), "it was started", timeout_s, young)
 
     def _order(self, start: _PendingStart) -> tuple[int, int]:

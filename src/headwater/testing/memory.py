@@ -257,10 +257,16 @@ class MemoryClaimer(Claimer):
         self._lease.fleet.execute(release_command(self._recovery.config, agent_id, node_id, epoch))
 
     def takeover(
-        self, tracker: object = None, objection: Callable[[Head], str] | None = None
+        self,
+        tracker: object = None,
+        objection: Callable[[Head], str] | None = None,
+        *,
+        is_of_act: bool = True,
     ) -> Takeover:
         """See ``Claimer``."""
-        return _MemoryTakeover(self._recovery, self._lease, self, None, objection)
+        return _MemoryTakeover(
+            self._recovery, self._lease, self, None, objection, is_of_act=is_of_act
+        )
 
 
 class _MemoryTakeover(Takeover):
