@@ -116,10 +116,12 @@ class Node:
         self.restart_reason = ""
         self._started_ms = wall_ms()
         types = [*settings.types, *(each for kind in kinds.values() for each in kind.cls.types)]
+        # These may fail, so they come before the client, whose threads nothing would stop.
+        self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
+        self._sender = Sender(config, linger_ms=_LINGER_MS)
         # With an index in memory: a takeover must not read it first.
         self.client = Client(config, follow_index=True, types=types)
         self.lease = self.client.lease
-        self._sender = Sender(config, linger_ms=_LINGER_MS)
         self.outbox = Outbox(self._sender, self.lease, self.client.partitions)
         self.tasks, self._moves, self._executions = TaskPool(), TaskPool(16), TaskPool(16)
         self.fleet = FleetFollower(config, self.lease.incarnation, self.client.partitions)
@@ -141,7 +143,6 @@ class Node:
         self.host.life.lives.state_versions = {
             name: kind.state_version for name, kind in self.host.kinds_by_name.items()
         }
-        self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
         self.meter = ResourceMeter(settings.data_dir)
         self._loops = LoopThreads(self._thread_failed)
         self._bars = ExitStack()  # from `let_steps_end` until the node ends
