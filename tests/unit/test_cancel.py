@@ -17,6 +17,7 @@ from headwater import (
     HostedAgent,
     Wait,
 )
+from headwater.life.cancelling import Cancellation
 from headwater.log.fold import genesis
 from headwater.log.lives import NO_LIFE, CancelNote, Duty, LifeNote, after_note
 from headwater.testing import Harness, crash_at_every_point
@@ -294,3 +295,23 @@ def test_a_retry_of_a_child_that_is_gone_is_answered_and_revives_nothing(error):
         (harness.cancel if "cancel" in error else harness.hw.delete)("child")
         harness.advance(0)
         assert harness.state("r").messages == [error] * 5
+
+
+@pytest.mark.parametrize("others", [(), ("other",)])
+def test_it_spares_an_agent_that_gets_the_id_during_the_call(monkeypatch, others):
+    record = Cancellation._record
+
+    def record_and_replace(*args):
+        monkeypatch.undo()
+        record(*args)
+        harness.hw.delete("reused")
+        harness.start("reused", kind=Tree, run=False)
+
+    with Harness(Tree) as harness:
+        for name in ("reused", *others):
+            harness.start(name, kind=Tree)
+        monkeypatch.setattr(Cancellation, "_record", record_and_replace)
+        with pytest.raises(AgentNotFound, match="reused"):
+            harness.cancel("reused", *others)
+        harness.advance(1)
+        assert statuses(harness) == {"reused": "waiting"} | dict.fromkeys(others, "cancelled")

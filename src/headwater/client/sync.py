@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta, tzinfo
 from functools import partial, wraps
@@ -17,7 +17,7 @@ from typing import Any, Literal, TypeVar, Unpack, cast, overload
 from headwater._compat import former_members, former_open_many, former_upgrade
 from headwater.agent.claim import Claimant, Claimer, ClaimPolicy, Taken, same_session
 from headwater.agent.context import Context
-from headwater.agent.current import as_current, current_agent
+from headwater.agent.current import as_current
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.inboxes import Inboxes, delete_inherited_inbox
 from headwater.agent.lease import Lease
@@ -75,7 +75,7 @@ from headwater.life.arguments import (
 )
 from headwater.life.calling import AgentCall, AgentCalls
 from headwater.life.cancelling import Cancellation
-from headwater.life.confirming import acting_on, ask_again, confirmed, recover_confirmed
+from headwater.life.confirming import ask_again, confirmed, recover_confirmed
 from headwater.life.delivering import FirstStart, first_start
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.repair import Reconstructed, Repaired
@@ -651,12 +651,11 @@ class Client:
         note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
         timeout_s = as_duration(timeout, "timeout").total_seconds()
 
-        def cancel(ids: Sequence[str]) -> list[str]:
-            return Cancellation(self._life, note, timeout_s).request(ids, missing_ok=missing_ok)
+        def cancel() -> list[str]:
+            return Cancellation(self._life, note, timeout_s).request(names, missing_ok=missing_ok)
 
-        if current_agent() is not None:  # a step that cancels itself gets no ids back
-            return ask_again(self._context, names, partial(cancel, names))
-        return acting_on(self._context, names, cancel)
+        # The barrier comes first: a second attempt could hit a later agent with one of these ids.
+        return ask_again(self._context, names, cancel)
 
     def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
         """Wait until a hosted agent has finished, and return the value of its :class:`Done`.

@@ -7,7 +7,7 @@ the question is then asked again. Other answers cost no request.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TypeVar
 
@@ -59,20 +59,6 @@ def ask_again(
 
     with recovery.reaching(ends):
         return repeat(attempt, deadline_s - time.monotonic())
-
-
-def acting_on(
-    context: Context, agent_ids: Sequence[str], act: Callable[[Sequence[str]], list[str]]
-) -> list[str]:
-    """Call ``act``, which returns the ids that have not finished, and again for the others. After
-    :class:`AgentNotFound` these are all, so a repetition must do no harm.
-    """
-    acted: set[str] = set()
-    with suppress(AgentNotFound):
-        acted.update(act(agent_ids))
-    if rest := [each for each in agent_ids if each not in acted]:
-        acted.update(ask_again(context, rest, lambda: act(rest)))
-    return [each for each in agent_ids if each in acted]
 
 
 def recover_confirmed(
