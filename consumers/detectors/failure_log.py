@@ -145,8 +145,8 @@ class FailureLog:
 
     def _write(self, action: str, event: FailureEvent, message: str) -> None:
         crash_point("detector.before_emit")
-        # The audit comes first: if the process ends in between, the event is written again, and the
-        # audit has it twice rather than not at all.
+        # The audit is sent first, but not awaited: a recovery must not depend on that topic's
+        # leader. So after a kill right here, the audit may have this record twice, or lack it.
         detail = event.context | {"type": event.type.value, "severity": event.severity.value}
         audit(
             self.sender,
