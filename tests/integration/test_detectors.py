@@ -134,7 +134,9 @@ def test_a_detector_killed_while_it_reports_loses_and_repeats_nothing(
         heart.kill(node_id)
         doomed.await_crash()
     detector(started)
-    reports.wait("node:ada")
+    for node_id in ("ada", "bob"):
+        heart.repeat(node_id)  # they have no routes by which it could find them
+        reports.wait(f"node:{node_id}")
     time.sleep(2.0)
     assert [len(reports.of(f"node:{n}")) for n in NODES] == [1, 1, 0, 0]
     reports.await_audited("failure.detected", 1)

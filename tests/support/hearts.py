@@ -77,6 +77,12 @@ class Heart:
         self._producer.produce(topic, record.encode(), node_id.encode(), partition)
         self.last_s[node_id] = time.monotonic()
 
+    def repeat(self, node_id: str) -> None:
+        """The last beat again, for a detector that started too late to read it."""
+        with self._lock:
+            self._sequences[node_id] -= 1
+            self.beat(node_id)
+
     def _run(self) -> None:
         while not self._stop.is_set():
             with self._lock:
