@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from itertools import product
 
 import anyio
@@ -33,15 +34,23 @@ class Busy(headwater.HostedAgent):
         time.sleep(0.2)
 
 
+def patiently(call):
+    """Fifteen processes that start at once can keep the broker busy for longer than a timeout."""
+    for _ in range(5):
+        with suppress(headwater.Unavailable):
+            return call()
+    return call()
+
+
 def work(hw):
     """At the end, the connection has used its readers and writers, and has a change in flight."""
     print("entered the block", flush=True)
     begin.wait()
-    hw.start(f"{name}-busy", kind=Busy)
-    eventually(lambda: hw.recover(f"{name}-busy").state.step, 120, "a step")
+    patiently(lambda: hw.start(f"{name}-busy", kind=Busy))
+    eventually(lambda: patiently(lambda: hw.recover(f"{name}-busy").state.step), 120, "a step")
     with hw.transaction() as tx:
         tx.change(f"{name}-other").step = 1
-    agent = hw.open(name)
+    agent = patiently(lambda: hw.open(name))
     with agent.change() as state:
         state.step = 1
     print("in the block, until SIGTERM", flush=True)
