@@ -223,11 +223,7 @@ _ALL = (
         name="barrier-taken-for-lost",
         # A read that waited for another thread's barrier fails when that one is acknowledged.
         module="headwater.agent.barriers",
-        replace={
-            "                return barrier\n        raise": (
-                "                return barrier\n            break\n        raise"
-            )
-        },
+        replace={"        if too_early:\n": "            break\n        if too_early:\n"},
         seeds=5,
         only=("crowds",),
         machine="unowned",

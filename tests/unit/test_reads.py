@@ -7,11 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import Unpack
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from headwater import CAUSAL, EVENTUAL, STRONG, WEAK, AgentNotFound, Unavailable
+from headwater.agent.barriers import Barriers
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.errors import ChangeRejected, ConfigError, Fenced, InDoubt, TooStale
 from headwater.log.past import CausalPast, parse_token
@@ -179,6 +182,26 @@ def test_a_change_without_a_claim_is_seen_once_it_is_settled(process: MemoryProc
     process.log.reporting = True
     session.flush()
     assert process.context.causality.past.offsets == {0: len(process.log.records)}
+
+
+def test_the_barriers_of_several_partitions_share_their_round_trips():
+    context, in_flight, trips = MagicMock(), [], []
+
+    def wait(is_done, _):
+        if not is_done():
+            trips.append(sorted(partition for partition, _ in in_flight))
+            while in_flight:
+                in_flight.pop()[1](None, Mock(offset=lambda: len(trips)))
+
+    context.lease = SimpleNamespace(node_id="n", incarnation=bytes(16), lease_ms=1)
+    context.publisher.send = lambda partition, *args, **_: in_flight.append((partition, args[-1]))
+    context.publisher.wait = wait
+    sender = Barriers(context)
+    for partition in (0, 1):  # these are older than the call, so they prove nothing for it
+        sender.renew(partition)
+    found = sender.append_all([0, 1, 2, 3, 3], time.monotonic() + 60)
+    assert trips == [[0, 1, 2, 3], [0, 1]]
+    assert {partition: each.offset for partition, each in found.items()} == {0: 2, 1: 2, 2: 1, 3: 1}
 
 
 def test_a_barrier_whose_report_is_lost_is_sent_again(process, read, monkeypatch):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Iterable
 from math import inf
 
 from headwater.agent.context import Context
@@ -53,30 +54,45 @@ class Barriers:
 
         Raises :class:`Unavailable` at ``deadline_s``, on the monotonic clock.
         """
-        too_early = self._newest(partition)
-        while (left_s := deadline_s - time.monotonic()) > 0:
-            with self._lock:
-                barrier = self._newest(partition)
-                if barrier is None or barrier is too_early or barrier.lost:
-                    barrier = self.renew(partition)
-            if self._await(barrier, left_s) and barrier is not too_early:
+        return self.append_all([partition], deadline_s)[partition]
+
+    def append_all(self, partitions: Iterable[int], deadline_s: float) -> dict[int, Barrier]:
+        """:meth:`append` for several partitions, whose barriers are sent together."""
+        too_early = {partition: self._newest(partition) for partition in partitions}
+        found: dict[int, Barrier] = {}
+        while too_early and time.monotonic() < deadline_s:
+            sent = {each: self._after(each, early) for each, early in too_early.items()}
+            for partition, barrier in sent.items():
+                if not self._await(barrier, deadline_s) or barrier is too_early[partition]:
+                    continue
                 if isinstance(barrier.error, UnprovenDelivery):
-                    too_early = barrier  # the next one will have an offset
+                    too_early[partition] = barrier  # the next one will have an offset
                     continue
                 if barrier.error is not None:
                     self._context.publisher.check_rights()
                     raise barrier.error
                 guard, topic = self._context.recovery.guard, self._context.config.topic("events")
                 guard.saw_end(self._ends, topic, partition, barrier.offset)
-                return barrier
-        raise Unavailable(
-            f"events[{partition}]: the brokers did not acknowledge a barrier in time, perhaps "
-            f"because most replicas are out of reach{quota_clause()}; try again"
-        )
+                found[partition] = barrier
+                del too_early[partition]
+        if too_early:
+            raise Unavailable(
+                f"events[{min(too_early)}]: the brokers did not acknowledge a barrier in time, "
+                f"perhaps because most replicas are out of reach{quota_clause()}; try again"
+            )
+        return found
 
-    def _await(self, barrier: Barrier, timeout_s: float) -> bool:
+    def _after(self, partition: int, early: Barrier | None) -> Barrier:
+        """A barrier that was sent after ``early``, or that one while it is in flight."""
+        with self._lock:
+            barrier = self._newest(partition)
+            if barrier is None or barrier is early or barrier.lost:
+                return self.renew(partition)
+            return barrier
+
+    def _await(self, barrier: Barrier, deadline_s: float) -> bool:
         """Whether the barrier's report has come in time."""
-        deadline_s = time.monotonic() + timeout_s
+        timeout_s = max(0.0, deadline_s - time.monotonic())
         self._context.publisher.wait(lambda: barrier.done or barrier.lost, timeout_s)
         if not barrier.done and time.monotonic() < deadline_s:
             barrier.lost = True

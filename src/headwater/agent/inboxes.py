@@ -159,9 +159,10 @@ class Inboxes:
         """Shared by all inboxes."""
         return Barriers(self.context)
 
-    def true_end(self, partition: int, deadline_s: float) -> int:
+    def true_ends(self, partitions: Iterable[int], deadline_s: float) -> dict[int, int]:
         """See :class:`InboxStore`."""
-        return self.barriers.append(partition, deadline_s).offset + 1
+        barriers = self.barriers.append_all(partitions, deadline_s)
+        return {partition: each.offset + 1 for partition, each in barriers.items()}
 
     def reply_terms(self) -> ReplyTerms:
         """See :class:`InboxStore`."""
@@ -477,7 +478,7 @@ class FollowedInbox:
     def sync(self) -> None:
         """See :class:`InboxFeed`."""
         deadline_s = time.monotonic() + self._inboxes.context.config.read_timeout.total_seconds()
-        self._read(self._inboxes.true_end(self.copy.partition, deadline_s))
+        self._read(self._inboxes.barriers.append(self.copy.partition, deadline_s).offset + 1)
 
     def adopt(self, found: Recovered) -> None:
         """Take a recovery of the inbox, unless it was read further meanwhile."""

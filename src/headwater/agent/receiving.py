@@ -65,8 +65,8 @@ class InboxStore(Protocol):
     def reply_terms(self) -> ReplyTerms:
         """The time and the limits for a reply that is made now."""
 
-    def true_end(self, partition: int, deadline_s: float) -> int:
-        """The offset after a barrier, which concurrent callers share."""
+    def true_ends(self, partitions: Iterable[int], deadline_s: float) -> dict[int, int]:
+        """For each partition, the offset after a barrier. Concurrent callers share barriers."""
 
     def open(self, agent_id: str, offset: int, notify: Notify) -> InboxFeed:
         """Follow an inbox, with at least the records below ``offset``. Does no I/O."""

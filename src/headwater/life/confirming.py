@@ -1,7 +1,7 @@
 """Confirms terminal answers: that an agent does not exist, or has finished.
 
 A leader that was isolated and replaced still serves its old log. A barrier gives the true end, and
-the question is then asked again. Other answers cost no request.
+the question is then asked again.
 """
 
 from __future__ import annotations
@@ -40,13 +40,14 @@ def ask_again(
 ) -> T:
     """Call ``ask``, whose reads of these agents include all that was acknowledged before now.
     Raises :class:`Unavailable` if the brokers do not confirm that.
+
+    ``ask`` is repeated if any of its reads reaches a replaced leader, so that must do no harm.
     """
     recovery, ends = context.recovery, {}
     timeout_s = context.config.read_timeout.total_seconds() if timeout_s is None else timeout_s
     deadline_s = time.monotonic() + timeout_s
     try:
-        for partition in set(map(recovery.partition_of, agent_ids)):
-            ends[partition] = context.inboxes.true_end(partition, deadline_s)
+        ends = context.inboxes.true_ends(map(recovery.partition_of, agent_ids), deadline_s)
     except AuthenticationFailed:  # a login that may only read can only look for another leader
         recovery.doubt_leaders()
 
