@@ -17,6 +17,7 @@ from headwater import (
     HostedAgent,
     Wait,
 )
+from headwater.kafka.reader import LogEndsEarlier
 from headwater.life.cancelling import Cancellation
 from headwater.log.fold import genesis
 from headwater.log.lives import NO_LIFE, CancelNote, Duty, LifeNote, after_note
@@ -297,8 +298,9 @@ def test_a_retry_of_a_child_that_is_gone_is_answered_and_revives_nothing(error):
         assert harness.state("r").messages == [error] * 5
 
 
+@pytest.mark.parametrize("has_stale_read", [False, True])
 @pytest.mark.parametrize("others", [(), ("other",)])
-def test_it_spares_an_agent_that_gets_the_id_during_the_call(monkeypatch, others):
+def test_it_spares_an_agent_that_gets_the_id_during_the_call(monkeypatch, others, has_stale_read):
     record = Cancellation._record
 
     def record_and_replace(*args):
@@ -306,6 +308,8 @@ def test_it_spares_an_agent_that_gets_the_id_during_the_call(monkeypatch, others
         record(*args)
         harness.hw.delete("reused")
         harness.start("reused", kind=Tree, run=False)
+        if has_stale_read:
+            raise LogEndsEarlier("the leader was replaced")
 
     with Harness(Tree) as harness:
         for name in ("reused", *others):

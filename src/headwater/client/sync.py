@@ -77,6 +77,7 @@ from headwater.life.calling import AgentCall, AgentCalls
 from headwater.life.cancelling import Cancellation
 from headwater.life.confirming import ask_again, confirmed, recover_confirmed
 from headwater.life.delivering import FirstStart, first_start
+from headwater.life.holding import SelectedLife
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.repair import Reconstructed, Repaired
 from headwater.life.results import ResultWatch
@@ -650,11 +651,14 @@ class Client:
     ) -> list[str]:
         note = CancelNote(reason=as_reason(reason), cleans_up=as_switch(clean_up, "clean_up"))
         timeout_s = as_duration(timeout, "timeout").total_seconds()
+        selected = {name: SelectedLife(name) for name in names}
 
         def cancel() -> list[str]:
-            return Cancellation(self._life, note, timeout_s).request(names, missing_ok=missing_ok)
+            return Cancellation(self._life, note, timeout_s).request(
+                selected, missing_ok=missing_ok
+            )
 
-        # The barrier comes first: a second attempt could hit a later agent with one of these ids.
+        # The barriers come first, so that the first selection is of the present lives.
         return ask_again(self._context, names, cancel)
 
     def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:

@@ -83,15 +83,21 @@ class Cancellation:
         self._children: dict[str, list[SelectedLife]] = {}
         """Of each member that needs no further change."""
 
-    def request(self, agent_ids: Sequence[str], *, missing_ok: bool) -> list[str]:
-        """See ``Client.cancel``. Families that have finished cost no record."""
+    def request(self, selected: dict[str, SelectedLife], *, missing_ok: bool) -> list[str]:
+        """See ``Client.cancel``. Families that have finished cost no record.
+
+        It writes the lives that it finds to ``selected``, so that a repetition spares later agents
+        with the same ids.
+        """
         survey, caller = self._survey, current_agent()
-        survey.add([SelectedLife(name) for name in agent_ids])
+        survey.add(list(selected.values()))
         roots = {}
-        for name in agent_ids:
+        for name in selected:
             if (head := survey.heads.get(name)) is None or not head.exists:
                 survey.fail(name, _not_found(name))
-            elif name in survey.busy:
+                continue
+            selected[name] = SelectedLife(name, head.version)
+            if name in survey.busy:
                 roots[name] = head.version
         if caller is not None and caller.agent_id in survey.busy:
             detached(partial(self._begin, roots))  # it cancels the task that waits for this call
@@ -100,7 +106,7 @@ class Cancellation:
         for error in survey.errors.values():
             if not (missing_ok and isinstance(error, AgentNotFound)):
                 raise error
-        return [name for name in agent_ids if name in self._cancelled]
+        return [name for name in selected if name in self._cancelled]
 
     def _begin(self, roots: Mapping[str, int]) -> None:
         if not roots:
