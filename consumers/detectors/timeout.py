@@ -218,7 +218,7 @@ def _again(process: NodeProcess, report: AgentReport, brokers_ms: float) -> Find
         report,
         RESTARTS,
         (process.incarnation.hex(), str(report.step), str(report.version)),
-        f"the steps of agent {report.agent_id} time out repeatedly",
+        f"the steps of agent {report.agent_id} time out repeatedly: {report.last_error}",
         process.beat.sent_at,
         {"restarts": report.restarts, "error": report.last_error},
     )

@@ -181,6 +181,10 @@ def owned_by(head: Head, why: str) -> AgentOwned:
     )
 
 
+def _claim_of(wanted: Collection[str]) -> str:
+    return f"the claim of agent {next(iter(wanted))!r}" if wanted else "the claim of an agent"
+
+
 def _explain(wanted: Mapping[str, _Wanted], left_s: float) -> None:
     """Log why claiming takes long."""
     first = next(iter(wanted.values())).head
@@ -378,9 +382,10 @@ class Takeover:
             if (error := self._refusal(w.head, owner, ours=ours)) is not None:
                 del wanted[w.who.agent_id]
                 yield Taken(who=w.who, error=error)
-        if free := [
-            wanted[head.agent_id] for head in self._free([w.head for w in wanted.values()])
-        ]:
+        # This only names the wait for a deadline. An abandoned step's wait ends in `_rounds`.
+        with AgentWait(_claim_of(wanted), is_of_act=True).lasting():
+            free = [wanted[head.agent_id] for head in self._free([w.head for w in wanted.values()])]
+        if free:
             for taken in self._claim(free):
                 del wanted[taken.who.agent_id]
                 yield taken
@@ -400,8 +405,7 @@ class Takeover:
                 explain_s = deadline
             # A probe is read within moments, and the claims are not to wait for a read of the log.
             read_s = max(read_s, self._probes.written_s) if wanted else now_s
-            what = f"agent {next(iter(wanted))!r}" if wanted else "an agent"
-            with AgentWait(f"the claim of {what}", is_of_act=self._is_of_act).blocking():
+            with AgentWait(_claim_of(wanted), is_of_act=self._is_of_act).blocking():
                 if wanted and now_s >= read_s + min(
                     _READ_LOG_S, _READ_LOG_FOR_EACH_S * len(wanted)
                 ):

@@ -108,28 +108,33 @@ class Watch(FollowedAgent, ABC, Generic[T]):
 
     def __iter__(self) -> Iterator[T]:
         with closing(self):
-            while True:
-                check_cancelled()
-                self._read(block=True)
-                if self._ready:
-                    yield self._ready.popleft()
-                elif (left_s := self._left_s()) > 0:
-                    self._arrived.wait(min(left_s, _AGAIN_S))
-                else:
-                    return
+            while self._wait():
+                yield self._ready.popleft()
 
     async def __aiter__(self) -> AsyncIterator[T]:
         with closing(self):
+            while await self._wait_async():
+                yield self._ready.popleft()
+                await asyncio.sleep(0)  # a backlog must not keep other tasks waiting
+
+    def _wait(self) -> bool:
+        """Wait until an item is ready; False if the watch has ended."""
+        with self._arrived.lasting():
+            while True:
+                check_cancelled()
+                self._read(block=True)
+                if self._ready or (left_s := self._left_s()) <= 0:
+                    return bool(self._ready)
+                self._arrived.wait(min(left_s, _AGAIN_S))
+
+    async def _wait_async(self) -> bool:
+        with self._arrived.lasting():
             while True:
                 is_done = self._read(block=False)
                 is_done = is_done or await in_watch_thread(self._read, block=True)
-                if self._ready:
-                    yield self._ready.popleft()
-                    await asyncio.sleep(0)  # a backlog must not keep other tasks waiting
-                elif (left_s := self._left_s()) > 0:
-                    await self._arrived.wait_async(left_s if is_done else min(left_s, _AGAIN_S))
-                else:
-                    return
+                if self._ready or (left_s := self._left_s()) <= 0:
+                    return bool(self._ready)
+                await self._arrived.wait_async(left_s if is_done else min(left_s, _AGAIN_S))
 
     def _left_s(self) -> float:
         return 0.0 if self._ended else self._deadline_s - time.monotonic()

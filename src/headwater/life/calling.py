@@ -134,7 +134,7 @@ class AgentCall:
         self.released: Collection[int] = ()
         """The ids of earlier calls whose keys that life has released for new use."""
         self.message_id = 0
-        self._first = threading.Lock()
+        self._right_to_send = threading.Lock()
         """Taken by whichever comes first: the start of the sending, or its timeout."""
         self.seen: dict[int, StoredReply] = {}
         """The replies that arrived before the message's id was known."""
@@ -210,7 +210,7 @@ class AgentCall:
 
     def sending(self, reader: ReplyReader) -> Staged[None]:
         """Store the message, or learn the id of the one with its key."""
-        if not self._first.acquire(blocking=False):
+        if not self._right_to_send.acquire(blocking=False):
             return
         context, agent_id = self._context, self.agent_id
         send = partial(context.inboxes.calling, agent_id, self._payload, self._topic, self.key)
@@ -233,7 +233,7 @@ class AgentCall:
 
     def _unconfirmed(self) -> Unavailable | InDoubt:
         """Not a `ResultTimeout`, which promises that the message is stored."""
-        if self._first.acquire(blocking=False):  # it was still queued behind other calls
+        if self._right_to_send.acquire(blocking=False):  # it was still queued behind other calls
             return self._unsent()
         return InDoubt(
             f"agent {self.agent_id!r}: the brokers did not confirm the call's message in time, so "

@@ -18,6 +18,7 @@ from functools import partial
 
 from headwater.agent.lease import Lease
 from headwater.agent.tickets import PermitStore, Ticket, TicketOwner
+from headwater.agent.waits import AgentWait
 from headwater.clock import suspended_clock
 from headwater.errors import SessionClosed
 from headwater.fleet.components import agent_component
@@ -30,6 +31,7 @@ from headwater.node.sparing import abandon_unless_in_call, barring_calls, is_in_
 
 log = logging.getLogger("headwater.node")
 
+_NAMED_WAITS = 3
 _TICK_S, _IDLE_TICK_S = 0.02, 0.25
 _LEAST_PATIENCE_S, _PATIENCE_S = 5.0, 30.0
 _SUSPENDED_S = 0.2
@@ -241,14 +243,20 @@ class NodeWatchdog:
 
 def awaited_by(host: AgentHost, slot: AgentSlot) -> str:
     """What a step is waiting for, and whether it keeps that agent queued; empty if it is not."""
-    if (run := slot.run) is None or (step := run.waits) is None or not (waits := list(step.open)):
+    if (run := slot.run) is None or (step := run.waits) is None:
         return ""
-    name = "" if (awaited := waits[0].awaited) is None else awaited.agent_id
+    waits = sorted({_described(host, slot, run, each) for each in list(step.open)})
+    more = f", and {len(waits) - _NAMED_WAITS} more" * (len(waits) > _NAMED_WAITS)
+    return " and ".join(waits[:_NAMED_WAITS]) + more
+
+
+def _described(host: AgentHost, slot: AgentSlot, run: AgentRun, wait: AgentWait) -> str:
+    name = "" if (awaited := wait.awaited) is None else awaited.agent_id
     other, route = host.slots.get(name), host.routes.known(name)
     is_queued = other.awaits_limit if other else route is not None and route.pending
     shares_places = run.place and route and host.kinds_by_name.get(route.kind) is slot.kind
     hint = ", which needs one of the places in max_running that its callers keep"
-    return waits[0].what + hint * bool(is_queued and shares_places)
+    return wait.what + hint * bool(is_queued and shares_places)
 
 
 def find_blocker(

@@ -13,7 +13,9 @@ import pytest
 
 import headwater
 from headwater import AsyncClient, Done, HostedAgent, Wait
+from headwater.agent.claim import Takeover
 from headwater.agent.inbox_writer import InboxWriter
+from headwater.client.watching import Watch
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.life import calling
@@ -81,6 +83,11 @@ class Gatherer(HostedAgent):
         await wait()
 
 
+class FanIn(HostedAgent):
+    async def step(self, agent):
+        await asyncio.gather(*map(AsyncClient(self.hw).result, agent.state.task))
+
+
 class Blocker(HostedAgent):
     async def step(self, agent):
         return Done(len(list(self.hw.watch("silent", timeout=0.05))))
@@ -136,7 +143,7 @@ def config(headwater_kafka):
 
 @pytest.fixture(scope="module")
 def node(config):
-    classes = Waiter, AsyncWaiter, Gatherer, Blocker, Quick, Silent, Ring, AsyncRing, Single
+    classes = Waiter, AsyncWaiter, Gatherer, FanIn, Blocker, Quick, Silent, Ring, AsyncRing, Single
     kinds = {cls.__name__: kind_of(cls) for cls in classes}
     with closing(Node(config.with_(node_id="n"), kinds, NodeSettings(threads=1))) as made:
         made.start()
@@ -248,23 +255,40 @@ def test_any_other_cycle_is_named_by_the_errors_of_its_deadlines(hw, node):
 
 @pytest.mark.parametrize(
     ("wait", "owner", "method"),
-    [("call", InboxWriter, "_is_admitted"), ("result", ResultWatch, "_look")],
+    [
+        ("call", InboxWriter, "_is_admitted"),
+        ("result", ResultWatch, "_look"),
+        ("watch", Watch, "_left_s"),
+        ("claim", Takeover, "_free"),
+    ],
 )
 def test_a_deadline_names_a_wait_between_its_rounds(hw, node, monkeypatch, wait, owner, method):
     asks, answers, real = threading.Event(), threading.Event(), getattr(owner, method)
 
     def hang(*args):
-        asks.set()
-        return answers.wait(PATIENCE_S) and real(*args)
+        if wait != "claim" or headwater.current_agent():  # the node claims, too
+            asks.set()
+            answers.wait(PATIENCE_S)
+        return real(*args)
 
     monkeypatch.setattr(owner, method, hang)
-    name = started(hw, Waiter, wait)
+    name, other = started(hw, Waiter, wait), "owned" if wait == "claim" else "silent"
     try:
         assert asks.wait(PATIENCE_S)
-        assert awaited_by(node.host, node.host.slots[name]).endswith("of agent 'silent'")
+        assert awaited_by(node.host, node.host.slots[name]).endswith(f"of agent {other!r}")
     finally:
         answers.set()
         hw.cancel(name)
+
+
+def test_a_deadline_names_several_waits(hw, node):
+    others = sorted(started(hw, Silent) for _ in range(5))
+    name = started(hw, FanIn, others)
+    await_wait(node, name)
+    eventually(lambda: len(node.host.slots[name].run.waits.open) == 5, PATIENCE_S, "all wait")
+    error = time_out(node, name)
+    assert all(each in error for each in others[:3]) and error.endswith(", and 2 more")
+    hw.cancel(name)
 
 
 def test_a_caller_that_keeps_the_place_of_its_callee_is_told_so(hw, node):
