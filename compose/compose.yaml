@@ -87,8 +87,8 @@ x-headwater: &headwater
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
-  # A node needs up to 27 s to move its agents; the default is 10 s.
-  stop_grace_period: 30s
+  # A node needs up to 27 s to move its agents, and a service up to 40 s; the default is 10 s.
+  stop_grace_period: 45s
   depends_on:
     kafka-1: {condition: service_healthy}
     kafka-2: {condition: service_healthy}

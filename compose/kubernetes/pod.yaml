@@ -8,8 +8,8 @@ spec:
     spec:
       serviceAccountName: headwater
       enableServiceLinks: false
-      # A node needs up to 22 s more than its --grace (5 s) to move its agents.
-      terminationGracePeriodSeconds: 30
+      # A node needs up to 22 s more than its --grace (5 s) to move its agents, and a service up to 40 s.
+      terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001

@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 
 from headwater.agent.lease import HeartbeatCarrier, Heartbeats
 from headwater.clock import PolledTimeout
@@ -21,7 +21,7 @@ from headwater.kafka.topics import connect_topics
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import Monitor
 from headwater.process.logs import shown_error, withholding_content
-from headwater.process.signals import STOPS, exit_now, handling
+from headwater.process.signals import STOPS, exit_now, handling, noticing_stops
 from headwater.process.startup import is_own_program
 from headwater.text import log_to_stderr
 
@@ -65,14 +65,16 @@ def end_forked_process(parent: int, problem: BaseException | None) -> None:
         exit_now(status & 0xFF)
 
 
-def exit_after(seconds: float) -> None:
-    """End the process with exit code 1 once it has run for so long, whatever its threads do."""
-    timeout = PolledTimeout(seconds)
+def exit_after(seconds: float, await_start: Callable[[], bool] = lambda: True) -> None:
+    """End the process with exit code 1 once it has run for so long, whatever its threads do. The
+    time counts from the return of ``await_start``, and never if that returns False.
+    """
 
     def end() -> None:
-        timeout.wait_for(lambda: False, _EXIT_POLL_S)
-        log.critical("the process did not end within %g s; it exits now", seconds)
-        os._exit(1)
+        if await_start():
+            PolledTimeout(seconds).wait_for(lambda: False, _EXIT_POLL_S)
+            log.critical("the process did not end within %g s; it exits now", seconds)
+            os._exit(1)
 
     threading.Thread(target=end, name="headwater-exit", daemon=True).start()
 
@@ -114,15 +116,15 @@ def stop_on_signal(
     stop, signals = threading.Event(), itertools.count()
 
     def handle(number: int, _: object) -> None:
-        if limit_s is not None and is_own_program.is_set():
-            if not next(signals):
-                exit_after(limit_s)
-            elif second_exits:
-                exit_now(128 + number)
+        if next(signals) and second_exits and is_own_program.is_set():
+            exit_now(128 + number)
         stop.set()
 
-    with handling(STOPS, handle), settled():
-        yield stop
+    with ExitStack() as limit:
+        if limit_s is not None and is_own_program.is_set():
+            exit_after(limit_s, limit.enter_context(noticing_stops()))
+        with handling(STOPS, handle), settled():
+            yield stop
 
 
 def _idle_ms(config: Config) -> int:

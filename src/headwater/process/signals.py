@@ -15,6 +15,8 @@ STOPS = (signal.SIGTERM, signal.SIGINT)
 
 _blocks: list[tuple[object, dict[int, Any]]] = []
 """The handler of each open block, and the handlers that it has replaced."""
+_wakeup_fds: list[int] = []
+"""The descriptor that each open block of :func:`noticing_stops` has replaced."""
 _forking = threading.local()
 
 
@@ -34,6 +36,30 @@ def handling(
         _blocks.remove((handler, before))
         for number, former in before.items():
             signal.signal(number, former)
+
+
+@contextmanager
+def noticing_stops() -> Iterator[Callable[[], bool]]:
+    """Yields a function for another thread, which waits until one of :data:`STOPS` arrives, and
+    returns False if the block ends first. A handler has to wait for the main thread, which may be
+    blocked in librdkafka. Main thread only.
+    """
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+
+    def wait() -> bool:
+        while number := os.read(reading, 1):
+            if number[0] in STOPS:
+                return True  # the pipe stays open for further signals
+        os.close(reading)
+        return False
+
+    _wakeup_fds.append(signal.set_wakeup_fd(writing, warn_on_full_buffer=False))
+    try:
+        yield wait
+    finally:
+        signal.set_wakeup_fd(_wakeup_fds.pop())
+        os.close(writing)
 
 
 def exit_now(code: int) -> NoReturn:
@@ -56,6 +82,8 @@ def _after_fork() -> None:
 
 
 def _in_child() -> None:
+    if _wakeup_fds:  # or the child's signals would end the parent
+        signal.set_wakeup_fd(-1)
     for handler, before in reversed(_blocks):
         for number, former in before.items():
             if signal.getsignal(number) == handler:  # the application may have set its own
