@@ -283,7 +283,7 @@ class NotEmpty(TerminalError):
 
 
 class SessionClosed(TerminalError):
-    """The session or connection was closed before this call."""
+    """The session or connection was closed before this call could complete."""
 
 
 class ForkedProcess(TerminalError):

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from urllib.error import HTTPError
@@ -33,6 +34,8 @@ LIMIT_S, DRAIN_S = SEND_S + 10, GRACE_S + SHUTDOWN_S
 """As in the manual."""
 SLACK_S = 20
 """For a busy machine."""
+LINGER_S = 20
+"""For a request that is under way, which cannot be interrupted."""
 PAUSES, PAUSE_S = 15, 0.3
 """A slow Kafka runs only between pauses. After a long one, it would fence its own broker."""
 WORKING = ("healthy", "slow")
@@ -49,11 +52,14 @@ MEMBERS = {
 
 @dataclass
 class Stop:
-    """``took_s``: from SIGTERM until the block was left or the process ended, if that happened."""
+    """``took_s``: from SIGTERM until the block was left or the process ended, if that happened.
+    ``lingered_s``: from then until the block's threads and descriptors were gone.
+    """
 
     program: Program
     children: list[psutil.Process]
     took_s: float | None = None
+    lingered_s: float = 0.0
     status: int | None = None
     step: int | None = None
 
@@ -133,6 +139,8 @@ def await_ends(stops, began_s, timeout_s):
             has_ended = each.status is not None or "left the block" in each.program.tail(999)
             if has_ended and each.took_s is None:
                 each.took_s = now_s
+            if has_ended and each.status is None:
+                each.lingered_s = now_s - each.took_s
         note_progress()
         time.sleep(0.2)
 
@@ -142,6 +150,7 @@ def test_it_stops_within_its_stated_time_and_leaves_nothing(stops, member):
     state, stop = stops[0], stops[1][member]
     log = stop.program.tail(30)
     assert stop.took_s is not None and stop.took_s < limit_of(member) + SLACK_S, log
+    assert stop.lingered_s < LINGER_S, log
     assert not [each for each in stop.children if is_running(each)], log
     if state in WORKING:
         assert stop.status == 0, log
@@ -170,6 +179,25 @@ def test_an_open_transaction_does_not_hold_up_a_close_without_kafka():
         closing.join(5 + SLACK_S)
         assert not closing.is_alive()
         assert psutil.Process().num_fds() <= descriptors
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("state", ["dead", "frozen"])
+def test_a_close_ends_the_reads_that_get_no_answer(state):
+    """Of the program's threads, and of the one that releases a dropped session."""
+    with LocalKafka() as kafka, ThreadPoolExecutor(8) as pool:
+        config = fresh_config(kafka, partitions=2, send_timeout="3s", read_timeout="120s")
+        before = set(threading.enumerate())
+        with headwater.connect(config) as hw:
+            sessions = [hw.open(f"dropped-{number}") for number in range(4)]
+            (kafka.kill if state == "dead" else kafka.pause)(*kafka.nodes)
+            for each in sessions:
+                each.release_soon()
+            reads = [pool.submit(hw.recover, f"agent-{number}") for number in range(8)]
+            time.sleep(1)  # until requests are open
+        assert all(isinstance(each.exception(LINGER_S), headwater.HeadwaterError) for each in reads)
+        pool.shutdown()
+        eventually(lambda: set(threading.enumerate()) <= before, LINGER_S, threading.enumerate)
 
 
 def test_a_block_may_end_while_the_interpreter_does(config):

@@ -62,6 +62,7 @@ class Claims:
         self._given_up: queue.SimpleQueue[tuple[str, _Unused] | None] = queue.SimpleQueue()
         self._left: dict[str, _Unused] = {}
         self._lock = threading.Lock()
+        self._heads: HeadsOnly | None = None
         self._loops = LoopThreads()
         self._is_closing = False
 
@@ -118,6 +119,8 @@ class Claims:
         self._given_up.put(None)
         self._loops.join(timeout_s)  # before the stop, which could prevent the last attempt
         self._loops.stop(0.0)
+        if (heads := self._heads) is not None:
+            heads.close()  # which shortens a read that gets no answer
 
     def _run(self, _: threading.Event) -> None:
         while not self._is_closing:
@@ -153,13 +156,16 @@ class Claims:
         """Read the heads of these agents, and release the agents that unused claims own."""
         if not due:
             return
-        heads = HeadsOnly(self._config, self._partitions)
+        heads = self._heads = HeadsOnly(self._config, self._partitions)
         try:
             parts = [[key.decode() for key in keys or ()] for _, keys in heads.by_partition(due)]
             # One that cannot be read takes a whole timeout, so it comes last.
             for names in sorted(parts, key=lambda names: min(due[name].attempts for name in names)):
+                if self._loops.stopping.is_set():
+                    return
                 self._release_in(heads, {name: due[name] for name in names})
         finally:
+            self._heads = None
             heads.close()
 
     def _release_in(self, heads: HeadsOnly, due: Mapping[str, _Unused]) -> None:

@@ -20,6 +20,11 @@ def lifecycle_of(client: Client) -> Lifecycle:
     return client._life
 
 
+def close_client(client: Client, timeout_s: float) -> None:
+    """``Client.close``, which waits at most ``timeout_s`` for what is in flight."""
+    client._close(min(timeout_s, client.config.send_timeout.total_seconds()))
+
+
 def use_migrations(client: Client, by_kind: Mapping[str, Migrations | None]) -> None:
     """Let a connection upgrade the agents of these kinds when it reads or opens them."""
     client._upgrades.by_kind = {name: each for name, each in by_kind.items() if each is not None}

@@ -1186,15 +1186,17 @@ class Client:
                 return
             self._block(SessionClosed("this connection was closed"))
         began_s = time.monotonic()
+        # After a lease, its permits and agents are free anyway.
+        release_s = min(timeout_s, self.config.timing.lease.total_seconds())
         try:
-            self._permits.close(min(timeout_s, self.config.timing.lease.total_seconds()))
+            self._permits.close(release_s)
             if left := self._publisher.close(began_s + timeout_s - time.monotonic()):
                 log.error("%d changes were never acknowledged", left)
         finally:  # also if a signal ends one of these waits
             left_s = began_s + self.config.stop_limit_s - time.monotonic()
-            close_within(left_s, partial(self._disconnect, release=release), "the connection")
+            close_within(left_s, partial(self._disconnect, release_s, release), "the connection")
 
-    def _disconnect(self, *, release: bool) -> None:
+    def _disconnect(self, release_s: float, release: bool) -> None:
         # From the last line to the first, also after an error. Releases need the lease's producer.
         with ExitStack() as rest:
             rest.callback(flush_log)
@@ -1205,7 +1207,7 @@ class Client:
             rest.callback(self._inboxes.close)
             rest.callback(self._publisher.disconnect)
             rest.callback(self._lease.close)
-            rest.callback(self._claims.close, self.config.timing.lease.total_seconds())
+            rest.callback(self._claims.close, release_s)
             for session in self._sessions if release else ():
                 rest.callback(session.release_soon)
 

@@ -268,13 +268,14 @@ class Sender:
                 produce(**options)
         return sent
 
-    def settle(self, *sents: DeliveryReport) -> None:
+    def settle(self, *sents: DeliveryReport, timeout_s: float = math.inf) -> None:
         """Wait until these are acknowledged. Raises their error, or :class:`Unavailable`."""
-        deadline = time.monotonic() + self._timeout_s
+        timeout_s = min(timeout_s, self._timeout_s)
+        deadline = time.monotonic() + timeout_s
         while not all(sent.done for sent in sents):
             self._producer.flush(_STEP_S)  # no record lingers while a caller waits
             if time.monotonic() > deadline:
-                raise Unavailable(f"no acknowledgement in {self._timeout_s:g} s; try again")
+                raise Unavailable(f"no acknowledgement in {timeout_s:.3g} s; try again")
         for sent in sents:
             if sent.error is not None:
                 self._producer.check_rights()
@@ -296,10 +297,10 @@ class Sender:
         """Handle delivery reports."""
         self._producer.poll(0)
 
-    def close(self) -> None:
+    def close(self, timeout_s: float = math.inf) -> None:
         """Flush for a few seconds at most, and disconnect."""
         with closing(self._producer):
-            self._producer.flush(min(self._timeout_s, 5.0))
+            self._producer.flush(min(self._timeout_s, timeout_s, 5.0))
 
     def disconnect(self) -> None:
         """End the producer's threads and connections."""

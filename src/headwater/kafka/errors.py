@@ -16,12 +16,14 @@ from headwater.errors import (
     Fenced,
     HeadwaterError,
     RetryableError,
+    SessionClosed,
     TerminalError,
     TopicMismatch,
     Unavailable,
 )
 from headwater.kafka.quotas import quota_clause
 
+CLOSED = KafkaError(KafkaError._STATE, "this connection was closed")
 NO_OFFSET = KafkaError(
     KafkaError._RETRY, "the record was reported without an offset, and may not be stored"
 )
@@ -178,6 +180,8 @@ def to_headwater(error: KafkaError, doing: str) -> HeadwaterError:
     """
     code = error.code()
     text = f"{doing}: {error.str()} [{error.name()}]"
+    if error is CLOSED:
+        return SessionClosed(f"{doing}: {error.str()}")
     if error is NO_OFFSET:
         return UnprovenDelivery(f"{text}; the call can be made again")
     if code == KafkaError.UNKNOWN and error.txn_requires_abort():

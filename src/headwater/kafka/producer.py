@@ -22,7 +22,7 @@ from confluent_kafka.cimpl import Producer
 
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError
-from headwater.kafka.errors import NO_OFFSET, ResentEnd
+from headwater.kafka.errors import CLOSED, NO_OFFSET, ResentEnd
 from headwater.kafka.headers import with_headers
 from headwater.kafka.resent_ends import EndTxnLog
 
@@ -102,7 +102,7 @@ class ClosedProducer:
 
     def produce(self, *_: object, **__: object) -> None:
         """Refuse the call."""
-        raise KafkaException(KafkaError(KafkaError._STATE, "this connection was closed"))
+        raise KafkaException(CLOSED)
 
     def poll(self, *_: object) -> int:
         """Do nothing."""

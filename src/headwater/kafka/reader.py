@@ -17,7 +17,7 @@ from confluent_kafka import Message
 
 from headwater.config import Config
 from headwater.errors import Unavailable
-from headwater.kafka.clients import consumer, stranded_check
+from headwater.kafka.clients import consumer, flush_log, stranded_check
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.round_trips import round_trips_of
@@ -48,7 +48,7 @@ __all__ = [
 ]
 
 _USUAL_READERS, _MOST_READERS = 3, 16
-_STALLED_S = 0.2
+_STALLED_S, _CLOSED_S = 0.2, 3.0
 _READ_TRIPS = 8
 """The requests of a short read by a new reader, connecting included."""
 # A new reader costs several connections, so the usual ones outlast the pauses of steady work.
@@ -134,6 +134,8 @@ class ReaderPool:
                 slot.reader = Reader(self._config, self._tuning, self.guard)
             elif known < slot.doubts:
                 slot.reader.doubt_leaders()
+            if self._loops.stopping.is_set():
+                self._hurry(slot)
             yield slot.reader
         finally:
             self._give_back(slot)
@@ -147,10 +149,18 @@ class ReaderPool:
         with self._lock:
             self._loops.stopping.set()
             idle, self._idle = self._idle, deque()
+            for slot in self._slots:
+                self._hurry(slot)
         for slot in idle:
             slot.close()
         self.guard.detach(self)
         self._loops.stop(None)
+
+    def _hurry(self, slot: _PoolSlot) -> None:
+        """A read that gets no answer must not keep its thread and client long after the close."""
+        if slot.reader is not None and slot.borrower is not None:
+            trips = round_trips_of(self._config)
+            slot.reader.shorten_timeout(trips.patience_s(_CLOSED_S, _READ_TRIPS))
 
     def _take(self) -> _PoolSlot:
         with self._lock:
@@ -204,6 +214,7 @@ class ReaderPool:
                         self._loops.on_demand("pool", self._sweep, Restart(), self._lock)
                 return
         slot.close()
+        flush_log()  # its last lines came after its owner's flush
 
     def _sweep(self, stop: threading.Event) -> None:
         while len(self._slots) > self.kept and not stop.wait(_SPARE_IDLE_S / 2):

@@ -92,6 +92,10 @@ class Scanner:
     def _on_short_log(self, topic: str) -> None:
         """Called if a log ends before the start of a scan."""
 
+    def shorten_timeout(self, timeout_s: float) -> None:
+        """Wait no longer than this for an answer, also in the present read. Thread-safe."""
+        self._timeout_s = min(self._timeout_s, timeout_s)
+
     def doubt_leaders(self) -> None:
         """Ask for the leaders of each topic before it is read again: they may have moved."""
         self._asked.clear()
@@ -390,13 +394,14 @@ class Scanner:
         Before that it asks for leaders. If the leader is only slow, the answer comes behind that
         to the call, so no request is repeated while it is under way.
         """
-        deadline = time.monotonic() + self._timeout_s
+        began_s = time.monotonic()
         self._know_leaders(asked.topic)
         for attempt in count(1):
-            found = self._attempt(asked, call, requests, attempt, deadline)
+            found = self._attempt(asked, call, requests, attempt, began_s + self._timeout_s)
             if not isinstance(found, KafkaError):
                 return found
             self._check_stranded(where)
+            deadline = began_s + self._timeout_s  # it may have been shortened meanwhile
             left = deadline - time.monotonic()
             missing = self._look_for_leaders(asked.topic, asked.partition, left)
             fault = to_headwater(found, where)

@@ -305,7 +305,6 @@ def _drain(node: Node) -> None:
         node.drain("shutdown requested" if node.fault is None else "a thread failed")
     except Exception:
         log.exception("the node's agents could not be moved; other nodes claim them")
-        node.close()
 
 
 @contextmanager

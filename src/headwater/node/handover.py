@@ -27,6 +27,7 @@ log = logging.getLogger("headwater.node")
 
 _BATCH = 50
 _REPLY_S = 15.0
+_LEAST_TIMEOUT_S = 1.0
 # A node whose heartbeat is late gets agents, too: if it is down, it does not reply.
 _MAX_SILENT_LEASES = 2.0
 
@@ -162,7 +163,8 @@ class Handover:
         """Release agents, a batch at a time, and start each on its target, if it has one."""
         if not slots:
             return
-        client = CommandClient(self._config, f"node:{self._config.node_id}")
+        # Without a target, the releases must not depend on the topics of commands.
+        client = self._connect(transfer.remaining_s) if targets else None
         sent: list[Command] = []
         answers = AgentReplies((), {})
         try:
@@ -170,13 +172,15 @@ class Handover:
                 if transfer.remaining_s <= 0:
                     break
                 released = self._release(slots[first : first + _BATCH], transfer)
-                sent += self._start(client, targets, released, transfer)
-            timeout_s = min(_REPLY_S, transfer.remaining_s)
-            answers = client.wait(sent, timeout_s, answers=self._may_reply)
+                sent += self._start(client, targets, released, transfer) if client else ()
+            if client is not None:
+                timeout_s = min(_REPLY_S, transfer.remaining_s)
+                answers = client.wait(sent, timeout_s, answers=self._may_reply)
         except HeadwaterError as error:
             log.warning("moving agents failed: %s", error)
         finally:
-            client.close()
+            if client is not None:
+                client.close()
         transfer.causes |= answers.causes
         for slot in slots:
             agent_id = slot.agent_id
@@ -190,6 +194,15 @@ class Handover:
             elif agent_id in targets:
                 why = answers.errors.get(agent_id, "no reply")
                 transfer.failed.setdefault(agent_id, f"node {targets[agent_id]!r}: {why}")
+
+    def _connect(self, timeout_s: float) -> CommandClient:
+        """A client whose requests wait no longer than the move may take."""
+        config, timeout_s = self._config, max(timeout_s, _LEAST_TIMEOUT_S)
+        config = config.with_(
+            read_timeout=min(config.read_timeout.total_seconds(), timeout_s),
+            send_timeout=min(config.send_timeout.total_seconds(), timeout_s),
+        )
+        return CommandClient(config, f"node:{config.node_id}")
 
     def _may_reply(self, node_id: str) -> bool:
         return any(

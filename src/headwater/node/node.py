@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from headwater.client import Client
-from headwater.client.hosting import lifecycle_of, share_heartbeats
+from headwater.client.hosting import close_client, lifecycle_of, share_heartbeats
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed
@@ -25,6 +25,7 @@ from headwater.fleet.conditions import condition_headers
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, Route
 from headwater.fleet.usage import SourceReport
+from headwater.kafka.clients import flush_log
 from headwater.kafka.topics import connect_fleet
 from headwater.loops import LoopThreads
 from headwater.node import SHUTDOWN_S
@@ -65,6 +66,8 @@ _T = TypeVar("_T")
 _LINGER_MS = 50
 _COMMANDS_S = 2.0
 _HANDOVER_S = 12.0
+_DISCONNECT_S = 4.0
+"""The end of a drain's time is kept for its last heartbeat, and for closing its clients."""
 _RESTART_GRACE_S = 60.0
 
 
@@ -347,8 +350,19 @@ class Node:
             "replicas": len(self.replicas),
         }
 
-    def drain(self, reason: str) -> None:
-        """Move all agents to other nodes, and stop."""
+    def drain(self, reason: str) -> bool:
+        """Move all agents to other nodes, and stop, also if that fails. False if its time ran out,
+        so that its last records may be missing.
+        """
+        until_s = suspended_clock() + self.settings.grace_s + SHUTDOWN_S - _DISCONNECT_S
+        try:
+            self._move_all(reason)
+            self.commands.wait_idle(_COMMANDS_S)
+        finally:
+            self.close(until_s)
+        return suspended_clock() < until_s
+
+    def _move_all(self, reason: str) -> None:
         if not self.host.draining:
             slots, grace_s = self.host.begin_drain(), self.settings.grace_s
             log.info("draining: %s", reason)
@@ -368,8 +382,6 @@ class Node:
                 handed_over=moved,
                 given_up={each.agent_id: each.error for each in left[:50]},
             )
-        self.commands.wait_idle(_COMMANDS_S)
-        self.close()
 
     def let_steps_end(self, stop: threading.Event) -> None:
         """Before a drain that no person has asked for: begin no more steps, and wait for calls that
@@ -401,17 +413,25 @@ class Node:
             while any(map(is_spared, spared)) and not stop.wait(0.1):
                 pass
 
-    def close(self) -> None:
-        """Stop at once. Other processes may claim its agents when the lease has expired."""
+    def close(self, until_s: float = math.inf) -> None:
+        """Stop at once, and wait for records in flight no longer than ``until_s``. Other processes
+        may claim its agents when the lease has expired.
+        """
+
+        def left_s() -> float:
+            return max(0.0, until_s - suspended_clock())
+
         host = self.host
         pools = (self.tasks, self._moves, self._executions, self.commands.tasks, host.wakes)
         with ExitStack() as rest:  # from the last line to the first, also after an error
+            rest.callback(flush_log)
             if self._store is not None:
                 rest.callback(self._store.close)
-            for part in (self.fleet.consumer, self._sender, self.client):
-                rest.callback(part.close)
+            rest.callback(self.fleet.consumer.close)
+            rest.callback(lambda: self._sender.close(left_s()))
+            rest.callback(lambda: close_client(self.client, left_s()))
             # After the loops that fill it, and before the client sends its last heartbeat.
-            rest.callback(self.outbox.flush)
+            rest.callback(lambda: self.outbox.flush(left_s()))
             for call in (self._loops.stop, self.health.wake, self._loops.stopping.set):
                 rest.callback(call)
             # Before the loops, so that no step runs without the watchdog.
@@ -503,7 +523,10 @@ def run(node: Node, stop: threading.Event) -> int:
         log.critical("the node shuts down because a thread failed: %s", Content(error_text(fault)))
     exit_after(node.settings.grace_s + SHUTDOWN_S)
     try:
-        node.drain("a thread failed" if fault is not None else reason or "shutdown requested")
+        if not node.drain(
+            "a thread failed" if fault is not None else reason or "shutdown requested"
+        ):
+            return 1
     except Exception:
         log.exception("the node's agents could not be moved; other nodes claim them")
         return 1

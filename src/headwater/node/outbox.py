@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -275,10 +276,10 @@ class Outbox:
             elif is_newest:
                 del self._newest[topic, key]
 
-    def flush(self) -> bool:
+    def flush(self, timeout_s: float = math.inf) -> bool:
         """Wait until all records are acknowledged; whether they were in time."""
         try:
-            self._sender.settle(*(entry[0] for entry in list(self._in_flight)))
+            self._sender.settle(*(entry[0] for entry in list(self._in_flight)), timeout_s=timeout_s)
         except HeadwaterError as error:
             log.warning("the last routes, replies or audit records may be missing: %s", error)
             return False

@@ -185,7 +185,7 @@ class MemorySender:
         report.done = True
         return report
 
-    def settle(self, *_: object) -> None:
+    def settle(self, *_: object, timeout_s: float = 0.0) -> None:
         """Nothing is ever in flight."""
 
     poll = warm = settle

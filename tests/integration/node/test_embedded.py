@@ -10,15 +10,21 @@ import sys
 import threading
 from contextlib import closing
 from dataclasses import dataclass
+from unittest.mock import Mock
 
 import anyio
 import pytest
 
 import headwater
 from headwater import ConfigError, Done, HostedAgent, Wait
+from headwater.agent.hosting import SessionControl
+from headwater.fleet import commands
+from headwater.fleet.directory import AgentDirectory
+from headwater.kafka.topics import connect_fleet
+from headwater.node.fleet import FleetFollower
 from headwater.node.sleeping import Sleepers
 from tests.support.clusters import fresh_config
-from tests.support.processes import ROOT, environment, eventually
+from tests.support.processes import ROOT, environment, eventually, programs
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
 
@@ -66,6 +72,49 @@ def test_agents_wait_for_any_node_after_the_block_and_keep_their_pauses(config):
         assert hw.result("wait", timeout=60) == Answer("yes")
         eventually(lambda: hw.locate("fail").node_id.startswith("other-"), 60, "the node to act")
         assert (hw.status("fail"), hw.status("stop")) == ("paused", "stopped")
+
+
+def test_the_last_node_releases_its_agents_without_the_topic_of_replies(config, monkeypatch):
+    with headwater.host(Asker, config=config) as hw:
+        hw.start("a", kind=Asker)
+        await_status(hw, "a", "waiting")
+        monkeypatch.setattr(commands, "Feed", Mock(side_effect=headwater.Unavailable("no leader")))
+    with headwater.connect(config) as hw:
+        assert hw.locate("a").node_id == "" and not hw.recover("a").head.owned
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", ["lost release", "release in doubt", "unread route"])
+def test_the_services_move_an_agent_that_a_drain_could_not(config, monkeypatch, tmp_path, fault):
+    outage, releasing = headwater.Unavailable("an outage"), SessionControl.releasing
+
+    def fail(control):
+        if fault == "release in doubt":
+            yield from releasing(control)
+        raise outage
+
+    connect_fleet(config)
+    with programs(config, tmp_path) as started:
+        names = "compactor", "detector", "strategies"
+        started.start("services", "headwater", ["services", *names], HEADWATER_METRICS_LISTEN="off")
+        with monkeypatch.context() as patch, headwater.host(Asker, config=config) as hw:
+            hw.start("a", kind=Asker)
+            await_status(hw, "a", "waiting")
+            if fault == "unread route":
+                patch.setattr(FleetFollower, "route", lambda *_: None)
+                patch.setattr(AgentDirectory, "routes", Mock(side_effect=outage))
+            else:
+                patch.setattr(SessionControl, "releasing", fail)
+        with headwater.host(Asker, config=config, node_id="other") as hw:
+            hw.send("a", "yes")
+            assert hw.result("a", timeout=120) == Answer("yes")
+
+
+def test_a_call_that_the_close_overtakes_raises_session_closed(config):
+    with headwater.connect(config) as hw:
+        hw.start("a", kind=Asker)
+    with pytest.raises(headwater.SessionClosed, match="writing to routes"):
+        hw._directory.derive({"a": None})
 
 
 def test_async_steps_have_their_own_loop_and_workers_their_own_names(config):
