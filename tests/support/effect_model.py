@@ -30,8 +30,10 @@ class EffectModel:
         self._keyed: dict[str, tuple[str, int]] = {}
         self._keyless: dict[Place, tuple[int, int]] = {}
         self._place: Place = (0, 0)
-        self._versions: dict[Place, int] = {}
+        self._versions: dict[Place, tuple[int, bool]] = {}
         self._restored = False
+        self._counts_resets = False
+        """Whether the agent has come to an effect; see docs/effect-rules.md."""
         self._open(hw, agent_id)
 
     def _open(self, hw: headwater.Client, agent_id: str) -> None:
@@ -50,6 +52,7 @@ class EffectModel:
         return object() if argument is None else (argument, self._calls)
 
     def _run(self, name: str, key: str | None, argument: object) -> object:
+        self._counts_resets = True
         with self.agent.effect(name, key=key, idempotent=name == "search") as effect:
             return effect.run(self._tool, argument)
 
@@ -85,13 +88,14 @@ class EffectModel:
     def step(self, *, reset: bool) -> None:
         """Raise the step, or begin again at 0."""
         resets, step = self._place
-        self._place = (resets + 1, 0) if reset and step else (resets, step + 1)
+        self._place = (resets + self._counts_resets, 0) if reset and step else (resets, step + 1)
         with self.agent.change() as state:
             state.step = self._place[1]
-        self._versions[self._place] = self.agent.version
+        self._versions[self._place] = self.agent.version, self._counts_resets
 
     def restore(self) -> None:
         """Go back to the first step since the last reset."""
         if places := [place for place in self._versions if place[0] == self._place[0]]:
             self._place, self._restored = places[0], True
-            self.agent.restore(self._versions[self._place])
+            version, self._counts_resets = self._versions[self._place]
+            self.agent.restore(version)

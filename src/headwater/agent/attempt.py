@@ -125,10 +125,15 @@ class StepAttempt:
                 unused=unused,
             )
 
+    def count_rounds(self) -> None:
+        """The program has come to an effect, so lowering its step begins a new round."""
+        with self._lock:
+            self._counts_rounds = True
+
     def use(self, key: str) -> None:
         """The program has a call's outcome, and so those of the calls inside of it."""
         with self._lock:
-            self._counts_rounds = True
+            self.count_rounds()
             self.use_nested(key)
             if (note := self._notes.get(key)) is not None and note.token is not None:
                 self._unused.discard(key)
@@ -256,6 +261,8 @@ class StepAttempt:
     def is_written(self, entries: LedgerEntries) -> bool:
         """With the turn: whether the ledger has all notes."""
         with self._lock:
+            if self._counts_rounds and entries.is_uncounted:
+                return False
             return not (any(self._differences(entries)) or any(self._not_kept(entries)))
 
     def doubt_written(self) -> None:

@@ -200,6 +200,7 @@ class EffectBlock:
         found = entries.get(self._key)
         if found is None:
             return False
+        self._attempt.count_rounds()  # also if it gets an error in place of the outcome
         if found.name != self._name or (found.step is None and self._position is not None):
             raise ChangeRejected(
                 f"effect {self._name!r}: its key {self._key!r} belongs to the effect "
@@ -266,6 +267,7 @@ class EffectBlock:
             return
         forgotten = self._position and entries.may_have_expired(self._key, self._position)
         entries.put(effect, self._note)
+        self._attempt.count_rounds()
         if self._is_kept:
             entries.keep(effect, state.step)
         if not self._explicit:

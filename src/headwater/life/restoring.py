@@ -69,6 +69,8 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     was_deleted = not session._document["session_id"]
     document = _restored_state(session, target)
     if pack(session._document) == pack(document):
+        if LedgerEntries(document["tool_contexts"]).is_uncounted:
+            session._effects.restart()  # only its memory says that it has come to an effect since
         return Restored(agent_id=agent_id, version=before, before=before, target=target)
     details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
     label = f"before version {target.version} was restored"

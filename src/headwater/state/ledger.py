@@ -321,15 +321,20 @@ class LedgerEntries:
 
     @property
     def _counts_rounds(self) -> bool:
-        return LEDGER in unwrap(self._contexts) and _UNCOUNTED not in self._entries
+        return LEDGER in unwrap(self._contexts) and not self.is_uncounted
+
+    @property
+    def is_uncounted(self) -> bool:
+        """Whether the ledger has the mark that :meth:`count_rounds` removes."""
+        return _UNCOUNTED in self._entries
 
     def count_rounds(self) -> bool:
-        """The program has had an effect's outcome. Returns whether that changes the ledger.
+        """The program has come to an effect. Returns whether that changes the ledger.
 
         Rounds count from an agent's first effect on, since it has no ledger before. A state that is
         restored to before that effect is marked, so that its steps get their former rounds again.
         """
-        is_marked = _UNCOUNTED in self._entries
+        is_marked = self.is_uncounted
         self._delete(_UNCOUNTED)
         return is_marked
 

@@ -2,11 +2,13 @@
 
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 
 from headwater import ConfigError, Done, EffectUnknown, HostedAgent, PointNotFound, TooLarge, Wait
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.effect_model import EffectModel
 from tests.unit.agent.test_effect_promises import make
 
 WAYS = {
@@ -248,6 +250,35 @@ def test_a_restored_agent_finds_its_payments_after_it_has_lowered_its_step(first
         harness.hw.restore("trip", version)
         harness.call("trip", program)
     assert (bank.made["rent"], bank.made["tip"], bank.made.get("fee", 1)) == (1, 1, 1)
+
+
+@pytest.mark.parametrize(
+    ("acts", "new_calls"),
+    [
+        pytest.param("up pay up pay restore pay reset up up pay", 1, id="its result has expired"),
+        pytest.param("up pay up restore pay reopen reset up pay", 1, id="in an earlier session"),
+        pytest.param("up search pay restore charge reset up pay", 1, id="it is refused"),
+        pytest.param("up pay restore reset up pay", 0, id="not yet"),
+        pytest.param("up pay restore pay restore reset up pay", 0, id="restored again"),
+    ],
+)
+def test_a_lowered_step_makes_new_calls_once_a_restored_agent_has_come_to_an_effect(
+    acts, new_calls
+):
+    with Harness() as harness:
+        model = EffectModel(harness.hw, "trip")
+        ways = {
+            "up": partial(model.step, reset=False),
+            "reset": partial(model.step, reset=True),
+            "pay": partial(model.keyless, 1),
+            "restore": model.restore,
+            "reopen": partial(model.reopen, harness.hw),
+            **{name: partial(model.keyed, name, "one key") for name in ("search", "charge")},
+        }
+        for act in acts.split():
+            calls = model._calls
+            ways[act]()
+        assert model._calls == calls + new_calls
 
 
 def test_withdrawing_an_effect_that_was_made_names_the_remedy():
