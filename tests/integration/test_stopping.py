@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 from urllib.error import HTTPError
@@ -195,7 +195,8 @@ def test_a_close_ends_the_reads_that_get_no_answer(state):
                 each.release_soon()
             reads = [pool.submit(hw.recover, f"agent-{number}") for number in range(8)]
             time.sleep(1)  # until requests are open
-        assert all(isinstance(each.exception(LINGER_S), headwater.HeadwaterError) for each in reads)
+        assert not wait(reads, LINGER_S).not_done
+        assert all(isinstance(each.exception(), headwater.HeadwaterError) for each in reads)
         pool.shutdown()
         eventually(lambda: set(threading.enumerate()) <= before, LINGER_S, threading.enumerate)
 

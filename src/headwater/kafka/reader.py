@@ -112,6 +112,7 @@ class ReaderPool:
         self._waiting: deque[queue.SimpleQueue[_PoolSlot]] = deque()
         self._moved_s = 0.0
         self._doubts = 0
+        self._refuses_reads = False
         self._loops = LoopThreads()
 
     def tune(self, tuning: dict[str, Any]) -> None:
@@ -129,6 +130,8 @@ class ReaderPool:
         """
         slot = self._take()
         try:
+            if self._refuses_reads:
+                raise Unavailable("this connection was closed, and the brokers did not answer")
             known, slot.doubts, slot.borrower = slot.doubts, self._doubts, threading.get_ident()
             if slot.reader is None:
                 slot.reader = Reader(self._config, self._tuning, self.guard)
@@ -137,6 +140,11 @@ class ReaderPool:
             if self._loops.stopping.is_set():
                 self._hurry(slot)
             yield slot.reader
+        except Unavailable as error:
+            # Otherwise the callers that are queued behind this one would each time out in turn.
+            if self._loops.stopping.is_set() and not isinstance(error, LogEndsEarlier):
+                self._refuses_reads = True
+            raise
         finally:
             self._give_back(slot)
 
@@ -149,6 +157,7 @@ class ReaderPool:
         with self._lock:
             self._loops.stopping.set()
             idle, self._idle = self._idle, deque()
+            self._slots -= set(idle)
             for slot in self._slots:
                 self._hurry(slot)
         for slot in idle:
@@ -158,7 +167,7 @@ class ReaderPool:
 
     def _hurry(self, slot: _PoolSlot) -> None:
         """A read that gets no answer must not keep its thread and client long after the close."""
-        if slot.reader is not None and slot.borrower is not None:
+        if slot.reader is not None:
             trips = round_trips_of(self._config)
             slot.reader.shorten_timeout(trips.patience_s(_CLOSED_S, _READ_TRIPS))
 
@@ -213,6 +222,7 @@ class ReaderPool:
                     with suppress(RuntimeError):  # the program is ending, and starts no thread
                         self._loops.on_demand("pool", self._sweep, Restart(), self._lock)
                 return
+            self._slots.discard(slot)  # an error's traceback may keep it, and others would queue
         slot.close()
         flush_log()  # its last lines came after its owner's flush
 
