@@ -158,7 +158,7 @@ class ReaderPool:
             self._loops.stopping.set()
             idle, self._idle = self._idle, deque()
             self._slots -= set(idle)
-            for slot in self._slots:
+            for slot in list(self._slots):  # a borrower may discard its slot without the lock
                 self._hurry(slot)
         for slot in idle:
             slot.close()
