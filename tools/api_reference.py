@@ -35,6 +35,7 @@ calls that need `await` or `async for` there."""
 SECTIONS = {
     "Connections": "connect Connection Client Config Level ReadOptions checkpoint_on_signals",
     "Agents": "Session Change StateView AgentState StoredObject plain Migrations",
+    "Functions": "function FunctionContext Saga Cancelled",
     "Hosted agents": "HostedAgent host EmbeddedNode",
     "Waits and messages": "Wait Done Failed Inbox Message Schedule Source SourceRecord",
     "Watches": "WatchedState Update WatchOutcome",
@@ -180,7 +181,8 @@ def members_in(tree: ast.ClassDef) -> dict[str, tuple[ast.stmt, str]]:
     for node, following in pairwise([*tree.body, ast.Pass()]):
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
-                found[name] = node, ast.get_docstring(node) or ""
+                if f"{name}.setter" not in map(ast.unparse, node.decorator_list):
+                    found[name] = node, ast.get_docstring(node) or ""
             case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]):
                 found[name] = node, ast.get_docstring(ast.Module([following], [])) or ""
     return found
@@ -236,6 +238,10 @@ def async_note(twin: ast.stmt | None) -> str:
         return "  # await"
     if isinstance(twin, ast.FunctionDef) and "AsyncIterator" in ast.unparse(twin.returns):
         return "  # async for"
+    if isinstance(twin, ast.FunctionDef) and re.match(
+        "_Later|Awaitable", ast.unparse(twin.returns)
+    ):
+        return "  # await"
     return ""
 
 

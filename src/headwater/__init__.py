@@ -79,6 +79,10 @@ if TYPE_CHECKING:
     from headwater.config import Config
     from headwater.config.levels import BOUNDED, CAUSAL, EVENTUAL, STRONG, WEAK, Level
     from headwater.fleet.status import LifeStatus
+    from headwater.functions.context import AsyncFunctionContext, FunctionContext, Saga
+    from headwater.functions.kind import function
+    from headwater.functions.replay import Cancelled
+    from headwater.functions.turn import AGAIN, Again
     from headwater.life.outcomes import WatchOutcome
     from headwater.life.schedules import Schedule
     from headwater.node.embedded import host
@@ -92,12 +96,14 @@ if TYPE_CHECKING:
     from headwater.state.objects import StoredObject
 
 __all__ = [
+    "AGAIN",
     "BOUNDED",
     "CAUSAL",
     "DONE",
     "EVENTUAL",
     "STRONG",
     "WEAK",
+    "Again",
     "AgentCancelled",
     "AgentExists",
     "AgentFailed",
@@ -105,9 +111,11 @@ __all__ = [
     "AgentOwned",
     "AgentState",
     "AsyncClient",
+    "AsyncFunctionContext",
     "AsyncSession",
     "AuthenticationFailed",
     "CallFailed",
+    "Cancelled",
     "ChangeRejected",
     "ChangesDropped",
     "Client",
@@ -123,6 +131,7 @@ __all__ = [
     "Failed",
     "Fenced",
     "ForkedProcess",
+    "FunctionContext",
     "HeadwaterError",
     "HostedAgent",
     "InDoubt",
@@ -148,6 +157,7 @@ __all__ = [
     "ResultTimeout",
     "RetryAfter",
     "RetryableError",
+    "Saga",
     "Schedule",
     "SchemaTooNew",
     "Session",
@@ -174,11 +184,19 @@ __all__ = [
     "checkpoint_on_signals",
     "connect",
     "current_agent",
+    "function",
     "host",
     "plain",
 ]
 
 _HOMES = {
+    "AGAIN": "headwater.functions.turn",
+    "Again": "headwater.functions.turn",
+    "AsyncFunctionContext": "headwater.functions.context",
+    "FunctionContext": "headwater.functions.context",
+    "Saga": "headwater.functions.context",
+    "Cancelled": "headwater.functions.replay",
+    "function": "headwater.functions.kind",
     "Session": "headwater.agent.session",
     "AsyncClient": "headwater.client.aio",
     "AsyncSession": "headwater.agent.async_session",

@@ -14,6 +14,7 @@ from typing import Any
 
 from headwater.agent.failed_calls import FailedCalls
 from headwater.state.belongings import ATTACHED
+from headwater.state.journal import JOURNAL
 from headwater.state.ledger import LEDGER, LedgerEntries, RecordedEffect
 from headwater.state.ledger_notes import AttemptNote, FailedCall, StepPosition
 from headwater.state.runtime import RUNTIME
@@ -282,13 +283,13 @@ class StepAttempt:
 def is_programs(
     ops: Iterable[Any], takes_messages: bool, provisional: tuple[str, ...] = ()
 ) -> bool:
-    """Whether a draft has more than changes of the ledger, of attachments, of messages' failed
-    attempts, and at the path ``provisional``.
+    """Whether a draft has more than changes of the ledger, of a function's journal, of attachments,
+    of messages' failed attempts, and at the path ``provisional``.
     """
-    ledger, runtime = ("tool_contexts", LEDGER), ("tool_contexts", RUNTIME)
+    runtime = ("tool_contexts", RUNTIME)
+    own = ("tool_contexts", LEDGER), ("tool_contexts", JOURNAL), provisional
     entries = (*runtime, "inbox"), (*runtime, ATTACHED)
     paths = (tuple(op[1]) for op in ops if op is not None)
     return takes_messages or any(
-        path[:2] not in (ledger, provisional) and path[:3] not in entries and path != runtime
-        for path in paths
+        path[:2] not in own and path[:3] not in entries and path != runtime for path in paths
     )

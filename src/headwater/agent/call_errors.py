@@ -113,20 +113,23 @@ def _lineage(cls: type) -> list[str]:
     return [f"{each.__module__}:{each.__qualname__}" for each in (cls, *cls.__bases__)]
 
 
-def load_error(text: str, *, or_any: bool = False) -> Exception | None:
+def load_error(
+    text: str, *, or_any: bool = False, as_class: type[Exception] | None = None
+) -> Exception | None:
     """Rebuild a stored error. Returns None if its class is not loaded, or needs its constructor.
 
     With ``or_any``, it returns a plain ``Exception`` instead, which ``except Exception`` catches.
+    ``as_class`` replaces the stored class.
     """
     fields = json.loads(text)
     with suppress(Exception):
-        return _rebuilt(fields)
+        return _rebuilt(fields, as_class)
     return Exception(fields["classes"][0], *fields["args"]) if or_any else None
 
 
-def _rebuilt(fields: dict[str, Any]) -> Exception:
+def _rebuilt(fields: dict[str, Any], cls: type[Exception] | None = None) -> Exception:
     # The last: a class that is defined in a function exists once for each call.
-    cls = [each for each in _subclasses(Exception) if _lineage(each) == fields["classes"]][-1]
+    cls = cls or [e for e in _subclasses(Exception) if _lineage(e) == fields["classes"]][-1]
     args = fields["args"]
     if "group" in fields:
         args = [*args, [_rebuilt(each) for each in fields["group"]]]

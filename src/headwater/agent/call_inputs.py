@@ -58,6 +58,11 @@ class CallInputs:
         return sha256(canonical(inputs)).digest()[:16]
 
 
+def digest_of(*values: Any) -> str:
+    """A short digest of the data in some values, for the name of a function's call."""
+    return sha256(b"\0".join(map(_digest, values))).hexdigest()[:8]
+
+
 def _all_inputs(call: partial[Any], depth: int) -> Iterator[tuple[str, Any]]:
     """The inputs of a call, and those of its own module's local functions among them. Functions
     of a framework capture ids and times, which differ when the same call is repeated.
@@ -82,10 +87,11 @@ def _inputs(call: partial[Any]) -> Iterator[tuple[str, Any]]:
     function = call.func
     # A decorator's variables are not the program's.
     if type(function) is FunctionType and type(function := undecorated(function)) is FunctionType:
-        yield from ((f"captured {name}", value) for name, value in _captured(function))
+        yield from ((f"captured {name}", value) for name, value in captured_by(function))
 
 
-def _captured(function: FunctionType) -> Iterator[tuple[str, Any]]:
+def captured_by(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """The variables that a function takes from around it, with their names."""
     code = function.__code__
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not assigned yet

@@ -60,6 +60,8 @@ _DECIDE = (
 _FIRST_POLL_S, _LONGEST_POLL_S = 0.001, 0.05
 _enclosing: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("headwater_effects", default=())
 """Agent and key of each effect whose call is running this code."""
+running_call: ContextVar[str] = ContextVar("headwater_call", default="")
+"""The name of the ``ctx.run`` whose call is running this code."""
 _cleanups: set[asyncio.Task[None]] = set()
 """An event loop refers to its tasks only weakly."""
 _MOST_SHAPES = 4096
@@ -89,7 +91,7 @@ class EffectBlock:
     ) -> None:
         self._writer, self._require_format = writer, require_format
         self._session, self._mine = self._writer.session, self._writer.mine
-        self._name = effect_text(name, "an effect's name")
+        self._name = self._scoped(effect_text(name, "an effect's name"), key is not None)
         self._given_key = None if key is None else effect_text(key, "an effect's key")
         if self._given_key == CLEAN_UP:
             raise ConfigError(f"an effect's key cannot be {CLEAN_UP!r}: it is reserved")
@@ -110,6 +112,17 @@ class EffectBlock:
         self._error: Exception | None = None
         """To be raised once the change that goes with it is sent."""
         self._open = self._called = self._replaying = False
+
+    def _scoped(self, name: str, has_key: bool) -> str:
+        """In a function, an effect belongs to one ``ctx.run``: a replay skips both or neither."""
+        if not self._mine.is_replayed:
+            return name
+        if not (call := running_call.get()):
+            raise ChangeRejected(
+                f"effect {name!r}: a function makes its calls with ctx.run(). Put a framework's "
+                "run into a function of its own, and pass that to ctx.run()"
+            )
+        return name if has_key else f"{call}/{name}"
 
     @property
     def _effect(self) -> RecordedEffect:
@@ -144,6 +157,8 @@ class EffectBlock:
         if self._given_key is None:
             entries, step = self._session._peek_ledger()
             self._position, self._key = (entries.rounds.current, step), f"{self._name}@{step}"
+            if self._mine.is_replayed and (found := entries.get(self._key)):
+                self._position = entries.position_of(found)  # a clean-up replays the same turn
         self._turn = self._mine.turn(self._key)
         self._held = self._turn()
 
@@ -352,7 +367,7 @@ class EffectBlock:
                     raise self._refused_inputs()
                 self._new_attempt(self._effect)
         if not self.finished:
-            _check_arguments(call)
+            check_arguments(call)
         return not self.finished
 
     def _refused_inputs(self) -> ChangeRejected:
@@ -653,7 +668,7 @@ def _bind(call: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> partial[A
     return partial(function, *args, **kwargs)
 
 
-def _check_arguments(call: partial[Any]) -> None:
+def check_arguments(call: partial[Any]) -> None:
     """Raise the TypeError of wrong arguments while it is certain that nothing was done."""
     function = call.func
     if not isinstance(function, FunctionType | MethodType) or hasattr(function, "__signature__"):

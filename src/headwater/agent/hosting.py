@@ -135,6 +135,10 @@ class SessionControl:
         """Say whether the effects that a step has used outlast ``effects_keep``."""
         self._session._effects.keeps_effects = in_step
 
+    def expect_replay(self) -> None:
+        """Say that the agent is a function, whose effects all belong to its calls."""
+        self._session._effects.is_replayed = True
+
     def end_effects(self) -> None:
         """Record that a step has used the results of its effects."""
         if (keys := self._spent_effects()) or self._has_notes():
@@ -161,7 +165,8 @@ class SessionControl:
         return isinstance(self._session._blocked, DeletedBySession)
 
     def _spent_effects(self) -> list[str]:
-        return [] if self._is_deleted() else self._session.effect._returned_in_step()
+        keeps_all = self._is_deleted() or self._session._effects.is_replayed
+        return [] if keeps_all else self._session.effect._returned_in_step()
 
     def _has_notes(self) -> bool:
         is_over = self._is_deleted() or self._session.ended

@@ -131,6 +131,8 @@ class LocalOutcomes:
 
     def __init__(self) -> None:
         self._known: dict[OutcomeId, CallOutcome] = {}
+        self.running: set[OutcomeId] = set()
+        """The calls of functions that are on a thread, which outlasts an abandoned step."""
 
     def now_ms(self) -> int:
         """The time by which outcomes age. A Harness adds the time that it has skipped."""
@@ -206,6 +208,10 @@ class SessionEffects:
         self.overdue_at: StepPosition = (0, 0)
         self.cleans_up = False
         """Whether its effects are those of ``on_failure``."""
+        self.is_replayed = False
+        """Whether the agent is a function."""
+        self.progress_s = 0.0
+        """When that function last recorded a call, by `time.monotonic`."""
         self.large_results: dict[str, int] = {}
         """By name, the size of the last result if that was unusual."""
         self.warned = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import math
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
@@ -173,7 +174,9 @@ class Limit:
 async def timeout_besides_waits(
     ends_s: float | None, session: Session | None = None
 ) -> AsyncIterator[asyncio.Timeout]:
-    """``asyncio.timeout_at`` in a step, later by the time that the step waits for permits."""
+    """``asyncio.timeout_at`` in a step, later by the time that the step waits for permits. In a
+    function, it counts from the last recorded call.
+    """
     session, loop = session or current_agent(), asyncio.get_running_loop()
     if ends_s is None or session is None:
         async with asyncio.timeout_at(ends_s) as timeout:
@@ -181,10 +184,12 @@ async def timeout_besides_waits(
         return
 
     timer: asyncio.TimerHandle
+    began_s = time.monotonic()
 
     def check() -> None:
         nonlocal timer
         left_s = ends_s + session._context.permits.waited_s(session) - loop.time()
+        left_s += max(0.0, session._effects.progress_s - began_s)
         if left_s > 0:
             timer = loop.call_later(max(left_s, _CHECK_S), check)
         else:

@@ -30,6 +30,7 @@ from headwater.recovery.checkpoints import (
 )
 from headwater.recovery.travel import Moment, last_state, travel
 from headwater.state.ids import check_not_own
+from headwater.state.journal import keep_outcome
 from headwater.state.ledger import LedgerEntries, restore_ledger
 from headwater.state.life import cancel_reason, is_failing, outcome_of, start_of
 from headwater.state.model import Document, check_structure
@@ -172,6 +173,7 @@ def _continue_last_step(document: Document, before_cancellation: Document | None
             entries.repeat_step(document["step"])
     elif outcome_of(document) is not None or is_failing(document):
         entries.repeat_step(document["step"])
+        keep_outcome(document)
 
 
 def _exists(agent_id: str) -> AgentExists:

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ChangeRejected, Session
+from headwater.agent.effect_blocks import running_call
 
 _Body = Callable[[], Awaitable[object]]
 
@@ -20,7 +21,7 @@ _counting = threading.RLock()
 
 def enclosing() -> str:
     """The name of the effect whose call runs this code, as a tool runs a sub-agent."""
-    return _enclosing.get()
+    return _enclosing.get() or running_call.get()
 
 
 async def make(session: Session, call: str, body: _Body, *, idempotent: bool) -> object:

@@ -12,7 +12,7 @@ from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
 from headwater.agent.waits import StepWaits
 from headwater.errors import EffectUnknown, HeadwaterError
-from headwater.node.hosted import HostedAgent
+from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.node.kind_queue import RunningPlace
 from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
 
@@ -100,7 +100,10 @@ class AgentRun:
         if self._agent is None or self.cycle.calls_on_failure != self._is_cleaning:
             self._agent = self._make() if self._agent is None else self._agent
             self._is_cleaning = self.cycle.calls_on_failure
-            if effects := [each for each in self.session.effect.pending() if each.key != CLEAN_UP]:
+            pending = (
+                () if isinstance(self._agent, ReplayedAgent) else self.session.effect.pending()
+            )
+            if effects := [each for each in pending if each.key != CLEAN_UP]:
                 return self._step_after_decision(self._agent, effects)
         return self._call(self._agent)
 

@@ -31,7 +31,7 @@ from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import AgentKind
 from headwater.node.limited import PermitWaits, needs_place
 from headwater.state.ids import is_built_in
-from headwater.state.life import is_failing, outcome_of, parent_of
+from headwater.state.life import is_cleaning, is_failing, outcome_of, parent_of
 from headwater.text import clean_text
 from headwater.waves import Staged, apart
 
@@ -70,13 +70,13 @@ class AgentSlot:
     """The state of one agent on this node. Only its own methods set its fields."""
 
     __slots__ = (
-        "_checks", "_clock", "_is_admitted", "_is_reported", "_is_suspect", "_lock", "_position",
-        "_releasing", "_retry_s", "_waits", "abandoned", "active_s", "agent_id", "backing_off",
-        "claiming", "counted_version", "deferred_steps", "done", "end_cause", "end_reason",
-        "ending", "error_cause", "failed_in_step", "failure", "gone", "has_blocked", "held", "kind",
-        "last_error", "next_claim_s", "next_step_s", "noted", "pause_cause", "pause_reason",
-        "paused", "read_only", "restarts", "run", "step_interval_s", "step_started_at",
-        "step_started_s", "stepping", "steps", "streak", "waiting",
+        "__weakref__", "_checks", "_clock", "_earlier_s", "_is_admitted", "_is_reported",
+        "_is_suspect", "_lock", "_position", "_releasing", "_retry_s", "_waits", "abandoned",
+        "active_s", "agent_id", "backing_off", "claiming", "counted_version", "deferred_steps",
+        "done", "end_cause", "end_reason", "ending", "error_cause", "failed_in_step", "failure",
+        "gone", "has_blocked", "held", "kind", "last_error", "next_claim_s", "next_step_s", "noted",
+        "pause_cause", "pause_reason", "paused", "read_only", "restarts", "run", "step_interval_s",
+        "step_started_at", "step_started_s", "stepping", "steps", "streak", "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -87,7 +87,8 @@ class AgentSlot:
         self._checks, self._clock = checks, clock
         self._lock, self._releasing = threading.Condition(), threading.Lock()
         self._position = (0, 0, 0)
-        self._retry_s = 0.0
+        self._retry_s = self._earlier_s = 0.0
+        """For how long the step ran before its last recorded call."""
         self._waits: PermitWaits | None = None
         self.run: AgentRun | None = None
         self.abandoned: Session | None = None
@@ -302,7 +303,7 @@ class AgentSlot:
             if not (self._is_admitted or self._checks.admit(self)):
                 return NEVER
             self._is_admitted, run.check = False, self._check_step
-            self.step_started_s = now_s
+            self.step_started_s, self._earlier_s = now_s, 0.0
             self.step_started_at = wall_ms()
             self.stepping = True  # last: other threads read it without the lock
             return 0.0
@@ -332,7 +333,7 @@ class AgentSlot:
             if run is not self.run or not self.stepping:
                 return None
             now_s = self._clock()
-            took_s, self.active_s = now_s - self.step_started_s, now_s
+            took_s, self.active_s = now_s - self.step_started_s + self._earlier_s, now_s
             self.stepping, self.step_started_at = False, 0
             self.steps += 1
             self.restarts = self.deferred_steps = 0
@@ -348,6 +349,27 @@ class AgentSlot:
                 self._leave_place()
             self._lock.notify_all()
             return took_s
+
+    def note_progress(self, session: Session, *, ends_streak: bool) -> None:
+        """A function has recorded a call, so its deadline and its attempts begin anew."""
+        with self._lock:
+            if self.run is not None and self.run.session is session and self.stepping:
+                now_s = self._clock()
+                self._earlier_s += now_s - self.step_started_s
+                self.step_started_s, self.step_started_at = now_s, wall_ms()
+                if self._waits is not None:
+                    self._waits.restart(now_s)
+                if ends_streak:
+                    self.restarts = self.deferred_steps = 0
+                    self.last_error, self.streak = "", FailureStreak()
+
+    def awaits_step_end(self, session: Session) -> bool:
+        """Whether a function should end its step before its next call."""
+        with self._lock:
+            if (run := self.run) is None or run.session is not session:
+                return False
+            is_idle = self.held or self.paused or self.read_only
+            return bool(is_idle or self._checks.bars_step(self, run))
 
     def is_overdue(self, now_s: float) -> bool:
         """Whether the step in progress has exceeded its deadline."""
@@ -518,8 +540,10 @@ class AgentSlot:
 
     def judge(self, session: Session, fault: StepFault, before: FailureStreak) -> FailureVerdict:
         """What follows a fault of this agent. It changes nothing."""
-        is_child = parent_of(SessionControl(session).document) is not None
-        most = self.kind.max_attempts
+        document = SessionControl(session).document
+        is_child, most = parent_of(document) is not None, self.kind.max_attempts
+        if self.kind.is_replayed and is_cleaning(document):  # no undo call may be dropped
+            is_child, most = False, None
         return after_failure(
             fault, before, max_attempts=most, is_child=is_child, is_paused=self.paused
         )

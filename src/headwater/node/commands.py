@@ -9,6 +9,7 @@ from datetime import timedelta
 from hashlib import sha256
 from typing import Any
 
+from headwater.agent.current import current_agent
 from headwater.agent.notes import Sent, new_note, send_notes
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, SessionClosed, Unprovable
@@ -44,6 +45,7 @@ from headwater.waves import Staged, alone
 
 _CLAIM_S = 30.0
 _GRACE_S = 5.0
+_FUNCTION_CALL_S = 20.0  # within the time for which a caller waits by default
 _VERIFY_S = 10.0
 _REPAIR_S = 10.0
 _LONGEST_S = 600.0
@@ -145,7 +147,7 @@ class CommandExecutor:
         gets an agent that is in a call when that has ended, unless ``wait_s`` has passed.
         """
         if not command.failure_id:
-            yield slots
+            yield from self._after_function_calls(reply, slots)
             return
         until_s = suspended_clock() + number(command.arguments, "wait_s", NEVER)
 
@@ -164,6 +166,25 @@ class CommandExecutor:
                     ready.append(slot)
             if ready:
                 yield ready
+
+    def _after_function_calls(
+        self, reply: ReplyStream, slots: list[AgentSlot]
+    ) -> Iterator[list[AgentSlot]]:
+        """A function's call gets time to return. Otherwise its ``check`` could find nothing just
+        before the request takes effect, and no saga would undo it.
+        """
+        until_s = suspended_clock() + _FUNCTION_CALL_S
+
+        def is_spared(slot: AgentSlot) -> bool:
+            is_caller = slot.run is not None and slot.run.session is current_agent()
+            return is_in_call(slot) and not is_caller and suspended_clock() < until_s
+
+        functions = [slot for slot in slots if slot.kind.is_replayed]
+        with self._host.hold_all(functions, 0.0):
+            if others := [slot for slot in slots if not slot.kind.is_replayed]:
+                yield others
+            why = "a command interrupts its step"
+            yield from as_calls_end(self._host, functions, why, reply.wait_until, is_spared)
 
     @contextmanager
     def _time_for_step(

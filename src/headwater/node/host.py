@@ -13,6 +13,7 @@ from datetime import timedelta
 from functools import partial
 from types import MappingProxyType
 from typing import Any
+from weakref import ref
 
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.hosting import SessionControl
@@ -40,7 +41,7 @@ from headwater.node.agent_run import AgentRun
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.claiming import ClaimResult, Pauses
-from headwater.node.hosted import DONE, AgentKind, HostedAgent, by_every_name
+from headwater.node.hosted import DONE, AgentKind, HostedAgent, ReplayedAgent, by_every_name
 from headwater.node.limited import deferral_s
 from headwater.node.outbox import Outbox
 from headwater.node.places import Places
@@ -320,7 +321,7 @@ class AgentHost:
         cycle = slot.kind.cycle(session, slot.failure_in(session))
         if self._is_for_newer(slot, session):
             return self._leave_to_newer(slot, session)
-        run = AgentRun(session, partial(self._make, slot.kind), handle, cycle)
+        run = AgentRun(session, partial(self._make, slot.kind, ref(slot)), handle, cycle)
         route = self.routes.known(slot.agent_id)
         run.place = self.places.attach(slot, route, partial(self._wake, slot))
         run.control.on_message(partial(self._wake, slot))
@@ -377,8 +378,10 @@ class AgentHost:
         except HeadwaterError as error:
             log.warning("agent %s: its blocking step was not counted: %s", slot.agent_id, error)
 
-    def _make(self, kind: AgentKind) -> HostedAgent:
+    def _make(self, kind: AgentKind, slot: ref[AgentSlot]) -> HostedAgent:
         agent = kind.cls()
+        if isinstance(agent, ReplayedAgent):
+            agent.slot = slot
         if not hasattr(type(agent), "hw"):
             vars(agent).setdefault("hw", self.client)
         return agent

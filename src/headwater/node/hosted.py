@@ -12,6 +12,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Final
+from weakref import ref
 
 from headwater.agent.hosting import SessionControl
 from headwater.agent.limit import as_most
@@ -116,6 +117,14 @@ class HostedAgent:
         """
 
 
+class ReplayedAgent(HostedAgent):
+    """The base of functions. Their steps decide unknown effects, store the marks of their
+    clean-ups, and report each recorded call to their ``slot``.
+    """
+
+    slot: ref[Any] | None = None
+
+
 class StepStatistics:
     """Counts steps, errors and timeouts of a kind, with a histogram of durations. Thread-safe."""
 
@@ -172,6 +181,7 @@ class AgentKind:
     max_attempts: int | None = None
     marks: tuple[str, ...] = ()
     """The runtime entries that say which clean-ups it has."""
+    is_replayed: bool = False
     continues: bool = False
     keeps_effects: bool = True
     transitions: dict[str, list[str]] = field(default_factory=dict)
@@ -194,6 +204,8 @@ class AgentKind:
         """
         control = SessionControl(session)
         control.keep_effects(in_step=self.keeps_effects)
+        if self.is_replayed:
+            control.expect_replay()
         upgrade = None
         if self.migrations is not None or STRICT in runtime_of(control.document):
             migrations = self.migrations or Migrations()
@@ -230,7 +242,8 @@ def kind_of(cls: type[HostedAgent]) -> AgentKind:
         deadline_s=deadline.total_seconds(),
         pause_s=min(pause.total_seconds(), LONGEST_PAUSE_S),
         max_attempts=_max_attempts(cls),
-        marks=_marks(cls),
+        marks=() if issubclass(cls, ReplayedAgent) else _marks(cls),
+        is_replayed=issubclass(cls, ReplayedAgent),
         continues=as_switch(cls.continues_after_clean_up, f"{name}.continues_after_clean_up"),
         keeps_effects=as_switch(cls.keeps_effects, f"{name}.keeps_effects"),
         former_names=former_names(cls),

@@ -63,6 +63,10 @@ class PermitWaits:
         self._since_s += seconds
         self._granted_s += seconds
 
+    def restart(self, now_s: float) -> None:
+        """The deadline begins anew."""
+        self._earlier_s, self._since_s, self._granted_s = self.waited_s(now_s), now_s, now_s
+
     def stuck_s(self, now_s: float) -> float:
         """For how long the step has only waited for limits of which it holds a permit itself. One
         of its calls hangs then, or it is in a deadlock.

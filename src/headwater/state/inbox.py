@@ -205,8 +205,16 @@ class Inbox:
         if set_aside and _has_finished(draft.document):  # no step would take the redelivered ones
             stored = [each._replace(redelivered_at=0) for each in stored]
         found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
-        if not set_aside:
-            found = self._isolated(found, cursor)
+        return self._take(found if set_aside else self._isolated(found, cursor), stored, cursor)
+
+    def _take_these(self, found: Sequence[StoredMessage]) -> list[Message]:
+        """For a function, which has acted on these unread messages."""
+        return self._take(found, self._source.messages(), self._cursor())
+
+    def _take(
+        self, found: Sequence[StoredMessage], stored: Sequence[StoredMessage], cursor: InboxCursor
+    ) -> list[Message]:
+        draft = self._draft
         messages = [cursor.load(each, draft.types) for each in found]
         if messages:
             cursor.advance(stored, [each.id for each in found])

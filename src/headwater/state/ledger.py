@@ -26,6 +26,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from headwater.errors import EffectUnknown, InvalidState
+from headwater.state import journal
 from headwater.state.ledger_notes import (
     AttemptNote,
     CancelledStep,
@@ -217,7 +218,8 @@ class LedgerEntries:
 
     @property
     def _has_on_failure(self) -> bool:
-        return UNDOES in unwrap(self._contexts).get(RUNTIME, ())
+        contexts = unwrap(self._contexts)  # a function undoes only the calls of its turn
+        return UNDOES in contexts.get(RUNTIME, ()) and journal.JOURNAL not in contexts
 
     def attempt_note(self, key: str) -> AttemptNote | None:
         """The note on the calls of a key, of whichever step."""
@@ -504,6 +506,7 @@ class LedgerEntries:
         if (note := self.clean_up) is not None:
             self._set_clean_up(note._replace(is_open=False, is_rewound=False))
         if has_undone:
+            journal.clear_turn(self._contexts)
             for effect in self.effects():
                 if effect.finished:
                     self._remove(effect)
@@ -586,6 +589,8 @@ def restore_ledger(document: Document, current: Document) -> None:
             entries.put(effect)
         if (found := entries.get(effect.key)) and entries.kept_for(found) < own.kept_for(effect):
             entries.keep(found, own.kept_for(effect))
+    if journal.is_function(current):
+        _rewind_turn(document, current, own)
     entries._rewind_failures(own)
     entries._rewind_counting(own)
     if CANCELLED not in current[_FIELD].get(RUNTIME, ()):
@@ -594,18 +599,35 @@ def restore_ledger(document: Document, current: Document) -> None:
         entries.enter_round(number)
 
 
+def _rewind_turn(document: Document, current: Document, own: LedgerEntries) -> None:
+    """A function replays the restored turn, so its expired calls return, unless a saga may have
+    undone them since.
+    """
+    entries, turn = LedgerEntries(document[_FIELD]), document["step"]
+    undone = journal.journal_of(current).get(journal.UNDONE, -1)
+    later = (each for each in entries.keyless() if (each.step or 0) >= turn)
+    journal.note_rewound(document, [e.key for e in later if own.get(e.key) is None], undone)
+    for effect in own.keyless() if undone < turn < current["step"] else ():
+        if effect.step == turn and entries.get(effect.key) is None:
+            entries.put(effect, own.call_of(effect))
+
+
 def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
     """Apply the ledger's changes alone, of patches that may not apply to this document."""
     entries = LedgerEntries(document[_FIELD])
-    number = entries.rounds.current
+    number, known = entries.rounds.current, set(entries._entries)
+    is_function = journal.is_function(document)
     for op in (op for patch in patches for op in patch):
         path = list(op[1])
+        is_function |= path[:2] == [_FIELD, journal.JOURNAL]
         if path[:2] == [_FIELD, LEDGER]:
             document[_FIELD].setdefault(LEDGER, {})
             with suppress(PatchError):  # it removes an effect that was lost before
                 apply_patch(document, [op])
         elif op[0] == SET and path == [_FIELD] and LEDGER in op[2]:
             document[_FIELD][LEDGER] = copy_value(op[2][LEDGER])
+    if is_function:
+        journal.note_rewound(document, {each.key for each in entries.keyless()} - known)
     entries.enter_round(number)
 
 

@@ -22,6 +22,7 @@ from uuid import UUID
 import msgspec
 
 from headwater.errors import (
+    CodeMismatch,
     ConfigError,
     PathItem,
     TooLarge,
@@ -84,7 +85,7 @@ class Types:
         self.members: dict[Any, tuple[Enum, ...]] = {}
         """The members of named enums that equal a builtin, by that builtin."""
         self._classes: dict[str, type] = {}
-        self._takes_any = False
+        self._takes_any = self._is_strict = False
         for each in [named] if isinstance(named, Mapping) else named:
             self._name(each)
 
@@ -99,6 +100,12 @@ class Types:
         """These types with another limit for values, which its error calls ``what``."""
         types = copy(self)
         types._set_limit(max_bytes, what)
+        return types
+
+    def strict(self) -> Types:
+        """These types, whose `load` raises `CodeMismatch` in place of a `StoredObject`."""
+        types = copy(self)
+        types._is_strict = True
         return types
 
     def _set_limit(self, max_bytes: int, what: str) -> None:
@@ -285,7 +292,10 @@ class Types:
 
     def _load_tagged(self, tag: str, *parts: Any) -> Any:
         if tag == tags.OBJECT:
-            return self._load_object(*parts)
+            found = self._load_object(*parts)
+            if self._is_strict and type(found) is StoredObject:
+                raise CodeMismatch(found.problem or f"the class {found.type_name} is not named")
+            return found
         if tag == tags.LITERAL:
             return tuple(map(self.load, parts))
         if tag == tags.TIMEDELTA:

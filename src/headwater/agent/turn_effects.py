@@ -1,0 +1,89 @@
+"""The effect of one ``ctx.run``. Its function's turn decides what is replayed and what has
+diverged, so the block keeps no inputs, failures or attempt notes of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from headwater.agent.effect_blocks import AsyncEffect, Effect, EffectBlock
+from headwater.agent.ledger_writer import LedgerEdit
+from headwater.agent.session import Session
+from headwater.config.levels import EVENTUAL, Level
+from headwater.state.draft import StateView
+from headwater.state.ledger import LedgerEntries, RecordedEffect
+from headwater.state.types import Types
+
+
+class TurnBlock(EffectBlock):
+    """``edit`` shares the change before the call. ``stamp`` gives its start and its end."""
+
+    def __init__(
+        self,
+        session: Session,
+        name: str,
+        idempotent: bool,
+        types: Types,
+        edit: LedgerEdit | None,
+        stamp: Callable[[], int],
+    ) -> None:
+        super().__init__(session._ledger_writer(), types, bool, name, None, idempotent)
+        self._explicit, self._edit, self._stamp = True, edit, stamp
+
+    @contextmanager
+    def on_thread(self) -> Iterator[None]:
+        """Surrounds a call that continues if its step is abandoned."""
+        running = self._writer.local.running
+        try:
+            running.add(self._id)
+            yield
+        finally:
+            running.discard(self._id)
+
+    def end_if_abandoned(self, result: Any) -> None:
+        """Leave the result to the agent's next session in this process."""
+        if self._session._invalidated is not None and not self._idempotent:
+            self._end_call(result)
+
+    def _scoped(self, name: str, has_key: bool) -> str:
+        return name
+
+    def _level(self) -> Level:
+        return super()._level() if self._edit is None else EVENTUAL
+
+    def _decide(self, entries: LedgerEntries, state: StateView) -> None:
+        if self._edit is not None:
+            self._edit(entries, state)
+        super()._decide(entries, state)
+
+    def _unfinished(self, epoch: int, version: int) -> RecordedEffect:
+        return replace(super()._unfinished(epoch, version), began_at=self._stamp())
+
+    def _with_result(self, made: RecordedEffect, result: Any) -> tuple[RecordedEffect, int]:
+        found = super()._with_result(replace(made, ended_at=self._stamp()), result)
+        self._error = None  # the turn reports it when it reads the result, as a replay does
+        return found
+
+    def _must_call(self, call: partial[Any]) -> bool:
+        return not self.finished
+
+    def _recorded_result(self) -> None:
+        pass
+
+    def _note_failure(self, error: Exception) -> None:
+        pass
+
+    def _note_returned(self) -> None:
+        pass
+
+
+class TurnEffect(TurnBlock, Effect):
+    """For a plain function."""
+
+
+class AsyncTurnEffect(TurnBlock, AsyncEffect):
+    """For an async function."""

@@ -1,0 +1,129 @@
+"""The order of an async function's parallel tasks.
+
+They get their results one at a time, in the order in which the calls ended, and each runs as far as
+it can before the next. So a replay interleaves them as the first run did.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from heapq import heappop, heappush
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+_TICKS = 10
+"""So many rounds of the event loop pass a result through nested groups, locks and queues."""
+_POLL_S, _FEWEST_POLLS = 0.01, 5
+
+
+class Branches:
+    """For one run of a function. Until it ``is_parallel``, only :meth:`complete` waits."""
+
+    def __init__(self, patience_s: float) -> None:
+        self.is_parallel = False
+        self.running: set[asyncio.Task[Any]] = set()
+        self._patience_s = patience_s
+        self._results: list[tuple[int, int, asyncio.Future[None], Callable[[], int]]] = []
+        self._count = 0
+        self._delivery: asyncio.Task[None] | None = None
+        self._idle: set[object] = set()
+        """The tasks that will not come to a recorded call by themselves."""
+        self._gate = asyncio.Lock()
+
+    def expect_parallel(self) -> None:
+        """In the function's own task, before it replays parallel calls."""
+        self.is_parallel = True
+        self._idle.update(asyncio.all_tasks())
+
+    async def complete(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await a call. A failed sibling does not interrupt it."""
+        self.running.add(task := asyncio.create_task(work))
+        task.add_done_callback(self.running.discard)
+        return await _uninterrupted(task)
+
+    async def in_order(self, ended_at: int, missing: Callable[[], int]) -> None:
+        """Wait for the turn of a result, and for the ``missing`` calls that began before it."""
+        if self.is_parallel:
+            ready, task = asyncio.get_running_loop().create_future(), asyncio.current_task()
+            self._count += 1
+            heappush(self._results, (ended_at, self._count, ready, missing))
+            self._delivering()
+            self._idle.add(task)
+            await _uninterrupted(ready)
+            self._idle.discard(task)
+
+    async def drain(self) -> None:
+        """Wait until all tasks have had the results that are known."""
+        if self.is_parallel:
+            await _uninterrupted(self._delivering())
+
+    async def catch_up(self, missing: Callable[[], int]) -> None:
+        """:meth:`drain`, and wait for tasks that may yet come to the ``missing`` records."""
+        await self.drain()
+        if self.is_parallel and missing():
+            self._idle.add(task := asyncio.current_task())
+            async with self._gate:  # one task polls for all
+                await self._await_others(missing)
+            self._idle.discard(task)
+            await self.drain()
+
+    async def settle(self) -> None:
+        """Wait until no call runs, and no task is about to make one."""
+        while self.is_parallel:
+            await self.drain()
+            await self.drain()  # the tasks that waited for the first one begin their calls
+            if not self.running:
+                return
+            await _uninterrupted(asyncio.create_task(asyncio.wait(list(self.running))))
+
+    def _delivering(self) -> asyncio.Task[None]:
+        if self._delivery is None or self._delivery.done():
+            self._delivery = asyncio.create_task(self._deliver())
+        return self._delivery
+
+    async def _deliver(self) -> None:
+        await pass_ticks()
+        while self._results:
+            await self._await_others(lambda: self._results[0][3]())  # noqa: PLW0108 - it changes
+            heappop(self._results)[2].set_result(None)
+            await pass_ticks()
+
+    async def _await_others(self, missing: Callable[[], int]) -> None:
+        """A task may wait for something else before its call, such as a permit."""
+        before, polls, deadline_s = 0, 0, 0.0
+        while left := missing():
+            if left != before:
+                before, polls, deadline_s = left, 0, time.monotonic() + self._patience_s
+            others = asyncio.all_tasks() - self._idle - {asyncio.current_task()}
+            if polls >= _FEWEST_POLLS and (not others or time.monotonic() > deadline_s):
+                return
+            await asyncio.sleep(_POLL_S)
+            await pass_ticks()
+            polls += 1
+
+
+async def pass_ticks(count: int = _TICKS) -> None:
+    """Let the other tasks of the event loop run."""
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+async def _uninterrupted(future: asyncio.Future[T]) -> T:
+    """Put off the caller's cancellation until its next wait, so that it can register an undo."""
+    is_cancelled = False
+    while not future.done():
+        try:
+            await asyncio.shield(future)
+        except asyncio.CancelledError:
+            is_cancelled = True
+    if is_cancelled and (task := asyncio.current_task()) is not None:
+        task.get_loop().call_soon(_cancel_again, task)
+    return future.result()
+
+
+def _cancel_again(task: asyncio.Task[Any]) -> None:
+    if task.cancelling() and task.cancel():  # else `asyncio.timeout` has taken it back
+        task.uncancel()

@@ -1,0 +1,381 @@
+"""``ctx.run``: a call is made once, as an effect without a key, and replayed from the ledger.
+
+Its name is ``FUNCTION#DIGEST.COUNT`` or ``FUNCTION#KEY``, with ``~`` if it is idempotent. Names are
+stored data: keep them as they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from types import CodeType
+from typing import Any
+
+from headwater.agent.call_errors import causes_of, dump_error, load_error
+from headwater.agent.effect_blocks import check_arguments, running_call, stored_result
+from headwater.agent.retry_after import retry_after_s
+from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
+from headwater.config.convert import as_switch
+from headwater.errors import (
+    ChangeRejected,
+    CodeMismatch,
+    ConfigError,
+    EffectUnknown,
+    HeadwaterError,
+    SessionClosed,
+    Unavailable,
+    describe,
+)
+from headwater.functions.journal import UNDO
+from headwater.functions.replay import Replay, Suspension, Unwinding
+from headwater.functions.signatures import (
+    check_options,
+    digest_of_call,
+    label_of,
+    name_of,
+    result_types,
+)
+from headwater.functions.sites import CallSite
+from headwater.state.draft import StateView
+from headwater.state.journal import REFUSAL, UNDONE, is_refusal
+from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
+from headwater.state.ledger_notes import StepCall
+from headwater.state.types import Types
+from headwater.text import Content, error_text
+
+log = logging.getLogger("headwater.effects")
+
+_OPTIONS = ("key", "idempotent", "raises", "check", "result_type")
+_MOST_REPETITIONS = 5
+"""A clean-up repeats an interrupted idempotent call so often, to learn what it has to undo."""
+
+
+class UndoFailed(Exception):
+    """The error of a step whose undo call has raised. Alerts quote it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlannedCall:
+    """A call with its name in the turn, and the options of ``ctx.run``."""
+
+    name: str
+    site: CallSite
+    bound: partial[Any]
+    idempotent: bool
+    raises: tuple[type[Exception], ...]
+    check: Callable[..., Any] | None
+    types: Types
+
+    @property
+    def is_undo(self) -> bool:
+        """Whether a saga has registered it."""
+        return self.name.startswith(UNDO)
+
+
+class TurnCalls:
+    """The calls of one run."""
+
+    def __init__(self, replay: Replay, body: CodeType) -> None:
+        self._replay, self._journal, self._body = replay, replay.journal, body
+        self._keyed: dict[str, str] = {}
+        self._in_flight: dict[str, asyncio.Lock] = {}
+        self._refusals: list[BaseException] = []
+        self._declared: set[type[Exception]] = set()
+        self._has_unconfirmed = False
+        """Whether a result may not be acknowledged yet."""
+        self.errors: list[list[Any]] = []
+        """For the journal's entry of that name."""
+        self.unsettled: list[str] = []
+        """The calls of a saga of which the clean-up could not learn whether they were made."""
+
+    def plan(
+        self, site: CallSite, function: Any, args: Any, keywords: dict[str, Any], prefix: str = ""
+    ) -> PlannedCall:
+        """Name a call. Raises :class:`ConfigError` for wrong options."""
+        options = {name: keywords.pop(name) for name in _OPTIONS if name in keywords}
+        raises, check = options.get("raises") or (), options.get("check")
+        for each in (function, check or function):
+            self._check_callable(each)
+        bound = partial(function, *args, **keywords)
+        check_options(bound, list(options))
+        classes = tuple(raises) if isinstance(raises, tuple | list | set) else (raises,)
+        if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+            raise ConfigError(f"raises must be exception classes, not {describe(raises)}")
+        self._declared.update(each for each in classes if each.__module__ != "builtins")
+        idempotent = as_switch(options.get("idempotent", False), "idempotent")
+        stem = prefix + name_of(bound) + ("~" if idempotent else "#")
+        return PlannedCall(
+            name=self.name(stem, digest_of_call(bound, self._body), options.get("key")),
+            site=site,
+            bound=bound,
+            idempotent=idempotent,
+            raises=classes,
+            check=check,
+            types=result_types(self._replay.session._types, bound, options.get("result_type")),
+        )
+
+    def _check_callable(self, function: Any) -> None:
+        if not callable(function):
+            raise ConfigError(
+                f"expected a function, not {describe(function)}; write ctx.run(book, offer), and "
+                "not ctx.run(book(offer))"
+            )
+        if not self._replay.is_async and inspect.iscoroutinefunction(function):
+            raise ConfigError(f"{name_of(partial(function))} is async, so its agent must be too")
+
+    def name(self, stem: str, digest: str, key: object) -> str:
+        """The name of a call, question or child. A key replaces digest and count."""
+        if key is None:
+            return self._journal.numbered(stem + digest)
+        if self._keyed.setdefault(name := stem + label_of(key), digest) != digest:
+            raise ConfigError(f"this turn has used {name} with other arguments; give each its key")
+        return name
+
+    def refusal_in(self, error: BaseException) -> BaseException | None:
+        """The cause that a call has recorded, or that has a user's class from some ``raises``."""
+        declared = tuple(self._declared)
+        found = (e for e in causes_of(error) if e in self._refusals or isinstance(e, declared))
+        return next(found, None)
+
+    async def run(self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool) -> Any:
+        """The result of a call. If it ``is_barred``, a sibling has failed, and no call begins."""
+        replay, journal = self._replay, self._journal
+        replay.records += not call.is_undo
+        journal.reach(call.name)
+        if (found := journal.call(call.name)) is None or not found.finished:
+            async with self._in_flight.setdefault(call.name, asyncio.Lock()):  # for a shared key
+                found = await self._obtain(call, is_barred, in_saga)
+        replay.writer.attempt().use(found.key)
+
+        def missing() -> int:  # a refusal may cancel the tasks that have yet to come to these
+            calls = journal.unreached.values() if is_refusal(found.result) else ()
+            return sum(each.began_at < (found.ended_at or 0) for each in calls if each)
+
+        await replay.branches.in_order(found.ended_at or 0, missing)
+        replay.check()
+        return self._result(call, found)
+
+    async def _obtain(
+        self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool
+    ) -> RecordedEffect:
+        replay, journal = self._replay, self._journal
+        while (found := journal.call(call.name)) is None or not found.finished:
+            # An idempotent call has no intent. In a saga, a note says that it has begun.
+            tries = journal.get(call.name) or 0
+            if found is not None or (tries and call.check):
+                await self._complete(call, self._settle(call, found))
+                continue
+            if replay.is_cleaning and not (call.site.cleans_up or 0 < tries <= _MOST_REPETITIONS):
+                self.unsettled += [call.name] * bool(tries)
+                await replay.cancel()
+            await replay.branches.drain()
+            if tries or not is_barred():
+                await replay.admit(call.name, call.site, is_call=not call.is_undo)
+            if not tries and is_barred():
+                raise asyncio.CancelledError
+            replay.give_way()
+            if call.is_undo:
+                journal.set_entry(UNDONE, journal.turn)
+            else:
+                replay.check_limit(call.site)
+                if in_saga and call.idempotent:
+                    journal.put(call.name, tries or 1)
+            await self._complete(call, self._make(call))
+        return found
+
+    async def _complete(self, call: PlannedCall, work: Coroutine[Any, Any, None]) -> None:
+        """No handler sees an error of this work, so none compensates for an outage."""
+        replay, began_at = self._replay, self._replay.writer.local.now_ms()
+
+        async def guarded() -> None:
+            try:
+                await work
+            except Unwinding:
+                pass
+            except BaseException as error:  # noqa: BLE001 - the step raises it
+                if isinstance(error, Exception) and not isinstance(error, EffectUnknown):
+                    ended_at, key = replay.writer.local.now_ms(), self._journal.key(call.name)
+                    self.errors.append([key, began_at, ended_at, error_text(error)])
+                replay.note_halt(self._after_error(call, error))
+
+        await (replay.branches.complete(guarded()) if replay.is_async else guarded())
+        replay.check()
+
+    def _after_error(self, call: PlannedCall, error: BaseException) -> BaseException | Suspension:
+        if isinstance(error, HeadwaterError) or not isinstance(error, Exception):
+            return error
+        now_ms = self._replay.session._now_ms()
+        if call.is_undo:
+            failed = UndoFailed(f"{call.name} raised {error_text(error)} ({call.site.where})")
+            # An error that says when to try again would never raise an alert.
+            failed.__context__ = error
+            if retry_after_s(error, now_ms) is None:
+                failed.__cause__ = error
+            return failed
+        if self._replay.is_cleaning and not (call.site.cleans_up or call.check):
+            text = "agent %s: its clean-up has repeated %s, which raised %s"
+            log.warning(text, self._replay.session.agent_id, call.name, Content(error_text(error)))
+            self._journal.put(call.name, (tries := self._journal.get(call.name)) + 1)
+            return Suspension(call.site.where, (), now_ms + 500 * 2**tries)
+        return error
+
+    async def _settle(self, call: PlannedCall, intent: RecordedEffect | None) -> None:
+        """Find out whether an interrupted call was made."""
+        replay, writer = self._replay, self._replay.writer
+        if intent is not None:
+            if (id_ := writer.id_of(intent)) in writer.local.running:
+                raise Unavailable(f"{call.name} is still running on the thread of an earlier step")
+            if writer.local.get(id_) is not None:
+                writer.mine.unsent.add(id_)
+                await replay.write(lambda *_: None)
+                return
+        if call.check is None:
+            error = unknown_effects(replay.session.agent_id, [intent] if intent else [])
+            raise EffectUnknown(
+                f"{error}; check= at {call.site.where} can decide it", error.effects
+            )
+        check = partial(call.check, *call.bound.args, **call.bound.keywords)
+        result = await self._invoke(replace(call, bound=check, raises=()), None)
+        if result is False:
+            raise ConfigError(
+                f"{call.site.where}: the check of {call.name} returned False; return None if the "
+                "call was not made, and otherwise its result"
+            )
+        if result is not None:
+            await replay.write(self._recording(call.name, _stored(call, result), intent))
+            replay.note_progress()
+        elif intent is not None:
+            await replay.write(lambda entries, _: entries.withdraw(intent))
+        else:
+            self._journal.put(call.name, 0)
+
+    def _recording(
+        self, name: str, result: Any, intent: RecordedEffect | None = None
+    ) -> Callable[[LedgerEntries, StateView], None]:
+        """The edit that records a result which no block of an effect has got."""
+        writer, journal = self._replay.writer, self._journal
+
+        def record(entries: LedgerEntries, _: StateView) -> None:
+            (epoch, version), now_ms = writer.token, self._replay.stamp()
+            place: dict[str, Any] = {"key": journal.key(name), "step": journal.turn, "name": name}
+            begun = intent or RecordedEffect(**place, epoch=epoch, version=version, began_at=now_ms)
+            made = replace(begun, ended_at=now_ms, result=result)
+            entries.put(made, None if intent else StepCall(entries.rounds.current, True))
+            writer.schedule_expiry(entries, made)
+
+        return record
+
+    def value(self, site: CallSite, what: str, draw: Callable[[], Any]) -> Any:
+        """A recorded value. It is in the ledger, since it identifies calls after a restore."""
+        replay, journal = self._replay, self._journal
+        replay.records += 1
+        journal.reach(name := journal.numbered(f"ctx.{what}~"))
+        if (found := journal.call(name)) is not None:
+            return found.result
+        if not (replay.branches.is_parallel or replay.is_cleaning):
+            replay.check_reached(f"ctx.{what}()", site)
+        replay.check_limit(site)
+        journal.edit(self._recording(name, value := draw()))
+        return value
+
+    async def _make(self, call: PlannedCall) -> None:
+        replay, journal, session = self._replay, self._journal, self._replay.session
+        check_arguments(call.bound)
+        edit = journal.write if journal.is_urgent or not call.idempotent else None
+        block = session, call.name, call.idempotent, call.types, edit, replay.stamp
+        effect = (AsyncTurnEffect if replay.is_async else TurnEffect)(*block)
+        # A crash must not lose a result on which this call relies. An intent proves that.
+        flushes = call.idempotent and (self._has_unconfirmed or replay.branches.is_parallel)
+        try:
+            if isinstance(effect, AsyncTurnEffect):
+                async with effect:
+                    if flushes and not session._flight.calm():
+                        await session._flush_async()
+                    await effect.run(self._invoke, call, effect)
+            else:
+                with effect:
+                    if flushes and not session._flight.calm():
+                        session.flush()
+                    effect.run(_call_plain, call, effect)
+        except EffectUnknown as error:
+            if [each.key for each in error.effects] != [journal.key(call.name)]:
+                raise
+            return  # a restore has led to a turn whose records are gone, so `check` decides
+        self._has_unconfirmed = True
+        replay.note_progress()
+
+    async def _invoke(self, call: PlannedCall, effect: TurnBlock | None) -> Any:
+        if not self._replay.is_async:
+            return _call_plain(call, effect)
+        running_call.set(call.name)  # this task ends with the call
+        try:
+            if inspect.iscoroutinefunction(call.bound):
+                return await call.bound()
+            result = await asyncio.to_thread(_call_plain, call, effect, may_await=True)
+            return await result if inspect.isawaitable(result) else result
+        except call.raises as error:
+            return _as_refusal(call, error)
+
+    def _result(self, call: PlannedCall, found: RecordedEffect) -> Any:
+        """Also the first run reads the record, so that it gets what a replay gets."""
+        where = f"{call.site.where}: {found.key}"
+        if call.is_undo:
+            return None
+        if found.lost is not None:
+            text = f"{where} was made, but its result was not stored ({found.lost})"
+            self._replay.stop(ChangeRejected(f"{text}; set one with `headwater effects confirm`"))
+        if not is_refusal(result := found.result):
+            try:
+                return call.types.strict().load(result)
+            except CodeMismatch as problem:
+                advice = "annotate what the called function returns, or pass result_type="
+                self._replay.stop(CodeMismatch(f"{where}: {problem}; {advice}"))
+        if (error := _load_refusal(call, result)) is None:
+            self._replay.stop(CodeMismatch(f"{where} raised {result[REFUSAL]}; name it in raises="))
+        self._refusals.append(error)
+        raise error
+
+
+def _call_plain(call: PlannedCall, effect: TurnBlock | None, *, may_await: bool = False) -> Any:
+    token = running_call.set(call.name)
+    try:
+        with effect.on_thread() if effect else nullcontext():
+            try:
+                result = call.bound()
+            except call.raises as error:
+                result = _as_refusal(call, error)
+            if not inspect.isawaitable(result):
+                if effect is not None:
+                    effect.end_if_abandoned(result)
+            elif not may_await:
+                raise ConfigError(f"{call.name} returned an awaitable, so its agent must be async")
+            return result
+    finally:
+        running_call.reset(token)
+
+
+def _stored(call: PlannedCall, result: Any) -> Any:
+    with suppress(TypeError):
+        return stored_result(call.types, call.name, result)[0]
+    return stored_result(Types.any(), call.name, result)[0]
+
+
+def _as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
+    if any(isinstance(each, EffectUnknown | SessionClosed) for each in causes_of(error)):
+        raise error  # even under `raises=Exception`: it is about the step
+    declared = next(each for each in call.raises if isinstance(error, each))
+    return {REFUSAL: declared.__name__, "text": error_text(error), "error": dump_error(error)}
+
+
+def _load_refusal(call: PlannedCall, result: dict[str, Any]) -> Exception | None:
+    text = result["error"] or dump_error(Exception()) or ""
+    if isinstance(error := load_error(text), call.raises):
+        return error
+    # Its class has moved to another module, or is defined anew in each run.
+    named = (each for each in call.raises if each.__name__ == result[REFUSAL])
+    return next((load_error(text, as_class=each) for each in named), None)

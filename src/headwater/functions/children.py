@@ -1,0 +1,146 @@
+"""A function's children: ``ctx.spawn`` and ``ctx.gather``."""
+
+from __future__ import annotations
+
+from functools import partial
+from types import GenericAlias
+from typing import Any
+
+from headwater.client import Client
+from headwater.config.levels import EVENTUAL
+from headwater.errors import AgentFailed, CodeMismatch
+from headwater.functions.messages import TurnWaits
+from headwater.functions.replay import Replay, Suspension
+from headwater.functions.sites import CallSite
+from headwater.recovery.bulk import look_many
+from headwater.state.ids import prefixed_id
+from headwater.state.journal import RECORDS, REPORTS, WAITS_AT
+from headwater.state.life import CHILDREN, Failed, KindLike, as_labels, outcome_of, wait_of
+from headwater.state.reports import AWAITED, USUAL_TOPIC
+from headwater.state.runtime import runtime_of
+from headwater.state.spawns import report_key
+from headwater.state.types import Stored
+from headwater.state.values import unpack
+
+_LATE = "it did not finish in time"
+_POLL_MS = 10_000
+"""How often a fork looks at the original's children, which do not report to it."""
+
+
+class TurnChildren:
+    """A child's outcome is a note of the turn that took its report: its value and its error."""
+
+    def __init__(self, replay: Replay, waits: TurnWaits, client: Client) -> None:
+        self._replay, self._journal, self._session = replay, replay.journal, replay.session
+        self._waits, self._client = waits, client
+        self._types = replay.session._types
+        self._kinds: set[KindLike] = set()
+        self._unstarted: set[str] = set()
+
+    async def spawn(self, site: CallSite, name: str, kind: KindLike, task: Any, labels: Any) -> str:
+        """See ``ctx.spawn``. A restored turn gets the same id, and so no second child."""
+        replay, journal = self._replay, self._journal
+        replay.records += 1
+        if kind not in self._kinds:  # another node may host it
+            self._kinds.add(kind)
+            named = GenericAlias(tuple, tuple(getattr(kind, "types", ())))
+            self._types = self._types.including(named)
+        if (recorded := journal.reach(name)) is not None:
+            return str(recorded)
+        if replay.is_cleaning:
+            await replay.cancel()
+        await replay.admit(name, site)
+        replay.check_limit(site)
+        child = prefixed_id("", f"{self._session.agent_id}/{journal.turn}/{name}")
+        stored, labels = Stored(self._types.store(task, ("task",))[0]), as_labels(labels)
+
+        def start(_: object, state: Any) -> None:
+            state.spawn(child, kind=kind, task=stored, labels=labels)
+
+        journal.put(name, child, RECORDS)
+        journal.edit(start)
+        self._unstarted.add(child)
+        return child
+
+    async def gather(
+        self, site: CallSite, name: str, children: list[str], timeout: Any, cancel_rest: bool
+    ) -> list[Any]:
+        """See ``ctx.gather``."""
+        if "over" not in (record := await self._waits.open(name, site, timeout)):
+            late = await self._collect(site, children, record, cancel_rest)
+            record = self._waits.close(name, late)
+        late_ones, types = set(record["over"]), self._types.strict()
+        try:
+            found = ((None, _LATE) if c in late_ones else self._outcome(c) for c in children)
+            return [
+                types.load(value) if error is None else _failed(child, error)
+                for child, (value, error) in zip(children, found, strict=True)
+            ]
+        except CodeMismatch as problem:
+            self._replay.stop(CodeMismatch(f"{site.where}: {problem}; name it in types="))
+
+    def _outcome(self, child: str) -> Any:
+        return self._journal.get(f"outcome of {child}")
+
+    async def _collect(
+        self, site: CallSite, children: list[str], record: dict[str, Any], cancel_rest: bool
+    ) -> list[str]:
+        """Wait for the outcomes. Returns the children that are too late."""
+        replay, is_due = self._replay, self._waits.is_due(record)
+        if is_due:  # the change starts the new children, so that they can be cancelled
+            await replay.blocking(partial(replay.writer.write, self._journal.write, EVENTUAL))
+            await replay.blocking(self._session._sync_inbox)
+        self.take_reports()
+        runtime = runtime_of(self._session._document)
+        coming = {*runtime.get(AWAITED, ()), *(self._unstarted - runtime.get(CHILDREN, {}).keys())}
+        missing = [each for each in dict.fromkeys(children) if self._outcome(each) is None]
+        own = [each for each in missing if each in coming]
+        others = await self._read([each for each in missing if each not in coming])
+        if (own or others) and not is_due:
+            times = [record["until"], self._session._now_ms() + _POLL_MS if others else None]
+            until = min(filter(None, times), default=None)
+            replay.stop(Suspension(site.where, (USUAL_TOPIC,), until, reports=len(own)))
+        if own and cancel_rest:
+            cancelled = set(await replay.blocking(partial(self._client.cancel, *own, reason=_LATE)))
+            await self._read([each for each in own if each not in cancelled])  # they came first
+        return [each for each in missing if self._outcome(each) is None]
+
+    async def _read(self, children: list[str]) -> list[str]:
+        """Read the outcomes of agents whose reports will not come. Returns the unfinished ones."""
+        if not children:
+            return []
+        recovery = self._session._context.recovery
+        for found in await self._replay.blocking(lambda: list(look_many(recovery, children))):
+            if isinstance(found, Failed):
+                self._replay.stop(found.error)
+            ended = outcome_of(found.agent.document)
+            if outcome := ended if found.head.exists else (None, "it was deleted"):
+                self._journal.put(f"outcome of {found.agent_id}", list(outcome[:2]))
+        return [each for each in children if self._outcome(each) is None]
+
+    def take_reports(self, *, keep: bool = True) -> int:
+        """Take all reports, so that none stays in the inbox. Returns their number."""
+        if not runtime_of(self._session._document).get(AWAITED):
+            return 0
+        for message in (reports := list(self._journal.unread([USUAL_TOPIC]))):
+            self._journal.take(message)
+            if keep and (message.key or "").startswith(report_key(message.sender)):
+                report = unpack(message.payload)
+                self._journal.put(
+                    f"outcome of {message.sender}", [report["value"], report["error"]]
+                )
+        return len(reports)
+
+    def keep_waiting(self) -> Suspension | None:
+        """The stored wait, if new reports cannot end it. A replay for each would be quadratic."""
+        stored, wait = self._journal.stored, wait_of(self._session._document)
+        if wait is None or REPORTS not in stored or self._waits.is_due({"until": wait.due_at}):
+            return None
+        if not 0 < (left := stored[REPORTS] - self.take_reports()) < stored[REPORTS]:
+            return None
+        return Suspension(stored[WAITS_AT], (USUAL_TOPIC,), wait.due_at, reports=left)
+
+
+def _failed(child: str, reason: str) -> Failed:
+    is_late = reason == f"it was cancelled: {_LATE}"  # by an attempt that was interrupted
+    return Failed(agent_id=child, error=AgentFailed(child, _LATE if is_late else reason))

@@ -1,0 +1,378 @@
+"""``ctx``: all that a function can do. The two forms differ only in what has to be awaited."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, ParamSpec, Self, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
+from uuid import UUID, uuid4
+
+from headwater.agent.call_inputs import digest_of
+from headwater.client import Client
+from headwater.config.convert import DurationLike, as_switch
+from headwater.config.levels import WEAK
+from headwater.errors import ConfigError, describe
+from headwater.functions.journal import UNDO
+from headwater.functions.replay import at_once
+from headwater.functions.sagas import SagaScope
+from headwater.functions.signatures import label_of
+from headwater.functions.sites import CallSite
+from headwater.functions.turn import FunctionTurn
+from headwater.state.ids import IdLike
+from headwater.state.inbox import Message, as_topics
+from headwater.state.life import KindLike, LabelsLike, kind_name
+from headwater.state.reports import USUAL_TOPIC
+from headwater.threads import current_caller
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+_Later = Coroutine[Any, Any, T]
+_Time = DurationLike | datetime
+_Key = IdLike | int | None
+
+
+class CallOptions(TypedDict, total=False):
+    """See :meth:`FunctionContext.run`."""
+
+    key: _Key
+    idempotent: bool
+    raises: type[Exception] | tuple[type[Exception], ...]
+    check: Callable[..., object] | None
+    result_type: Any
+
+
+class AskOptions(TypedDict, total=False):
+    """See :meth:`FunctionContext.ask`."""
+
+    timeout: _Time | None
+    default: Any
+    answer_type: Any
+    key: _Key
+
+
+class Saga:
+    """The block of ``ctx.saga()``. If it does not complete, its undo calls run in reverse."""
+
+    def __init__(self, turn: FunctionTurn) -> None:
+        self._turn = turn
+        self._scope: SagaScope | None = None
+
+    @overload
+    def undo(self, call: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs) -> None: ...
+    @overload
+    def undo(
+        self, call: Callable[[*Ts], object], /, *args: *Ts, **options: Unpack[CallOptions]
+    ) -> None: ...
+    def undo(self, call: Any, /, *args: Any, **options: Any) -> None:  # type: ignore[misc]
+        """Register the call that undoes the previous one, with the options of ``ctx.run``. It is
+        retried until it returns, or raises a class in ``raises``.
+        """
+        turn = self._turn
+        site = turn.site(sys._getframe(1))._replace(in_handler=True)
+        turn.sagas.register(self._scope, turn.calls.plan(site, call, args, options, UNDO))
+
+    def __enter__(self) -> Self:
+        if self._turn.replay.is_async:
+            raise ConfigError("in an async function, write `async with ctx.saga()`")
+        return at_once(self.__aenter__())
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        at_once(self.__aexit__(kind, error, trace))
+
+    async def __aenter__(self) -> Self:
+        self._scope = self._turn.sagas.enter()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        assert self._scope is not None
+        await self._turn.sagas.leave(self._scope, error)
+
+
+class BaseFunctionContext:
+    """The operations that are never awaited, and the implementation of the others."""
+
+    __slots__ = ("_turn",)
+
+    def __init__(self, turn: FunctionTurn) -> None:
+        self._turn = turn
+
+    @property
+    def agent_id(self) -> str:
+        """The agent."""
+        return self._turn.replay.session.agent_id
+
+    @property
+    def hw(self) -> Client:
+        """The node's connection. Use it in a call: ``ctx.run(ctx.hw.status, "order-7")``."""
+        return self._turn.client
+
+    @property
+    def messages(self) -> list[Any]:
+        """A copy of ``state.messages``, which is stored when the function returns."""
+        return cast("list[Any]", self._turn.messages)
+
+    @messages.setter
+    def messages(self, value: list[Any]) -> None:
+        self._turn.messages = value
+
+    @property
+    def data(self) -> dict[Any, Any]:
+        """The same for ``state.data``. The keys ``interrupts`` and ``stream`` are reserved."""
+        return cast("dict[Any, Any]", self._turn.data)
+
+    @data.setter
+    def data(self, value: dict[Any, Any]) -> None:
+        self._turn.data = value
+
+    def now(self) -> datetime:
+        """The time in UTC at which the turn first came to this line."""
+        now_ms = self._turn.calls.value(self._site(), "now", self._turn.replay.session._now_ms)
+        return datetime.fromtimestamp(now_ms / 1000, UTC)
+
+    def uuid(self) -> UUID:
+        """A recorded random UUID, for example for a supplier's idempotency key."""
+        return cast("UUID", self._turn.calls.value(self._site(), "uuid", uuid4))
+
+    def random(self) -> float:
+        """A recorded random number, from 0 to below 1."""
+        return float(self._turn.calls.value(self._site(), "random", random.random))
+
+    def since(self, change: str) -> bool:
+        """Whether to run code that a deploy has added: False in a turn that had passed this line
+        before. The answer for one name stays the same throughout a turn.
+        """
+        self._site()
+        journal, name = self._turn.replay.journal, f"since {label_of(change, 'change')}"
+        if journal.get(name) is None:
+            if current_caller() is not self._turn.replay.main:
+                raise ConfigError(f"call ctx.since({change!r}) before the parallel tasks begin")
+            journal.put(name, not (journal.unreached or journal.optional))
+        return bool(journal.get(name))
+
+    def saga(self) -> Saga:
+        """A ``with`` or ``async with`` block whose calls are undone unless all of it completes."""
+        return Saga(self._turn)
+
+    def reply(self, message: Message, value: Any = None) -> None:
+        """Answer the ``hw.call`` that sent a message of this turn; ``Failed(reason)`` makes it
+        raise. The reply is stored before the next call or wait, or with the return.
+        """
+        self._site()
+        if not isinstance(message, Message):
+            raise ConfigError(f"expected the result of ctx.receive(), not {describe(message)}")
+        self._turn.waits.reply(message, value)
+
+    def _site(self, depth: int = 2) -> CallSite:
+        return self._turn.site(sys._getframe(depth))
+
+    def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
+        turn, site = self._turn, self._site(3)
+        return turn.start(site, partial(turn.sagas.run, turn.calls.plan(site, call, args, options)))
+
+    def _sleep(self, until: _Time) -> Any:
+        site = self._site(3)
+        return self._turn.start(site, partial(self._turn.waits.sleep, site, until), is_wait=True)
+
+    def _receive(self, topics: Iterable[str], timeout: _Time | None) -> Any:
+        site = self._site(3)
+        work = partial(self._turn.waits.receive, site, _topics(topics) or ("*",), timeout)
+        return self._turn.start(site, work, is_wait=True)
+
+    def _ask(
+        self,
+        topic: str,
+        question: Any,
+        *,
+        timeout: _Time | None = None,
+        default: Any = None,
+        answer_type: Any = object,
+        key: _Key = None,
+    ) -> Any:
+        turn, site = self._turn, self._site(3)
+        if len(topics := _topics([topic])) != 1 or topics == ("*",):
+            raise ConfigError(f"a question has one topic, not {describe(topic)}")
+        isinstance(None, answer_type)  # raises now, and not when the answer comes
+        name = turn.calls.name(f"ask({topics[0]})#", digest_of(question), key)
+
+        async def ask() -> Any:
+            answer = await turn.waits.ask(site, name, topics[0], question, timeout, answer_type)
+            return default if answer is None else answer.payload
+
+        return turn.start(site, ask, is_wait=True)
+
+    def _spawn(self, kind: KindLike, task: Any, labels: LabelsLike | None, key: _Key) -> Any:
+        turn, site = self._turn, self._site(3)
+        name = turn.calls.name(f"{label_of(kind_name(kind))}-", digest_of(task), key)
+        return turn.start(site, partial(turn.children.spawn, site, name, kind, task, labels))
+
+    def _gather(self, children: Iterable[str], timeout: _Time | None, cancel_rest: bool) -> Any:
+        ids: list[Any] = [None] if isinstance(children, str) else list(children)
+        turn, site = self._turn, self._site(3)
+        if not all(isinstance(each, str) for each in ids):
+            raise ConfigError(
+                "ctx.gather() takes a list of the ids that ctx.spawn() returns; in an async "
+                "function, await each spawn. For calls, use asyncio.gather()"
+            )
+        name = turn.calls.name("gather#", digest_of(sorted(ids)), None)
+        cancels = as_switch(cancel_rest, "cancel_rest")
+        work = partial(turn.children.gather, site, name, ids, timeout, cancels)
+        return turn.start(site, work, is_wait=True)
+
+    def _stream(self, text: str | None) -> None:
+        if text and self._turn.may_stream(text):
+            with self._turn.replay.session.change(level=WEAK) as state:
+                self._turn.add_draft(text, state)
+
+
+class FunctionContext(BaseFunctionContext):
+    """The first argument of a plain :func:`function`."""
+
+    __slots__ = ()
+
+    @overload
+    def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
+    @overload
+    def run(self, call: Callable[[*Ts], T], /, *args: *Ts, **options: Unpack[CallOptions]) -> T: ...
+    def run(self, call: Any, /, *args: Any, **options: Any) -> Any:  # type: ignore[misc]
+        """Make a call once, and return its recorded result. The call must not change its arguments.
+
+        The exception classes in ``raises`` mean that the call did nothing: they are recorded, and
+        raised here. Any other error fails the step. An ``idempotent`` call is then repeated. For
+        any other, ``check`` gets the same arguments, and returns the call's result, or None if it
+        was not made and can no longer take effect. Without ``check``, the agent stops for a person.
+
+        The function's name and arguments identify the call; ``key`` replaces the arguments.
+        ``result_type`` names the classes in a result that has no annotation. Other keywords go to
+        the call. To pass both under a type checker, use ``functools.partial``.
+        """
+        return self._run(call, args, options)
+
+    def sleep(self, until: _Time) -> None:
+        """Wait for a duration or until a time. The agent holds no thread meanwhile."""
+        self._sleep(until)
+
+    @overload
+    def receive(self, *topics: str, timeout: None = None) -> Message: ...
+    @overload
+    def receive(self, *topics: str, timeout: _Time) -> Message | None: ...
+    def receive(self, *topics: str, timeout: _Time | None = None) -> Any:
+        """Wait for the next message of these topics (none: of any). Returns None after ``timeout``.
+        Testing the message for truth raises :class:`ConfigError`.
+        """
+        return self._receive(topics, timeout)
+
+    def ask(self, topic: str, question: Any = None, **options: Unpack[AskOptions]) -> Any:
+        """Show a question in ``data["interrupts"]``, and return the payload of its answer, or
+        ``default`` after ``timeout``. The answer's topic is ``topic`` or the question's id.
+
+        A message that was sent before the question is refused, and so is a payload that is no
+        instance of ``answer_type``. With a ``key``, a deploy may change the question.
+        """
+        return self._ask(topic, question, **options)
+
+    def spawn(
+        self,
+        kind: KindLike,
+        task: Any = None,
+        *,
+        labels: LabelsLike | None = None,
+        key: _Key = None,
+    ) -> str:
+        """Start a child before the next call or wait, and return its id. The id stays in the
+        parent's state, since erasure needs it. With a ``key``, a deploy may change the task.
+        """
+        return str(self._spawn(kind, task, labels, key))
+
+    def gather(
+        self, children: Iterable[str], *, timeout: _Time | None = None, cancel_rest: bool = False
+    ) -> list[Any]:
+        """Wait for children. Returns the result of each, or a :class:`Failed` if it has failed or
+        has not finished by ``timeout``. Late children continue, unless you pass ``cancel_rest``.
+        """
+        return list(self._gather(children, timeout, cancel_rest))
+
+    def stream(self, text: str | None) -> None:
+        """Append text to the running call's draft in ``data["stream"]``, until the turn ends."""
+        self._stream(text)
+
+
+class AsyncFunctionContext(BaseFunctionContext):
+    """The first argument of an async :func:`function`; see :class:`FunctionContext`."""
+
+    __slots__ = ()
+
+    @overload
+    def run(
+        self, call: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> _Later[T]: ...
+    @overload
+    def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> _Later[T]: ...
+    @overload
+    def run(
+        self, call: Callable[[*Ts], Awaitable[T]], /, *args: *Ts, **options: Unpack[CallOptions]
+    ) -> _Later[T]: ...
+    @overload
+    def run(
+        self, call: Callable[[*Ts], T], /, *args: *Ts, **options: Unpack[CallOptions]
+    ) -> _Later[T]: ...
+    def run(self, call: Any, /, *args: Any, **options: Any) -> _Later[Any]:  # type: ignore[misc]
+        """Make a call once. A plain function runs on a thread. Cancelling the caller's task does
+        not interrupt a call, so put any timeout inside of it.
+        """
+        return cast("_Later[Any]", self._run(call, args, options))
+
+    def sleep(self, until: _Time) -> _Later[None]:
+        """Wait for a duration or until a time."""
+        return cast("_Later[None]", self._sleep(until))
+
+    @overload
+    def receive(self, *topics: str, timeout: None = None) -> _Later[Message]: ...
+    @overload
+    def receive(self, *topics: str, timeout: _Time) -> _Later[Message | None]: ...
+    def receive(self, *topics: str, timeout: _Time | None = None) -> _Later[Any]:
+        """Wait for the next message."""
+        return cast("_Later[Any]", self._receive(topics, timeout))
+
+    def ask(self, topic: str, question: Any = None, **options: Unpack[AskOptions]) -> _Later[Any]:
+        """Show a question, and return its answer."""
+        return cast("_Later[Any]", self._ask(topic, question, **options))
+
+    def spawn(
+        self,
+        kind: KindLike,
+        task: Any = None,
+        *,
+        labels: LabelsLike | None = None,
+        key: _Key = None,
+    ) -> _Later[str]:
+        """Start a child."""
+        return cast("_Later[str]", self._spawn(kind, task, labels, key))
+
+    def gather(
+        self, children: Iterable[str], *, timeout: _Time | None = None, cancel_rest: bool = False
+    ) -> _Later[list[Any]]:
+        """Wait for children."""
+        return cast("_Later[list[Any]]", self._gather(children, timeout, cancel_rest))
+
+    def stream(self, text: str | None) -> Awaitable[None]:
+        """Append text to the running call's draft. A plain call on a thread needs no ``await``."""
+        if asyncio._get_running_loop() is None:
+            self._stream(text)
+            return cast("Awaitable[None]", None)
+        return self._stream_async(text)
+
+    async def _stream_async(self, text: str | None) -> None:
+        if text and self._turn.may_stream(text):
+            async with self._turn.replay.session.change(level=WEAK) as state:
+                self._turn.add_draft(text, state)
+
+
+def _topics(topics: Iterable[Any]) -> tuple[str, ...]:
+    if USUAL_TOPIC in (names := as_topics(topics)):
+        raise ConfigError(f"the topic {USUAL_TOPIC!r} has children's reports; use ctx.gather()")
+    return tuple(sorted(names))

@@ -1,0 +1,172 @@
+"""One run's view of what its turn has recorded, and the edits that wait for the next change."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from headwater.agent.ledger_writer import LedgerEdit
+from headwater.agent.session import Session
+from headwater.errors import CodeMismatch
+from headwater.state.draft import StateView
+from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.state.journal import (
+    DETOUR,
+    ERRORS,
+    JOURNAL,
+    LATER,
+    NOTES,
+    RECORDS,
+    REPORTS,
+    WAITS_AT,
+    is_function,
+    journal_of,
+)
+from headwater.state.ledger import LedgerEntries, RecordedEffect
+from headwater.state.life import CLEANS
+from headwater.state.replies import CALLER
+from headwater.state.runtime import UNDOES, runtime_of, set_runtime
+from headwater.state.types import Stored
+
+QUESTIONS, STREAM = "interrupts", "stream"
+"""The keys in ``state.data`` that a function shares with hosted graphs."""
+UNDO = "undo:"
+"""Begins the name of an undo call."""
+
+
+class TurnJournal:
+    """A name identifies a record within its turn. Values are in their stored forms."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.turn: int = session._document["step"]
+        self.unreached: dict[str, RecordedEffect | None] = {}
+        """The waits, children and calls that this run must come to before anything new happens."""
+        self.optional: set[str] = set()
+        """The calls that it may skip, unless it makes a new one, which might be the same again."""
+        self.undone: set[str] = set()
+        """The registered undo calls that were made. Their saga must not continue or succeed."""
+        self.spare: set[str] = set()
+        """All recorded calls that it has not come to."""
+        self.last_ms = 0
+        self._counts: Counter[str] = Counter()
+        self._new: dict[str, dict[str, Any]] = {RECORDS: {}, NOTES: {}}
+        self._edits: list[LedgerEdit] = []
+        self._taken: dict[int, StoredMessage] = {}
+        self._is_urgent = False
+
+    @property
+    def stored(self) -> Mapping[str, Any]:
+        """The journal, without the edits that wait."""
+        return journal_of(self._session._document)
+
+    def load(self) -> None:
+        """Find what the run has to come to."""
+        entries, later = self._session._peek_ledger()[0], set(self.stored.get(LATER, ()))
+        if not is_function(self._session._document):
+            _check_unused(entries)
+        self.unreached = dict.fromkeys(self.stored.get(RECORDS, ()))
+        for effect in (each for each in entries.keyless() if each.step == self.turn):
+            name, is_nested, _ = effect.name.partition("/")
+            self.last_ms = max(self.last_ms, effect.ended_at or effect.began_at)
+            self.spare.add(name)
+            if entries.call_of(effect).idempotent or (
+                effect.key in later and DETOUR in self.stored
+            ):
+                continue
+            if is_nested or effect.key in later:
+                self.optional.add(name)
+            else:
+                self.unreached[name] = effect
+
+    def numbered(self, name: str) -> str:
+        """A name with the count of its uses in this run."""
+        self._counts[name] += 1
+        return f"{name}.{self._counts[name]}"
+
+    def reach(self, name: str) -> Any:
+        """The run has come to a name. Returns its record, if it is a wait or a child."""
+        self.unreached.pop(name, None)
+        self.optional.discard(name)
+        self.undone.discard(name)
+        self.spare.discard(name)
+        return self.get(name, RECORDS)
+
+    def key(self, name: str) -> str:
+        """A call's key in the ledger."""
+        return f"{name}@{self.turn}"
+
+    def call(self, name: str) -> RecordedEffect | None:
+        """A call as the ledger has it."""
+        return self._session._peek_ledger()[0].get(self.key(name))
+
+    def get(self, name: str, part: str = NOTES) -> Any:
+        """A note or a record; None if there is none."""
+        new = self._new[part]
+        return new[name] if name in new else self.stored.get(part, {}).get(name)
+
+    def put(self, name: str, value: Any, part: str = NOTES, *, is_urgent: bool = True) -> None:
+        """Set one. Unless it ``is_urgent``, an idempotent call does not wait for its change."""
+        if value != self.get(name, part):
+            self._new[part][name] = value
+            self._is_urgent |= is_urgent
+
+    def set_entry(self, name: str, value: Any) -> None:
+        """Set an entry of the journal itself."""
+        self.edit(lambda _, state: state.tool_contexts[JOURNAL].update({name: value}))
+
+    def edit(self, edit: LedgerEdit) -> None:
+        """Add anything else to the next change."""
+        self._edits.append(edit)
+        self._is_urgent = True
+
+    def pass_wait(self) -> None:
+        """A wait has ended. After a restore, it may have ended differently than before."""
+        if LATER in self.stored and DETOUR not in self.stored:
+            self.optional.clear()
+            self.set_entry(DETOUR, True)
+
+    def unread(self, topics: Sequence[str]) -> Iterator[StoredMessage]:
+        """The messages of some topics that neither the state nor this run has taken."""
+        cursor = InboxCursor.of(runtime_of(self._session._document))
+        found = cursor.select(self._session._inbox.messages(), topics)
+        return (each for each in found if each.id not in self._taken)
+
+    def take(self, message: StoredMessage) -> None:
+        """Take a message with the next change. Its caller waits for a reply."""
+        self._taken[message.id] = message
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether even an idempotent call must wait for :meth:`write`."""
+        return self._is_urgent or UNDOES not in runtime_of(self._session._document)
+
+    def write(self, entries: LedgerEntries, state: StateView) -> None:
+        """Put all edits into a draft. If that does not count, the run ends."""
+        for mark in sorted({CLEANS, UNDOES} - runtime_of(self._session._document).keys()):
+            set_runtime(state._recorder, mark, True)
+        journal = state.tool_contexts.setdefault(JOURNAL, {})
+        journal.setdefault(RECORDS, {})
+        for part, new in self._new.items():
+            for name, value in new.items():
+                journal.setdefault(part, {})[name] = Stored(value)
+            new.clear()
+        for name in (WAITS_AT, REPORTS, ERRORS):
+            journal.pop(name, None)
+        state.data.pop(QUESTIONS, None)
+        taken, edits = list(self._taken.values()), self._edits
+        self._taken, self._edits, self._is_urgent = {}, [], False
+        for message in state.inbox._take_these(taken) if taken else ():
+            if message.sender == CALLER:
+                state.inbox.defer(message)
+        for edit in edits:
+            edit(entries, state)
+
+
+def _check_unused(entries: LedgerEntries) -> None:
+    if made := [each.key for each in entries.effects() if not entries.call_of(each).idempotent]:
+        raise CodeMismatch(
+            f"a class has made the effect {made[0]!r} for this agent, and a function would begin "
+            "from its first line; let the class finish it, and give the function another kind"
+        )

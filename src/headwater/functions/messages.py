@@ -1,0 +1,225 @@
+"""A function's waits for time, messages and answers, and its replies."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Iterable
+from dataclasses import fields
+from typing import Any
+
+from headwater.agent.steps import Wait
+from headwater.errors import ConfigError, TooLarge
+from headwater.functions.branches import pass_ticks
+from headwater.functions.replay import Replay, Suspension
+from headwater.functions.sites import CallSite
+from headwater.log.waits import INTERRUPT
+from headwater.state.draft import StateView
+from headwater.state.inbox import InboxCursor, Message, StoredMessage
+from headwater.state.journal import CLOSED, RECORDS
+from headwater.state.life import Failed
+from headwater.state.replies import CALLER, SHIFT
+from headwater.state.reports import USUAL_TOPIC
+from headwater.state.runtime import runtime_of
+from headwater.state.types import Stored, Types
+from headwater.state.values import unpack
+from headwater.text import Content
+from headwater.threads import current_caller
+
+log = logging.getLogger("headwater.node")
+
+_QUESTION = "headwater.question-"
+_MOST_CLOSED = 3
+_NOT_ASKED = "the question was answered before, or is not being asked"
+_NO_REPLY = Failed("the turn ended without ctx.reply()")
+
+
+class ReceivedMessage(Message):
+    """A message that is neither true nor false, so that a "no" cannot pass for an approval."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        raise ConfigError(
+            "a message is neither true nor false: test `message is None` for a timeout, and "
+            "`message.payload` for what it says. For an approval, use ctx.ask()"
+        )
+
+
+class TurnWaits:
+    """A wait's record has its deadline as ``until``, and ``over`` once it has ended."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay, self._journal, self._session = replay, replay.journal, replay.session
+        self._callers: dict[int, int | None] = {}
+        """For each call without a reply: its own id, or that of the answer that gets the reply."""
+        self._answers: list[int] = []
+        """The calls that have answered a question."""
+        self.closed: list[str] = list(self._journal.stored.get(CLOSED, ()))
+
+    async def open(self, name: str, site: CallSite, timeout: Any) -> dict[str, Any]:
+        """The record of a wait. A new or open one raises `Cancelled` in a clean-up."""
+        replay = self._replay
+        if current_caller() is not replay.main:
+            raise ConfigError(
+                "only the function's own task can wait: pass timeout= instead of using "
+                "asyncio.wait_for, and use children for parallel waits"
+            )
+        replay.records += 1
+        record: dict[str, Any] = self._journal.reach(name) or {}
+        if "over" in record:
+            await replay.branches.drain()
+            return record
+        if replay.is_cleaning:
+            await replay.cancel()
+        await pass_ticks(2 * replay.is_async)  # a task that was just created makes its first call
+        await replay.admit(name, site)
+        await replay.branches.settle()
+        replay.check()
+        replay.check_limit(site)
+        if not record:
+            ends = {} if timeout is None else Wait(until=timeout)._entry()
+            after_ms = ends.get("after_ms")
+            until = ends.get("until") if after_ms is None else self._session._now_ms() + after_ms
+            self._journal.put(name, record := {"until": until}, RECORDS, is_urgent=False)
+        return record
+
+    def is_due(self, record: dict[str, Any]) -> bool:
+        """Whether a wait's time is over."""
+        return record["until"] is not None and record["until"] <= self._session._now_ms()
+
+    def close(self, name: str, over: Any, *, is_urgent: bool = True) -> dict[str, Any]:
+        """Record how a wait has ended."""
+        self._journal.put(name, record := {"over": over}, RECORDS, is_urgent=is_urgent)
+        return record
+
+    async def sleep(self, site: CallSite, until: Any) -> None:
+        """See ``ctx.sleep``."""
+        if until is None:
+            raise ConfigError("ctx.sleep() takes a duration or a time, not None")
+        record = await self.open(name := self._journal.numbered("sleep"), site, until)
+        if "over" not in record:
+            if not self.is_due(record):
+                self._replay.stop(Suspension(site.where, (), record["until"]))
+            self.close(name, None)
+
+    async def receive(self, site: CallSite, topics: tuple[str, ...], timeout: Any) -> Any:
+        """See ``ctx.receive``. A replay finds the same message, so its change can wait."""
+        name = self._journal.numbered(f"receive({','.join(topics)})")
+        if "over" not in (record := await self.open(name, site, timeout)):
+            wait = Suspension(site.where, topics, record["until"])
+            found = await self._next(wait, record, _is_for_function)
+            record = self.close(name, found, is_urgent=found is None)
+        if (message := self._load(record["over"])) is not None and message.sender == CALLER:
+            self._callers[message.id] = message.id
+        return message
+
+    async def ask(
+        self, site: CallSite, name: str, topic: str, value: Any, timeout: Any, expected: Any
+    ) -> Message | None:
+        """See ``ctx.ask``."""
+
+        def fits(answer: StoredMessage) -> bool:
+            if isinstance(self._session._types.load(unpack(answer.payload)), expected):
+                return True
+            self._refuse(
+                [answer], f"the answer must be a {getattr(expected, '__name__', expected)}"
+            )
+            return False
+
+        if "over" not in (record := await self.open(name, site, timeout)):
+            if "id" not in record:
+                await self._replay.blocking(self._session._sync_inbox)
+                self._refuse(self._journal.unread([topic]), "it was sent before the question")
+                record = {**record, "id": _QUESTION + secrets.token_hex(8)}
+                self._journal.put(name, record, RECORDS)
+            shown = {"id": record["id"], "topic": topic, "value": Types.any().store(value)[0]}
+            wait = Suspension(site.where, (topic, record["id"]), record["until"], shown)
+            record = self.close(name, await self._next(wait, record, fits))
+            self._refuse(self._journal.unread(wait.topics), _NOT_ASKED)
+            self.closed = [*self.closed, shown["id"]][-_MOST_CLOSED:]
+            self._journal.set_entry(CLOSED, self.closed)
+        if (answer := self._load(record["over"])) is not None and answer.sender == CALLER:
+            self._callers = dict.fromkeys(self._callers, answer.id)
+            self._answers.append(answer.id)
+        return answer
+
+    async def _next(
+        self, wait: Suspension, record: dict[str, Any], accepts: Callable[[StoredMessage], bool]
+    ) -> list[Any] | None:
+        """Take the message that ends a wait. Only the brokers can confirm that there is none."""
+        if is_due := self.is_due(record):
+            await self._replay.blocking(self._session._sync_inbox)
+        found = next(filter(accepts, self._journal.unread(wait.topics)), None)
+        if found is None and not is_due:
+            self._replay.stop(wait)
+        self._journal.pass_wait()
+        if found is None or (is_due and record["until"] < found.sent_at <= self._session._now_ms()):
+            return None
+        self._journal.take(found)
+        return [self._shown_id(found), *found[1:6]]
+
+    def _shown_id(self, message: StoredMessage) -> int:
+        return message.id + int(runtime_of(self._session._document).get(SHIFT, 0))
+
+    def _load(self, stored: list[Any] | None) -> Message | None:
+        if stored is None:
+            return None
+        message = InboxCursor.of(None).load(StoredMessage(*stored), self._session._types)
+        return ReceivedMessage(**{f.name: getattr(message, f.name) for f in fields(Message)})
+
+    def _refuse(self, answers: Iterable[StoredMessage], reason: str) -> None:
+        for each in list(answers):
+            text = "agent %s: an answer on %s was not used: %s"
+            log.warning(text, self._session.agent_id, Content(repr(each.topic)), reason)
+            self._journal.take(each)
+            if each.sender == CALLER:
+                self._send([self._shown_id(each)], Failed(f"the answer was not used: {reason}"))
+
+    def reply(self, message: Message, value: Any) -> None:
+        """See ``ctx.reply``."""
+        if (caller := self._callers.get(message.id)) is not None:
+            is_value = not isinstance(value, Failed)
+            stored = Stored(self._session._types.store(value, ("reply",))[0]) if is_value else value
+            self._send([caller], stored)
+
+    def _send(self, callers: Iterable[int | None], value: Any) -> None:
+        """A call that has its reply is no longer deferred, so a replay does not answer it again."""
+        if not (ids := sorted({each for each in callers if each is not None})):
+            return
+        self._callers = {own: to for own, to in self._callers.items() if to not in ids}
+        self._answers = [each for each in self._answers if each not in ids]
+
+        def send(_: object, state: StateView) -> None:
+            for each in ids:
+                try:
+                    state.inbox.reply(each, value)
+                except TooLarge as error:
+                    state.inbox.reply(each, Failed(error))
+
+        self._journal.edit(send)
+
+    def suspend(self, wait: Suspension) -> tuple[str, ...]:
+        """Reply to the callers that need not wait any longer. Returns the topics to wait for."""
+        self._refuse_late(wait.topics)
+        if wait.question is None:
+            self._send(set(self._answers) - set(self._callers.values()), None)
+            return *wait.topics, *self.closed
+        asking = Stored({"__interrupt__": [wait.question]})
+        self._send([*self._callers.values(), *self._answers], asking)
+        return *wait.topics, *self.closed, INTERRUPT
+
+    def end(self, result: Any, *, continues: bool) -> None:
+        """Reply to the callers that are left when the turn ends."""
+        self._refuse_late(())
+        self._send(self._callers.values(), _NO_REPLY if continues else result)
+        self._send(self._answers, None if continues else result)
+
+    def _refuse_late(self, wanted: tuple[str, ...]) -> None:
+        if self.closed:
+            answers = (m for m in self._journal.unread(()) if m.topic.startswith(_QUESTION))
+            self._refuse((each for each in answers if each.topic not in wanted), _NOT_ASKED)
+
+
+def _is_for_function(message: StoredMessage) -> bool:
+    return message.topic != USUAL_TOPIC and not message.topic.startswith(_QUESTION)

@@ -1,0 +1,183 @@
+"""One run of a function from its first line: what it may do next, and why it has to unwind.
+
+All operations are coroutines. In a plain function they block instead of yielding, so both forms
+share one implementation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from contextvars import ContextVar, copy_context
+from datetime import timedelta
+from typing import Any, NamedTuple, NoReturn, TypeVar
+
+from headwater.agent.ledger_writer import LedgerEdit
+from headwater.agent.session import Session
+from headwater.config.levels import EVENTUAL, Level
+from headwater.errors import CodeMismatch, ConfigError
+from headwater.functions.branches import Branches
+from headwater.functions.journal import TurnJournal
+from headwater.functions.sites import CallSite
+from headwater.node.agent_slot import AgentSlot
+from headwater.state.life import cancel_reason, is_cleaning
+from headwater.state.runtime import FAILING, runtime_of
+from headwater.threads import current_caller, in_thread
+
+T = TypeVar("T")
+
+MOST_RECORDS = 10_000
+_MOST_NAMED = 5
+
+cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=None)
+"""The task that has got `Cancelled`. The tasks that it starts afterwards are its handler's."""
+
+
+class Cancelled(BaseException):
+    """Raised in a function whose agent is cancelled, or fails as a child without attempts left.
+    From then on, only exception handlers and ``finally`` blocks make new calls.
+    """
+
+
+class Unwinding(BaseException):
+    """Ends a run of a function. `Replay.halt` says why, even if the function swallows this."""
+
+
+class Suspension(NamedTuple):
+    """A wait that is not over. ``until`` is in ms since 1970."""
+
+    where: str
+    topics: tuple[str, ...]
+    until: int | None
+    question: dict[str, Any] | None = None
+    reports: int = 0
+
+
+class Replay:
+    """The state that the operations of one run share."""
+
+    def __init__(self, session: Session, slot: AgentSlot | None, *, is_async: bool) -> None:
+        self.session, self.is_async = session, is_async
+        self.writer = session._ledger_writer()
+        self.journal = TurnJournal(session)
+        self.branches = Branches(self.writer.wait_s)
+        self.is_cleaning = is_cleaning(session._document)
+        self.was_cancelled = False
+        """Whether the function has got `Cancelled`."""
+        self.halt: BaseException | Suspension | timedelta | None = None
+        """The step's error, a wait, or the pause after which another step continues."""
+        self.context = copy_context()
+        self.main = current_caller()
+        """The function's own task or thread, which runs in ``context``."""
+        self.records = 0
+        self._slot, self._epoch = slot, session.epoch
+
+    def stop(self, reason: BaseException | Suspension | timedelta) -> NoReturn:
+        """Unwind the function. The first reason counts, and an error outranks a wait."""
+        self.note_halt(reason)
+        raise Unwinding
+
+    def note_halt(self, reason: BaseException | Suspension | timedelta) -> None:
+        """:meth:`stop` at the function's next operation."""
+        is_worse = isinstance(reason, BaseException) and not isinstance(self.halt, BaseException)
+        if self.halt is None or is_worse:
+            self.halt = reason
+
+    def check(self) -> None:
+        """Raise if the function has to unwind. A new claim may have dropped changes."""
+        if self.halt is not None or self.session.epoch != self._epoch:
+            self.stop(timedelta(0))
+
+    def give_way(self) -> None:
+        """End the step here if the node waits for that, as in a drain or a cancellation."""
+        if self._slot is not None and self._slot.awaits_step_end(self.session):
+            self.stop(timedelta(0))
+
+    def note_progress(self) -> None:
+        """A call is recorded. One that replaces an unused call may do so in every attempt."""
+        self.writer.mine.progress_s = time.monotonic()
+        if self._slot is not None:
+            self._slot.note_progress(self.session, ends_streak=not self.journal.spare)
+
+    def stamp(self) -> int:
+        """The time in ms. Among parallel calls, each stamp is later than all before it."""
+        journal = self.journal
+        journal.last_ms = max(
+            self.writer.local.now_ms(), journal.last_ms + self.branches.is_parallel
+        )
+        return journal.last_ms
+
+    async def admit(self, what: str, site: CallSite, *, is_call: bool = False) -> None:
+        """The gate before anything that has no record."""
+        journal = self.journal
+        more = (journal.optional, journal.undone) if is_call and not self.is_cleaning else ()
+
+        def missing() -> int:
+            return sum(map(len, (journal.unreached, *more))) if self.halt is None else 0
+
+        await self.branches.catch_up(missing)
+        self.check_reached(what, site, *more)
+
+    def check_reached(self, what: str, site: CallSite, *more: set[str]) -> None:
+        """Stop a function that has skipped a record, or any of ``more``."""
+        self.check()
+        if skipped := sorted(set(self.journal.unreached).union(*more)):
+            names = ", ".join(skipped[:_MOST_NAMED]) + ", ..." * (len(skipped) > _MOST_NAMED)
+            text = (
+                f"the function has diverged at {site.where}: it came to {what}, and skipped the "
+                f"recorded {names}. Roll back the deploy, and use ctx.since() or key=. Without a "
+                "deploy, it depends on a value that is not recorded, such as the time"
+            )
+            self.stop(CodeMismatch(text))
+
+    def check_limit(self, site: CallSite) -> None:
+        """Refuse a record beyond the limit of a turn."""
+        if self.records > MOST_RECORDS and not self.is_cleaning:
+            text = (
+                f"{site.where}: a turn has at most {MOST_RECORDS:,} calls, waits and children; "
+                "keep the progress in ctx.data, and return headwater.AGAIN to begin the next turn"
+            )
+            self.stop(ConfigError(text))
+
+    async def cancel(self) -> NoReturn:
+        """Raise `Cancelled`, once parallel tasks have come to the calls that preceded it."""
+        entries, unreached = self.writer.entries(), self.journal.unreached
+
+        def missing() -> int:
+            rounds = (entries.call_of(each).round for each in unreached.values() if each)
+            return 0 if self.was_cancelled else sum(n < entries.rounds.current for n in rounds)
+
+        await self.branches.catch_up(missing)
+        self.check()
+        self.was_cancelled = True
+        cancelled_in.set(caller := current_caller())
+        if caller is not self.main:
+            self.context.run(cancelled_in.set, self.main)
+        document = self.session._document
+        raise Cancelled(cancel_reason(document) or runtime_of(document).get(FAILING, ""))
+
+    async def write(self, edit: LedgerEdit, level: Level = EVENTUAL) -> None:
+        """One change, which also has the outcomes that the ledger lacks."""
+        if self.is_async:
+            await self.writer.write_async(edit, level, expires=False)
+        else:
+            self.writer.write(edit, level, expires=False)
+
+    async def blocking(self, call: Callable[[], T]) -> T:
+        """Make a blocking call of Headwater's own. No handler of the function sees its error."""
+        try:
+            return await in_thread(call) if self.is_async else call()
+        except Exception as error:  # noqa: BLE001 - the step raises it
+            self.stop(error)
+
+
+def at_once(work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never yields."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    work.close()
+    raise asyncio.InvalidStateError("a plain function cannot await")

@@ -1,0 +1,152 @@
+"""Sagas: which undo calls a turn owes. Each replay registers them anew, so none is stored."""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from headwater.agent.call_errors import causes_of
+from headwater.agent.effect_blocks import check_arguments
+from headwater.errors import ConfigError, TooLarge
+from headwater.functions.calls import PlannedCall, TurnCalls
+from headwater.functions.replay import Cancelled, Replay
+from headwater.functions.sites import CallSite
+from headwater.threads import current_caller
+
+_UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
+"""The room that a state keeps for each undo call, and besides."""
+
+_Undos = dict[int, PlannedCall]
+"""By the order of their registration."""
+
+
+@dataclass(slots=True)
+class SagaScope:
+    """One ``with ctx.saga()`` block."""
+
+    name: str
+    outer: SagaScope | None
+    is_clean_up: bool
+    undos: _Undos = field(default_factory=dict)
+    is_open: bool = True
+    has_failed: bool = False
+
+    def is_aborted(self) -> bool:
+        """Whether it has failed, or a block around it."""
+        return self.has_failed or (self.outer is not None and self.outer.is_aborted())
+
+
+_scope: ContextVar[SagaScope | None] = ContextVar("headwater_saga", default=None)
+
+
+class TurnSagas:
+    """The sagas of one run."""
+
+    def __init__(self, replay: Replay, calls: TurnCalls) -> None:
+        self._replay, self._calls = replay, calls
+        self._count = 0
+        self.owed: _Undos = {}
+        """Of blocks that another exception has left. If no handler catches it, it is a bug, which a
+        deploy can mend; so they wait until the function continues."""
+        self.last: _Undos = {}
+        """Of blocks that have just ended, perhaps by ``return Failed()``."""
+
+    @property
+    def has_ended_blocks(self) -> bool:
+        """Whether :meth:`proceed` has anything to decide."""
+        return bool(self.owed or self.last)
+
+    async def proceed(self, site: CallSite) -> None:
+        """Before each call, wait or child: the function continues after its sagas."""
+        self._replay.check()
+        if site.in_main and not site.in_finally:
+            self.last, owed, self.owed = {}, self.owed, {}
+            if owed:
+                await self._undo(owed)
+
+    async def run(self, call: PlannedCall) -> Any:
+        """Make a call of the function."""
+        scope, caller = _scope.get(), current_caller()
+        if self._count and not self._replay.is_cleaning:
+            self._keep_room(call)
+
+        def is_barred() -> bool:
+            is_cancelled = isinstance(caller, asyncio.Task) and caller.cancelling() > 0
+            is_over = is_cancelled or (scope is not None and scope.is_aborted())
+            return is_over and not call.site.cleans_up
+
+        return await self._calls.run(call, is_barred, scope is not None)
+
+    def _keep_room(self, call: PlannedCall) -> None:
+        session, limit = self._replay.session, self._replay.session._max_state_bytes
+        wanted = self._count * _UNDO_BYTES + min(_SPARE_BYTES, limit // 4)
+        if self._replay.journal.call(call.name) is None and not session._has_room(wanted):
+            what = f"{call.name} was not made: with room for its saga's undo calls, the state"
+            self._replay.stop(TooLarge(what, session.size_bytes + wanted, limit))
+
+    def enter(self) -> SagaScope:
+        """Begin a block."""
+        name = self._replay.journal.numbered("saga")
+        is_clean_up = self._replay.was_cancelled and current_caller() is self._replay.main
+        _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up))
+        return scope
+
+    def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
+        """Add an undo call. If it was made before a restore, the saga must not succeed."""
+        if scope is None or not (scope.is_open or scope.has_failed):
+            raise ConfigError("saga.undo() belongs inside the block of `with ctx.saga() as saga`")
+        if not self._replay.is_cleaning:
+            check_arguments(call.bound)
+        if self._replay.journal.call(call.name) is not None:
+            self._replay.journal.undone.add(call.name)
+        self._count += 1
+        (scope.undos if scope.is_open else self.owed)[self._count] = call
+
+    async def leave(self, scope: SagaScope, error: BaseException | None) -> None:
+        """End a block. The change that follows it commits it, so a cancellation may come first."""
+        replay, journal = self._replay, self._replay.journal
+        _scope.set(scope.outer)
+        if replay.halt is not None:
+            return
+        is_late = replay.is_cleaning and not (scope.is_clean_up or journal.get(scope.name))
+        if error is None and not is_late:
+            journal.put(scope.name, True)
+            self._hand_over(scope)
+        else:
+            scope.has_failed = True
+            if replay.is_cleaning or (error is not None and self.ends_turn(error)):
+                await self._undo(scope.undos)
+            self.owed |= scope.undos
+        scope.is_open = False
+        if error is None and is_late:
+            await replay.cancel()
+
+    def _hand_over(self, scope: SagaScope) -> None:
+        if scope.outer is not None:
+            (scope.outer.undos if scope.outer.is_open else self.owed).update(scope.undos)
+        elif current_caller() is self._replay.main:
+            self.last |= scope.undos
+
+    def ends_turn(self, error: BaseException) -> bool:
+        """Whether an uncaught exception is an outcome, and not a bug."""
+        is_cancelled = any(isinstance(each, Cancelled) for each in causes_of(error))
+        return is_cancelled or self._calls.refusal_in(error) is not None
+
+    async def finish(self, *, has_failed: bool) -> None:
+        """The function has ended: make the undo calls that are left."""
+        self.owed |= self.last if has_failed else {}
+        await self._undo(self.owed)
+
+    async def _undo(self, undos: _Undos) -> None:
+        """Running calls end first, and their tasks register what undoes them."""
+        await self._replay.branches.settle()
+        if undos is not self.owed and current_caller() is self._replay.main:
+            undos |= self.owed
+            self.owed.clear()
+        while undos:
+            for number in sorted(undos, reverse=True):
+                self._replay.check()
+                call = undos.pop(number)
+                await self._calls.run(call, bool, in_saga=False)

@@ -1,0 +1,327 @@
+"""One step of a function's agent: it runs the function, and stores how far that has come."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import cached_property, partial
+from types import CodeType, FrameType
+from typing import Any, Final, TypeVar
+
+from headwater.agent.effect_blocks import running_call
+from headwater.agent.steps import DONE, Wait
+from headwater.client import Client
+from headwater.errors import ConfigError, HeadwaterError, describe
+from headwater.functions.branches import pass_ticks
+from headwater.functions.calls import TurnCalls
+from headwater.functions.children import TurnChildren
+from headwater.functions.journal import QUESTIONS, STREAM
+from headwater.functions.messages import TurnWaits
+from headwater.functions.replay import Replay, Suspension, Unwinding, at_once, cancelled_in
+from headwater.functions.sagas import TurnSagas
+from headwater.functions.sites import CallSite, is_in_finally
+from headwater.state.draft import StateView
+from headwater.state.journal import (
+    DETOUR,
+    ERRORS,
+    JOURNAL,
+    LATER,
+    OUTCOME,
+    REPORTS,
+    WAITS_AT,
+    clear_turn,
+)
+from headwater.state.ledger import CLEAN_UP, LedgerEntries, unknown_effects
+from headwater.state.life import Done, Failed, is_failing
+from headwater.state.runtime import UNDOES, set_runtime
+from headwater.state.types import Stored
+from headwater.state.values import pack
+from headwater.text import Content, error_text
+from headwater.threads import current_caller
+
+log = logging.getLogger("headwater.node")
+
+T = TypeVar("T")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_PARALLEL = "parallel"
+"""The note of a turn in which other tasks than the function's own have used the context."""
+
+
+class Again:
+    """The type of :data:`AGAIN`."""
+
+    def __repr__(self) -> str:
+        return "headwater.AGAIN"
+
+
+AGAIN: Final = Again()
+"""A function returns this to store ``ctx.messages`` and ``ctx.data``, and begin its next turn."""
+
+
+class FunctionTurn:
+    """One run of a turn."""
+
+    def __init__(self, replay: Replay, code: CodeType, client: Client) -> None:
+        self.replay, self._journal, self._session = replay, replay.journal, replay.session
+        self.client = client
+        self.calls = TurnCalls(replay, code)
+        self.sagas = TurnSagas(replay, self.calls)
+        self.waits = TurnWaits(replay)
+        self.children = TurnChildren(replay, self.waits, client)
+        self._last_site = CallSite(f"{code.co_filename}:{code.co_firstlineno}")
+        self._outer_error = sys.exception()
+        self._unstarted: dict[Coroutine[Any, Any, Any], CallSite] = {}
+        self._last_wait: Coroutine[Any, Any, Any] | None = None
+        self._drafts: set[str] = set()
+
+    @cached_property
+    def messages(self) -> Any:
+        """The function's copy of ``state.messages``."""
+        return self._session._types.load(self._session._document["messages"])
+
+    @cached_property
+    def data(self) -> Any:
+        """The function's copy of ``state.data``."""
+        items = self._session._document["data"].items()
+        return self._session._types.load({k: v for k, v in items if k not in (QUESTIONS, STREAM)})
+
+    # For the context.
+
+    def site(self, frame: FrameType) -> CallSite:
+        """Begin an operation of the context, which the code of ``frame`` asks for."""
+        replay, caller = self.replay, current_caller()
+        if running_call.get():
+            raise ConfigError(
+                f"the call {running_call.get()} uses ctx, and only ctx.stream() works there; call "
+                "a helper that takes ctx directly, and not through ctx.run()"
+            )
+        replay.check()
+        if caller is not replay.main and not (replay.is_async and isinstance(caller, asyncio.Task)):
+            raise ConfigError("ctx is for one thread; for parallel work, use asyncio or children")
+        self._check_awaited(self._last_wait)
+        is_handlers = cancelled_in.get() not in (None, caller)
+        matters = replay.is_cleaning or replay.branches.is_parallel or self.sagas.has_ended_blocks
+        self._last_site = CallSite(
+            where=f"{frame.f_code.co_filename}:{frame.f_lineno}",
+            in_main=caller is replay.main,
+            in_handler=is_handlers or sys.exception() not in (None, self._outer_error),
+            in_finally=matters and is_in_finally(frame),
+        )
+        return self._last_site
+
+    def start(
+        self, site: CallSite, work: Callable[[], Coroutine[Any, Any, T]], *, is_wait: bool = False
+    ) -> Any:
+        """The result of an operation; in an async function, a coroutine that returns it."""
+
+        async def operation() -> T:
+            self._unstarted.pop(begun, None)
+            if current_caller() is not self.replay.main:
+                self.replay.branches.is_parallel = True
+                self._journal.put(_PARALLEL, True)
+            await self.sagas.proceed(site)
+            return await work()
+
+        begun = operation()
+        if not self.replay.is_async:
+            return at_once(begun)
+        self._unstarted[begun] = site
+        self._last_wait = begun if is_wait else None
+        return begun
+
+    def _check_awaited(self, work: Coroutine[Any, Any, Any] | None) -> None:
+        """A coroutine is true, so a question without ``await`` would pass for an approval."""
+        if work is not None and inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
+            self.replay.stop(ConfigError(f"{self._unstarted[work].where}: `await` is missing"))
+
+    def may_stream(self, text: object) -> bool:
+        """False once the run is ending."""
+        if not isinstance(text, str):
+            raise ConfigError(f"ctx.stream() takes a text, not {describe(text)}")
+        return self.replay.halt is None
+
+    def add_draft(self, text: str, state: StateView) -> None:
+        """See ``ctx.stream``. It replaces what an interrupted attempt at the call has streamed."""
+        name = running_call.get() or "turn"
+        drafts, key = state.data.setdefault(STREAM, {}), self._journal.key(name)
+        if key not in self._drafts or key not in drafts:
+            drafts[key] = {"node": name, "text": ""}
+        self._drafts.add(key)
+        drafts[key]["text"] += text
+
+    # The step.
+
+    async def step(self, call: Callable[[Any], Any]) -> timedelta | None:
+        """Run ``call(task)``, which calls the function. Returns what the step returns."""
+        replay, session = self.replay, self._session
+        session._provisional = ("data", STREAM)
+        # Also after a cancellation, so that a fork does not continue with undone work.
+        session._effects.cleans_up = replay.is_cleaning
+        halt: object = None if replay.is_cleaning else self.children.keep_waiting()
+        outcome = self._inherited()
+        if halt is None and outcome is None:
+            self._journal.load()
+            outcome = await self._in_own_context(self._run(call))
+            halt, replay.halt = replay.halt, timedelta(0)  # a stray task makes no further call
+        if self.calls.errors and (isinstance(halt, Exception | Suspension)):
+            with suppress(HeadwaterError):
+                await replay.write(self._note_errors)
+        if isinstance(halt, BaseException):
+            raise halt
+        if isinstance(halt, Suspension):
+            self._journal.edit(partial(self._suspend, halt, self.waits.suspend(halt)))
+        elif halt is None:
+            self._end(outcome)
+        await replay.write(self._journal.write)
+        return halt if isinstance(halt, timedelta) else None
+
+    def _inherited(self) -> Done | Failed | None:
+        """The outcome of the agent of which this is a fork, unless it has got another task."""
+        task, ended = self._journal.stored.get(OUTCOME, (None, None))
+        if ended is None or pack(task) != pack(self._session._document["task"]):
+            return None
+        return Failed(ended["error"]) if "error" in ended else Done(Stored(ended["value"]))
+
+    async def _in_own_context(self, work: Coroutine[Any, Any, T]) -> T:
+        replay = self.replay
+        if not replay.is_async:
+            return replay.context.run(at_once, work)
+        replay.main = task = asyncio.create_task(work, context=replay.context)
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError as error:  # by a deadline, so no `finally` may make a call
+            replay.note_halt(error)
+            for each in (task, *replay.branches.running):
+                each.cancel()
+            raise
+
+    async def _run(self, call: Callable[[Any], Any]) -> Any:
+        replay, outcome = self.replay, None
+        running_call.set("")
+        if replay.is_async and self._journal.get(_PARALLEL):
+            replay.branches.expect_parallel()
+        try:
+            outcome = await self._outcome(call)
+            await self._finish(outcome)
+        except BaseException as error:  # noqa: BLE001 - the step raises it
+            if replay.halt is None:  # else a handler has raised it while the function unwound
+                replay.halt = error
+        await replay.branches.settle()
+        for each in self._unstarted:
+            each.close()
+        return outcome
+
+    async def _outcome(self, call: Callable[[Any], Any]) -> Any:
+        replay, session = self.replay, self._session
+        try:
+            result = call(session._types.load(session._document["task"]))
+            result = await result if replay.is_async else result
+        except Unwinding:
+            raise
+        except BaseException as error:
+            # A bug before the cancellation's point must not keep the agent from ending.
+            is_moot = replay.is_cleaning and not replay.was_cancelled and replay.halt is None
+            if not self.sagas.ends_turn(error):
+                if not (is_moot and isinstance(error, Exception)):
+                    raise
+                text = "agent %s: it cleans up as far as its function ran, which raised %s"
+                log.warning(text, session.agent_id, Content(error_text(error)))
+            for name in ("messages", "data"):
+                vars(self).pop(name, None)
+            return Failed(self.calls.refusal_in(error) or error)
+        if isinstance(result, Wait) or inspect.isawaitable(result):
+            raise ConfigError(
+                "a function cannot return a Wait or an awaitable; is `await` missing?"
+            )
+        is_outcome = result is AGAIN or isinstance(result, Done | Failed)
+        return result if is_outcome else Done(None if result is DONE else result)
+
+    async def _finish(self, outcome: Any) -> None:
+        """The turn may end once its tasks have ended, and it has come to all of its records."""
+        replay, has_failed = self.replay, isinstance(outcome, Failed)
+        replay.check()
+        await pass_ticks(2 * replay.is_async)
+        for each in () if has_failed else list(self._unstarted):
+            self._check_awaited(each)
+        await self.sagas.finish(has_failed=has_failed and not replay.was_cancelled)
+        await replay.admit("its end", self._last_site)
+        await self.sagas.finish(has_failed=False)  # of the tasks that were late
+        replay.check_reached("its end", self._last_site, self._journal.undone)
+        if effects := [each for each in self._session.effect.pending() if each.key != CLEAN_UP]:
+            raise unknown_effects(self._session.agent_id, effects)
+        replay.give_way()
+
+    def _note_errors(self, _: object, state: StateView) -> None:
+        state.tool_contexts.setdefault(JOURNAL, {})[ERRORS] = self.calls.errors
+
+    def _suspend(
+        self, wait: Suspension, topics: tuple[str, ...], _: object, state: StateView
+    ) -> None:
+        journal = state.tool_contexts[JOURNAL]
+        journal[WAITS_AT] = wait.where
+        if wait.reports:
+            journal[REPORTS] = wait.reports
+        if wait.question is not None:
+            state.data[QUESTIONS] = Stored([wait.question])
+        until = None if wait.until is None else _EPOCH + timedelta(milliseconds=wait.until)
+        state.then(Wait(topics, until))
+
+    def _end(self, outcome: Any) -> None:
+        """A clean-up keeps the turn's records, so that a retry or a fork repeats no call."""
+        if not is_failing(self._session._document):
+            self._store_copies()
+        self._journal.edit(lambda _, state: state.data.pop(STREAM, None))
+        if self.replay.is_cleaning:
+            names = ", ".join(self.calls.unsettled)
+            end = Failed(f"it is not known whether {names} took place") if names else Done()
+            self._journal.edit(lambda _, state: state.then(end))
+            return
+        if isinstance(outcome, Done):  # here, so that its error does not count against a message
+            outcome = Done(Stored(self._session._types.store(outcome.value, ("result",))[0]))
+        self.children.take_reports(keep=False)
+        result = outcome.value if isinstance(outcome, Done) else outcome
+        self.waits.end(result, continues=outcome is AGAIN)
+        self._journal.edit(partial(self._next_turn, outcome))
+
+    def _next_turn(self, outcome: Any, entries: LedgerEntries, state: StateView) -> None:
+        clear_turn(state.tool_contexts)
+        state.step += 1
+        later = map(entries.get, self._journal.stored.get(LATER, ()))
+        if not any(each and (each.step or 0) >= state.step for each in later):
+            for name in (LATER, DETOUR):
+                state.tool_contexts[JOURNAL].pop(name, None)
+        if isinstance(outcome, Failed):
+            set_runtime(state._recorder, UNDOES, None)  # its undo calls are made
+        if outcome is not AGAIN:
+            state.then(outcome)
+
+    def _store_copies(self) -> None:
+        store = self._session._types.store
+        if "messages" in vars(self):
+            self._journal.edit(partial(_put_messages, store(list(self.messages), ("messages",))[0]))
+        if "data" in vars(self):
+            if reserved := {QUESTIONS, STREAM} & self.data.keys():
+                raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
+            self._journal.edit(partial(_put_data, store(dict(self.data), ("data",))[0]))
+
+
+def _put_messages(new: list[Any], _: object, state: StateView) -> None:
+    old = state._recorder.document["messages"]
+    if pack(new[: len(old)]) != pack(old):
+        state.messages = [Stored(each) for each in new]
+    elif len(new) > len(old):
+        state.messages.extend(map(Stored, new[len(old) :]))
+
+
+def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
+    old, load_key = state._recorder.document["data"], state._recorder.types.load_key
+    for key in [each for each in old if each not in new]:
+        del state.data[load_key(key)]
+    for key, value in new.items():
+        if key not in old or pack(old[key]) != pack(value):
+            state.data[load_key(key)] = Stored(value)

@@ -1,0 +1,74 @@
+"""The journal of a function's turn: a map in ``tool_contexts``. Its calls are in the effect ledger.
+
+========= ============================================================================
+records   by name: the turn's waits and children. Missing between turns
+notes     by name: what else a replay needs, and changed code may leave unused
+waits_at  file and line of the present wait
+reports   how many children that wait lacks
+errors    key, start, end and text of each call that raised in the last failed attempt
+closed    the ids of the last questions, to which a late answer is refused
+undone    the last turn that made an undo call
+later     the keys of the calls that were made after the version that was restored
+detour    True once the restored function has passed a wait, and so may skip those calls
+outcome   in a fork of a function that had returned: its task and its outcome
+========= ============================================================================
+
+A restore rewinds the journal, but not the ledger.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from headwater.state.model import Document
+from headwater.state.runtime import NEXT, runtime_of
+
+JOURNAL = "headwater.function"
+RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
+CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
+
+REFUSAL = "headwater.raised"
+"""A call that raised a class of its ``raises`` has a map with this key as its result: the name of
+that class. ``text`` describes the exception, and ``error`` rebuilds it."""
+
+_FIELD = "tool_contexts"
+
+
+def is_function(document: Document) -> bool:
+    """Whether a function has written to this state."""
+    return JOURNAL in document[_FIELD]
+
+
+def journal_of(document: Document) -> Mapping[str, Any]:
+    """The entries by name, in their stored forms."""
+    entries: Mapping[str, Any] = document[_FIELD].get(JOURNAL, {})
+    return entries
+
+
+def is_refusal(result: Any) -> bool:
+    """See `REFUSAL`."""
+    return type(result) is dict and REFUSAL in result
+
+
+def clear_turn(tool_contexts: Any) -> None:
+    """Remove the entries that end with a turn, in a draft."""
+    for name in (RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS, OUTCOME):
+        tool_contexts.get(JOURNAL, {}).pop(name, None)
+
+
+def note_rewound(document: Document, later: Iterable[str], undone: int = -1) -> None:
+    """The ledger of this state has the calls ``later``, which its function has not come to."""
+    journal = document[_FIELD].setdefault(JOURNAL, {})
+    if keys := {*later}:
+        journal[LATER] = sorted(keys.union(journal.get(LATER, ())))
+        journal.pop(DETOUR, None)
+    if undone > journal.get(UNDONE, -1):
+        journal[UNDONE] = undone
+
+
+def keep_outcome(document: Document) -> None:
+    """For the copy of a finished agent: a function that has returned must not run a second time."""
+    outcome = runtime_of(document).get(NEXT)
+    if outcome and is_function(document) and RECORDS not in journal_of(document):
+        document[_FIELD][JOURNAL][OUTCOME] = [document["task"], outcome]

@@ -1,0 +1,342 @@
+import asyncio
+import time
+from dataclasses import dataclass
+from functools import partial
+
+import pydantic
+import pytest
+
+import headwater
+from headwater import AGAIN, ChangeRejected, CodeMismatch, ConfigError, HostedAgent, Wait
+from headwater.testing import Harness, crash_at_every_point
+from tests.support.suppliers import SoldOut
+
+
+def version(function, shop, item="a", prompt="p", key=None, added=None, pay="book"):
+    @function
+    async def order(ctx, task):
+        if prompt:
+            await ctx.run(str.upper, prompt, idempotent=True)
+        if added == "bare" or (added and ctx.since("audit")):
+            await ctx.run(shop.book, "audit")
+        if pay:
+            await ctx.run(getattr(shop, pay), item, key=key)
+        await ctx.receive("go")
+        return await ctx.run(shop.book, "b")
+
+    return order
+
+
+@pytest.mark.parametrize(
+    ("change", "status"),
+    [
+        ({"prompt": None}, "done"),
+        ({"added": "since"}, "done"),
+        ({"item": "other", "key": "k/1"}, "done"),
+        ({"item": "other"}, "paused"),
+        ({"prompt": "other"}, "paused"),
+        ({"added": "bare"}, "paused"),
+        ({"pay": "refund"}, "paused"),
+        ({"pay": None}, "paused"),
+    ],
+)
+def test_a_deploy_continues_or_pauses_until_its_rollback(function, shop, change, status):
+    with Harness(old := version(function, shop, key=change.get("key")), retry=True) as h:
+        h.start("o", kind=old)
+        h.deploy(version(function, shop, **change))
+        h.send("o", None, topic="go")
+        h.advance("1m")
+        assert h.status("o") == status
+        h.deploy(old)
+        h.advance("1m")
+        assert (h.result("o"), shop.log) == ("book b", ["book a", "book b"])
+
+
+def test_a_divergence_names_file_line_and_the_skipped_call(shop):
+    @headwater.function
+    def order(ctx):
+        ctx.run(shop.book, time.time_ns())
+        ctx.sleep("1h")
+
+    with Harness(order) as h:
+        h.start("o", kind=order)
+        line = order.body.__code__.co_firstlineno + 2
+        with pytest.raises(CodeMismatch, match=rf"test_replay.py:{line}: .* recorded book#"):
+            h.advance("1h")
+    assert len(shop.log) == 1
+
+
+def test_a_function_does_not_take_over_an_agent_for_which_a_class_has_paid(shop):
+    class Order(HostedAgent):
+        kind = "order"
+
+        def step(self, agent):
+            with agent.effect("book", key="a") as effect:
+                effect.run(shop.book, "a")
+            return Wait("go")
+
+    with Harness(Order) as h:
+        h.start("o", kind=Order)
+        h.deploy(version(headwater.function, shop))
+        with pytest.raises(CodeMismatch, match="a class has made"):
+            h.send("o", None, topic="go")
+
+
+def test_an_idempotent_call_gets_the_same_values_after_any_crash(function):
+    seen = set()
+
+    @function
+    async def order(ctx, task):
+        plan = await ctx.run(time.time_ns, idempotent=True)
+        await ctx.run(seen.add, (plan, ctx.now(), ctx.uuid(), ctx.random()), idempotent=True)
+        began = ctx.now()
+        await ctx.sleep("1h")
+        return (ctx.now() - began).total_seconds()
+
+    def scenario(h):
+        seen.clear()
+        h.start("o", kind=order)
+        h.advance("1h")
+        assert (h.result("o"), len(seen)) == (3600, 1)
+
+    crash_at_every_point(scenario, order)
+
+
+def test_no_handler_sees_an_outage_and_an_unknown_call_stops_the_agent(function, shop):
+    @function
+    async def order(ctx, task):
+        try:
+            return await ctx.run(shop.book, "a")
+        except Exception:  # noqa: BLE001
+            await ctx.run(shop.refund, "a")
+
+    with Harness(order, retry=True, faults=["error after call 0"]) as h:
+        h.start("o", kind=order)
+        assert (h.status("o"), shop.log) == ("stopped", ["book a"])
+        h.call("o", lambda agent: agent.effect.confirm(agent.effect.pending()[0].key, "found"))
+        h.start("o", kind=order)
+        assert h.result("o") == "found"
+
+
+def test_each_recorded_call_restarts_the_attempts(function):
+    tried = set()
+
+    def flaky(number):
+        if number not in tried:
+            tried.add(number)
+            raise ConnectionError
+
+    @function(max_attempts=2)
+    async def steady(ctx, task):
+        return [await ctx.run(flaky, number, idempotent=True) for number in range(5)]
+
+    with Harness(steady, retry=True) as h:
+        h.start("s", kind=steady)
+        h.advance("1m")
+        assert (h.status("s"), len(h.errors)) == ("done", 5)
+
+
+def test_a_call_that_differs_in_each_attempt_is_no_progress(function):
+    @function(max_attempts=3)
+    async def restless(ctx, task):
+        await ctx.run(str, time.time_ns(), idempotent=True)
+        raise KeyError
+
+    with Harness(restless, retry=True) as h:
+        h.start("r", kind=restless)
+        h.advance("1m")
+        assert h.status("r") == "paused"
+
+
+def test_a_deadline_makes_no_call_in_finally(shop):
+    @headwater.function(deadline=0.02, max_attempts=1)
+    async def slow(ctx):
+        try:
+            await ctx.run(asyncio.sleep, 60, idempotent=True)
+        finally:
+            await ctx.run(shop.refund, "a")
+
+    with Harness(slow, retry=True) as h:
+        h.start("s", kind=slow)
+        assert (h.status("s"), shop.log) == ("paused", [])
+
+
+def test_parallel_tasks_are_replayed_in_the_order_in_which_their_calls_ended(shop):
+    async def quote(number):
+        await asyncio.sleep(0.002 * (3 - number))
+
+    @headwater.function
+    async def fan(ctx):
+        order = []
+
+        async def one(number):
+            await ctx.run(quote, number, idempotent=True)
+            order.append(number)
+            await ctx.run(shop.book, f"{number} {ctx.uuid()}", check=shop.find_booking)
+
+        await asyncio.gather(*map(one, range(3)))
+        await ctx.run(shop.book, order, check=shop.find_booking)
+        await ctx.sleep("1h")
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("f", kind=fan)
+        h.advance("1h")
+        assert (h.status("f"), len(shop.log)) == ("done", 4)
+
+    crash_at_every_point(scenario, fan)
+
+
+def test_a_new_call_waits_for_a_slow_sibling_to_come_to_its_record(shop):
+    @headwater.function
+    async def fan(ctx):
+        async def slow():
+            await asyncio.sleep(0.15 if shop.log else 0)
+            await ctx.run(shop.book, "a")
+
+        await asyncio.gather(slow(), ctx.run(shop.book, "b", idempotent=True))
+
+    shop.is_down = {"book b"}
+    with Harness(fan, retry=True) as h:
+        h.start("f", kind=fan)
+        shop.is_down.clear()
+        h.advance("1m")
+        assert (h.status("f"), shop.log, len(h.errors)) == ("done", ["book a", "book b"], 1)
+
+
+def test_a_restore_and_a_fork_repeat_no_call(function, shop):
+    with Harness(order := version(function, shop)) as h:
+        h.start("o", kind=order)
+        waiting = h.hw.get("o").version
+        h.send("o", None, topic="go")
+        h.hw.fork("o", h.hw.get("o").version, "finished")
+        h.hw.fork("o", waiting, "informed", later_effects=True)
+        for name, restored in (("finished", 0), ("informed", 0), ("o", waiting), ("o", 1)):
+            if restored:
+                h.hw.restore(name, restored)
+            h.start(name, kind=order)
+            h.send(name, None, topic="go")
+            assert (h.result(name), shop.log) == ("book b", ["book a", "book b"])
+
+
+def test_a_chat_that_is_restored_to_an_earlier_turn_takes_another_course(function, shop):
+    @function
+    async def chat(ctx, task):
+        for _ in range(2):
+            item = (await ctx.receive("user")).payload
+            ctx.messages.append(await ctx.run(shop.book, item, check=shop.find_booking))
+        return AGAIN
+
+    with Harness(chat) as h:
+        h.send("c", "a", topic="user", start=chat)
+        early = h.hw.get("c").version
+        for item in "bcd":
+            h.send("c", item, topic="user")
+        h.stop("c")
+        h.hw.restore("c", early)
+        h.start("c", kind=chat)
+        for item in "bxy":
+            h.send("c", item, topic="user")
+        assert h.state("c").messages == [f"book {each}" for each in "abxy"]
+    assert shop.log == [f"book {each}" for each in "abcdxy"]
+
+
+def test_effects_inside_equal_calls_are_kept_apart(function, shop):
+    def tool():
+        with headwater.current_agent().effect("book") as effect:
+            effect.run(shop.book, "a")
+
+    @function
+    async def desk(ctx, task):
+        for _ in range(2):
+            await ctx.run(tool, idempotent=True)
+            await ctx.sleep("1d")
+
+    with Harness(desk, faults=["error after call 1"]) as h:
+        h.start("d", kind=desk)
+        h.advance("2d")
+        assert (h.status("d"), shop.log) == ("done", ["book a"] * 2)
+
+
+@dataclass
+class Seat:
+    row: int
+
+
+class Ticket(pydantic.BaseModel):
+    seats: list[Seat]
+
+
+def issue(row) -> "Ticket | None":
+    return Ticket(seats=[Seat(row)])
+
+
+def test_results_and_refusals_come_back_as_what_they_were(function):
+    def refuse():
+        error = SoldOut("tea")
+        error.left = 0
+        raise error
+
+    @function
+    async def desk(ctx, task):
+        ticket = await ctx.run(issue, row=7)
+        seat = await ctx.run(lambda: Seat(1), result_type=Seat)
+        with pytest.raises(SoldOut, match="tea") as refusal:
+            await ctx.run(refuse, raises=SoldOut)
+        await ctx.sleep("1h")
+        return [ticket == issue(7), seat == Seat(1), refusal.value.left]
+
+    with Harness(desk) as h:
+        h.start("d", kind=desk)
+        h.advance("1h")
+        assert h.result("d") == [True, True, 0]
+
+
+def test_task_and_result_have_their_annotated_classes():
+    @headwater.function
+    def desk(ctx, seat: Seat) -> Ticket:
+        return ctx.run(issue, seat.row)
+
+    with Harness(desk) as h:
+        h.start("d", kind=desk, task=Seat(3))
+        assert h.result("d") == issue(3)
+
+
+def lookup(key=None):
+    return key
+
+
+@pytest.mark.parametrize(
+    ("body", "error", "text"),
+    [
+        (lambda ctx: ctx.run(lambda: [Seat(1)]), CodeMismatch, "result_type="),
+        (lambda ctx: ctx.run(object), ChangeRejected, "was made, but"),
+        (lambda ctx: ctx.run(issue), TypeError, "row"),
+        (lambda ctx: ctx.run(7), ConfigError, "expected a function"),
+        (lambda ctx: ctx.run(asyncio.sleep, 1), ConfigError, "is async"),
+        (lambda ctx: ctx.run(lookup, key="k"), ConfigError, "functools.partial"),
+        (lambda ctx: [ctx.run(str, n, key="k") for n in (1, 2)], ConfigError, "its key"),
+        (lambda ctx: ctx.run(partial(ctx.sleep, 1)), ConfigError, "uses ctx"),
+        (lambda ctx: headwater.current_agent().effect("x"), ChangeRejected, "ctx.run"),
+        (lambda ctx: ctx.receive("children"), ConfigError, "ctx.gather"),
+        (lambda ctx: ctx.saga().undo(print), ConfigError, "inside the block"),
+        (lambda ctx: ctx.data.update(stream=1), ConfigError, "reserved"),
+        (lambda ctx: Wait(), ConfigError, "cannot return a Wait"),
+    ],
+)
+def test_a_mistake_gets_a_clear_error(body, error, text):
+    with Harness(kind := headwater.function(body)) as h, pytest.raises(error, match=text):
+        h.start("m", kind=kind)
+
+
+@pytest.mark.parametrize("asks", [True, False])
+def test_a_missing_await_is_neither_an_approval_nor_a_lost_call(shop, asks):
+    @headwater.function
+    async def careless(ctx):
+        if asks and ctx.ask("approval"):
+            await ctx.run(shop.book, "a")
+        ctx.run(shop.book, "b")
+
+    with Harness(careless) as h, pytest.raises(ConfigError, match="`await` is missing"):
+        h.start("c", kind=careless)
+    assert shop.log == []
