@@ -41,7 +41,7 @@ HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" i
 QUICK = {
     *("planner", "invoices", "plans"),  # first programs that need no node
     *("translator", "accounts", "cents", "fair", "searcher", "what_happened"),  # in memory
-    *(name for page, name, _ in PROGRAMS if page == "recipes.md"),
+    *(name for page, name, _ in PROGRAMS if page in ("functions.md", "recipes.md")),
 }
 
 

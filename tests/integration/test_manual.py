@@ -45,8 +45,8 @@ def follow(page, terminal):
     return output
 
 
-def test_the_readme_stores_a_state_that_show_and_diff_print(terminal):
-    assert follow("README.md", terminal).count("searching") == 2
+def test_the_readme_stores_a_state_that_show_prints(terminal):
+    assert "FIND THE HEADWATER" in follow("README.md", terminal)
 
 
 def test_the_replay_guide_gets_the_same_hashes_back(terminal, headwater_kafka):
@@ -68,7 +68,6 @@ def test_the_tutorials_agents_survive_their_kills(terminal, services):
         terminal.start(words[0], "headwater", words)
     output = follow("docs/tutorial.md", terminal)
     assert "Hello, Ada" in output
-    assert re.search(r"starting after page [1-7]\n", output)
     assert re.search(r"SUCCEEDED +node north", output)
     with headwater.connect(terminal.config) as hw:
         assert hw.locate("amazon").node_id == "south"

@@ -192,3 +192,15 @@ def test_a_trace_follows_the_header_of_a_sources_record(spans, header, is_valid)
     first = spans("step")[0]
     assert (first.parent and first.parent.span_id) == (9 if is_valid else None)
     assert {each.context.trace_id == 7 for each in spans("step")} == {is_valid}
+
+
+def test_a_functions_calls_are_spans_of_its_step_without_their_keys(spans):
+    @headwater.function
+    async def shout(ctx):
+        await ctx.run(str.upper, "PRIVATE", key="PRIVATE")
+
+    with Harness(shout) as harness:
+        harness.start("shout", kind=shout)
+    [call], [step] = spans("effect"), spans("step")
+    assert call.attributes["headwater.effect"] == "upper"
+    assert call.parent.span_id == step.context.span_id

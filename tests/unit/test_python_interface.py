@@ -71,6 +71,27 @@ async def main(hw: headwater.AsyncClient) -> None:
     hw.agent("a", sesion="s")  # wrong
     await hw.restore("a", 1, sesion="s")  # wrong
     await hw.restore("a", "10 minutes ago", timeout=5)
+
+def price(item: str) -> int: return 1
+async def book(item: str, count: int) -> bytes: return b""
+
+@headwater.function
+def plain(ctx: headwater.FunctionContext) -> int:
+    ctx.run(price, 1)  # wrong
+    ctx.run(price, 1, idempotent=True)  # wrong
+    ctx.run(price, "tea", idempotant=True)  # wrong
+    ctx.run(price, "tea", idempotent=True).upper()  # wrong
+    ctx.receive("user", timeout=1).payload  # wrong
+    return ctx.run(price, item="tea") + ctx.run(price, "tea", key=1, raises=KeyError)
+
+@headwater.function(max_attempts=3)
+async def awaiting(ctx: headwater.AsyncFunctionContext, item: str) -> bytes:
+    async with ctx.saga() as saga:
+        await ctx.run(book, item, check=book)  # wrong
+        saga.undo(book, item, 1, idempotent=True)
+        saga.undo(book, 1, 1, idempotent=True)  # wrong
+    await ctx.gather([await ctx.spawn(plain)])
+    return await ctx.run(book, item, await ctx.run(price, item, idempotent=True), check=book)
 """
 
 

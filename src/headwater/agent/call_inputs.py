@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -61,6 +62,11 @@ class CallInputs:
 def digest_of(*values: Any) -> str:
     """A short digest of the data in some values, for the name of a function's call."""
     return sha256(b"\0".join(map(_digest, values))).hexdigest()[:8]
+
+
+def without_inputs(name: str) -> str:
+    """The name of a function's call without its digest or key, which a trace must not have."""
+    return re.sub(r"[#~][^/]*", "", name, count=1)
 
 
 def _all_inputs(call: partial[Any], depth: int) -> Iterator[tuple[str, Any]]:

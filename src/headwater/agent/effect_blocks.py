@@ -13,7 +13,7 @@ from types import FunctionType, MethodType
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
 from headwater.agent.call_errors import causes_of, dump_error, load_error
-from headwater.agent.call_inputs import CallInputs
+from headwater.agent.call_inputs import CallInputs, without_inputs
 from headwater.agent.failed_calls import CallFailure
 from headwater.agent.ledger_writer import CallOutcome, LedgerWriter
 from headwater.clock import suspended_clock
@@ -416,7 +416,8 @@ class EffectBlock:
     def _calling(self) -> Iterator[None]:
         """A call that raises is unknown at once, so that its own block can decide it."""
         try:
-            with span("effect", agent_id=self._id[0], effect=self._name):
+            name = without_inputs(self._name) if self._mine.is_replayed else self._name
+            with span("effect", agent_id=self._id[0], effect=name):
                 self._writer.local.at_call(self._id, False)
                 yield
                 if not self._effect.finished:
