@@ -161,7 +161,7 @@ def test_an_agent_says_when_it_started_how_long_it_took_and_what_it_waits_for(fl
 def test_a_closed_alert_is_green_only_if_its_agent_works(fleet):
     badges = {
         "gave-up": 'bad">Out of attempts<',
-        "failed": 'bad">Failed<',
+        "failed": 'bad">Failed or cancelled<',
         "without-a-route": ' ">Ended<',
         "found": 'good">Resolved<',
     }

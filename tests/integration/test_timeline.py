@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 import pytest
 from click.testing import CliRunner
 
-from headwater import Done, HostedAgent, Wait
+from headwater import Done, HostedAgent, Wait, function
 from headwater.cli import cli
 from headwater.fleet.audit import read_audit
 from headwater.node.hosted import kind_of
@@ -43,20 +43,37 @@ class Stuck(HostedAgent):
         unstuck.wait(120)
 
 
+def book():
+    raise LookupError(MARKUP)
+
+
+@function
+def trip(ctx):
+    ctx.uuid()
+    try:
+        ctx.run(book, raises=LookupError)
+    except LookupError:
+        ctx.ask("approval", MARKUP)
+
+
 @contextmanager
 def node(config, name):
-    kinds = {cls.__name__: kind_of(cls) for cls in (Refund, Stuck)}
+    kinds = {cls.__name__: kind_of(cls) for cls in (Refund, Stuck, trip)}
     with closing(Node(config.with_(node_id=name, lease="30s"), kinds, NodeSettings())) as made:
         made.start()
         yield made
 
 
-def history(config, *arguments):
+def command(config, *arguments):
     env = {
         "HEADWATER_BOOTSTRAP_SERVERS": config.bootstrap_servers,
         "HEADWATER_PREFIX": config.prefix,
     }
-    return CliRunner().invoke(cli, ["history", *arguments, "--timeline"], env=env)
+    return CliRunner().invoke(cli, arguments, env=env)
+
+
+def history(config, *arguments):
+    return command(config, "history", *arguments, "--timeline")
 
 
 def activities(config, agent_id):
@@ -68,10 +85,13 @@ def lived(config, hw):
     with node(config, "n1"):
         hw.start("refund", kind=Refund)
         hw.start("stuck", kind=Stuck)
+        hw.start("trip", kind=trip)
+        eventually(lambda: "for an answer" in history(config, "trip").stdout, 90, "it asks")
         eventually(lambda: "for 'approval'" in history(config, "refund").stdout, 90, "it waits")
         eventually(lambda: "paused" in history(config, "stuck").stdout, 90, "it is paused")
         unstuck.set()
         hw.stop("refund")
+        hw.stop("trip")
     with node(config, "n2"):
         hw.start("refund", kind=Refund)
         hw.send("refund", "yes", topic="approval", sender="ann")
@@ -115,13 +135,34 @@ def address(config, lived):
         yield address
 
 
+def test_all_views_show_a_refusal_a_question_and_a_cancellation(config, hw, address):
+    shown = history(config, "trip").stdout
+    assert "refused effect" in shown and "-> LookupError" in shown and "(test_timeline.py:" in shown
+    effects = "effects", "--agent", "trip", "--all"
+    assert "REFUSED" in command(config, *effects).stdout
+    (effect,) = json.loads(command(config, *effects, "--json").stdout)
+    assert (effect["status"], effect["refusal"]) == ("FINISHED", f"LookupError: {MARKUP}")
+
+    url, asking = address.replace("refund", "trip"), hw.get("trip").version
+    for tab, part in ("timeline", '<svg class="bar"'), ("effects", 'warn">Refused'):
+        text = fetch(f"{url.replace('timeline', tab)}&at={asking}").text
+        assert part in text and "LookupError: &lt;script" in text and 'class="good"' not in text
+        assert "For an answer on <b>approval</b>" in text and "At <code" in text
+        assert not any(each in text for each in ("<script>al", "\x1b", ".question-", "ctx.uuid"))
+
+    hw.cancel("trip", clean_up=False)
+    text = fetch(url).text
+    assert "<h2>Cancelled</h2>" in text and "At <code" not in text
+    assert 'id="result" class="notice "' in text and 'bad">Cancelled' not in text
+
+
 @pytest.mark.long
 def test_a_browser_shows_a_traceback_as_text(address):
     with chromium() as browser:
         page = browser.new_page()
         page.goto(address)
         page.get_by_text("Failed step").click()
-        assert "ValueError: <script>alert(1)" in page.locator(".activities pre").inner_text()
+        assert "ValueError: <script>alert(1)" in page.locator(".activities [open] pre").inner_text()
 
 
 def test_the_console_shows_a_traceback_until_the_erasure(config, hw, address):

@@ -409,13 +409,21 @@ def _show_timeline(agent_id: str, limit: int | None, long: bool, as_json: bool) 
 
 
 def _activity_cells(activity: Activity) -> dict[str, object]:
+    from headwater.log.waits import short_site
+    from headwater.state.previews import LINE_LENGTH, clipped
+
+    result = (
+        clipped(activity.result, LINE_LENGTH) if activity.outcome == "returned" else activity.result
+    )
+    text = f"{activity.text} -> {result}" if result else activity.text
+    text += f" ({short_site(activity.where)})" if activity.where else ""
     return {
         "TIME": local_time(activity.at),
         "KIND": activity.title,
         "TOOK": activity.took or "-",
         "VERSION": activity.version,
         "NODE": activity.node_id or "-",
-        "WHAT": "; ".join(filter(None, (activity.error, activity.text))),
+        "WHAT": "; ".join(filter(None, (activity.error, text))),
     }
 
 

@@ -42,11 +42,13 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     """List effects whose outcome is unknown.
 
     STATUS is UNKNOWN (the call may have been made, or not: a person or the agent's code decides),
-    STARTED (the agent's owner may be making the call) or FINISHED.
+    STARTED (the agent's owner may be making the call), FINISHED, or REFUSED (a function's call
+    raised an error of its raises=).
     """
     if ctx.invoked_subcommand is not None:
         return Exit.OK
     from headwater.fleet.effects import UNKNOWN, effect_status
+    from headwater.log.timeline import is_call
     from headwater.recovery import Failed
     from headwater.recovery.bulk import recover_many
     from headwater.state.ledger import divergence_of, recorded_effects
@@ -61,6 +63,7 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
             found += [
                 (each.agent_id, effect, effect_status(effect, each.head))
                 for effect in recorded_effects(each.agent.document["tool_contexts"], finished=all_)
+                if is_call(effect)
             ]
     if as_json:
         emit_json([_to_json(*each) for each in found])
@@ -77,6 +80,7 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
 
 
 def _to_json(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, Any]:
+    from headwater.state.journal import is_refusal
     from headwater.state.tagged import to_tagged
 
     return {
@@ -85,16 +89,19 @@ def _to_json(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, An
         "status": status,
         **record_json(effect, "epoch version began_at ended_at lost"),
         "result": to_tagged(effect.result),
+        "refusal": effect.result.get("text") if is_refusal(effect.result) else None,
         "unused": [key for key, _ in effect.unused],
     }
 
 
 def _cells(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, object]:
+    from headwater.state.journal import is_refusal
+
     return {
         "AGENT": agent_id,
         "KEY": effect.key,
         "EFFECT": effect.name,
-        "STATUS": status,
+        "STATUS": "REFUSED" if is_refusal(effect.result) else status,
         "BEGAN": local_time(effect.began_at),
         "TOKEN": f"{effect.epoch}.{effect.version}",
     }

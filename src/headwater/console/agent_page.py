@@ -13,7 +13,7 @@ from headwater.console.chat import chat_of
 from headwater.console.cluster import ClusterWatch
 from headwater.console.markup import PageAddress, PageData
 from headwater.console.reads import PageReads
-from headwater.console.values import branches, descend, preview
+from headwater.console.values import branches, descend
 from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
 from headwater.fleet.components import agent_component, effects_component, kind_component
@@ -23,21 +23,26 @@ from headwater.fleet.records import RouteStatus
 from headwater.life.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.records import check_agent_id
+from headwater.log.timeline import Activity, is_call
+from headwater.log.waits import open_question, wait_site
 from headwater.recovery import Recovered
 from headwater.recovery.checkpoints import head_of, list_checkpoints
 from headwater.recovery.inboxes import unread_messages
 from headwater.state.compare import compare
+from headwater.state.journal import is_refusal
 from headwater.state.ledger import LedgerEntries, RecordedEffect, divergence_of
 from headwater.state.life import (
     CHILDREN,
     REOPENED,
     STARTED_AT,
+    cancel_reason,
     children_of,
     outcome_of,
     parent_of,
     wait_of,
 )
 from headwater.state.model import AgentState, Document
+from headwater.state.previews import preview
 from headwater.state.reports import AWAITED, RETRY, TOPICS, USUAL_TOPIC
 from headwater.state.runtime import NEXT, RUNTIME, runtime_of
 from headwater.state.tags import CONTAINERS
@@ -130,6 +135,9 @@ class AgentTabs:
             "warnings": self._shown.warnings,
             "document": document,
             "wait": wait_of(document),
+            "wait_site": wait_site(document),
+            "question": open_question(document),
+            "is_cancelled": cancel_reason(document) is not None,
             "outcome": outcome_of(document),
             "parent": parent_of(document),
             "children": list(children_of(document).items()),
@@ -149,7 +157,7 @@ class AgentTabs:
         """What the agent did last, or an earlier page of it."""
         found = self._reads.activities(self._head.agent_id)
         paging = self._here.paging(len(found), _ITEMS, from_end=True)
-        return {"paging": paging, "rows": paging.of(found)}
+        return {"paging": paging, "rows": paging.of(found), "bars": bars_of(paging.of(found))}
 
     def state(self) -> PageData:
         """A page of the value at ``path``."""
@@ -176,12 +184,14 @@ class AgentTabs:
         """The ledger: undecided effects first, then the newest."""
         found = LedgerEntries(self._shown.agent.document["tool_contexts"]).effects()
         found.sort(key=lambda effect: (not effect.undecided, -effect.began_at))
-        rows = self._rows([(effect, self._status(effect)) for effect in found])
+        rows = self._rows([(effect, self._status(effect)) for effect in found if is_call(effect)])
         return rows | {"divergence_of": divergence_of}
 
     def _status(self, effect: RecordedEffect) -> str:
         if self._shown.version < self._head.version and not effect.finished:
             return STARTED  # a later version may have its outcome
+        if is_refusal(effect.result):
+            return "REFUSED"
         return effect_status(effect, self._head if self._here.get("at") else self._shown.head)
 
     def checkpoints(self) -> PageData:
@@ -201,6 +211,19 @@ TABS: dict[str, Callable[[AgentTabs], PageData]] = {
     name: getattr(AgentTabs, name)
     for name in ("conversation", "timeline", "state", "diff", "effects", "checkpoints", "inbox")
 }
+
+
+def bars_of(rows: list[Activity]) -> dict[int, tuple[int, int, int]]:
+    """Start, end and scale of each step and effect, by its row. The axis omits the time between
+    them, since a wait of a day would leave no room for the calls.
+    """
+    spans, idle_ms, busy_ms = {}, 0, 0
+    for row, each in sorted(enumerate(rows), key=lambda pair: pair[1].at):
+        if each.kind in ("step", "effect"):
+            idle_ms = max(idle_ms, each.at - busy_ms)
+            spans[row] = each.at - idle_ms, each.at - idle_ms + (each.duration_ms or 0)
+            busy_ms = max(busy_ms, spans[row][1])
+    return {row: (*span, busy_ms or 1) for row, span in spans.items()}
 
 
 def _awaited(document: Document) -> list[str]:

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from headwater.console.values import CUT, clipped, opened, preview
+from headwater.state.previews import CUT, clipped, opened, preview
 
 _TEXT = 8000
 _MESSAGE = 30_000

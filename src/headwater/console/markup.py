@@ -15,18 +15,21 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import as_count
-from headwater.console.values import clipped, differing, preview
+from headwater.console.values import differing
 from headwater.fleet.alerts import Alert
 from headwater.fleet.incidents import Incident
+from headwater.log.timeline import result_text
+from headwater.log.waits import short_site, shown_topics
+from headwater.state.previews import clipped, preview
 from headwater.text import age, command_line, counted, duration, printable, shell_line, size, utc
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
 _TONES = {
-    "good": "running owned resolved succeeded finished recovered healthy reading",
+    "good": "running owned resolved succeeded finished recovered healthy reading returned",
     "bad": "down silent fenced failing failed quarantined escalated unknown critical high "
-    "cancelled out_of_attempts blocked",
+    "failed_or_cancelled out_of_attempts blocked",
     "warn": "paused draining read_only owner_gone acknowledged recovering detected medium "
-    "set_aside not_running moved cancelling not_read",
+    "set_aside not_running moved cancelling not_read refused",
     "info": "waiting pending started done milestone unread",
 }
 _TONE_OF = {word: tone for tone, words in _TONES.items() for word in words.split()}
@@ -150,6 +153,9 @@ def templates(config: Config, program: Sequence[str]) -> Environment:
         number=_number,
         points=lambda line: " ".join(f"{point.x},{point.y}" for point in line),
         preview=preview,
+        result_text=result_text,
+        short_site=short_site,
+        shown_topics=shown_topics,
         size=size,
         span=_span,
         steps=partial(json.dumps, separators=(",", ":"), ensure_ascii=False),

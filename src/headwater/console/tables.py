@@ -18,7 +18,7 @@ from headwater.log.rules import Situation
 _ITEMS_KEPT = 50
 _UNRESOLVED = {
     Situation.EXHAUSTED: "out of attempts",
-    Situation.FAILED: "failed",
+    Situation.FAILED: "failed or cancelled",  # a route does not say which
     Situation.QUARANTINED: "quarantined",
 }
 

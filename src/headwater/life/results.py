@@ -35,6 +35,7 @@ from headwater.log.fold import PATCHING, Admission, Agent, advance
 from headwater.log.lives import NO_LIFE
 from headwater.log.records import StateChange
 from headwater.log.rules import Situation
+from headwater.log.waits import shown_topics
 from headwater.recovery import Recovered
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
@@ -367,8 +368,8 @@ def describe_wait(wait: StoredWait) -> str:
     words = ["it waits"]
     if wait.topics is None:
         words.append("for any message")
-    elif wait.topics:
-        words.append(f"for a message of topic {' or '.join(map(repr, wait.topics))}")
+    elif topics := shown_topics(wait.topics):
+        words.append(f"for a message of topic {' or '.join(map(repr, topics))}")
     if wait.due_at is not None:
         words.append(f"until {utc(wait.due_at) or 'the far future'}")
     return " ".join(words)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -23,17 +24,22 @@ from headwater.log.lives import (
 )
 from headwater.log.records import StateChange
 from headwater.log.steps import FAILURE_HEADER, STEP_HEADER, decode_failure, decode_mark
+from headwater.log.waits import QUESTION, open_question, shown_topics, wait_site
 from headwater.state.describe import describe
 from headwater.state.inbox import InboxCursor, StoredMessage
-from headwater.state.ledger import LEDGER, NOTE, RecordedEffect
+from headwater.state.journal import ERRORS, JOURNAL, is_refusal, journal_of
+from headwater.state.ledger import LEDGER, NOTE, LedgerEntries, RecordedEffect
 from headwater.state.life import CANCELLED, outcome_of, start_of, wait_of
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, Op
+from headwater.state.previews import clipped, preview
 from headwater.state.runtime import NEXT, RUNTIME, runtime_of
 from headwater.state.spawns import spawns_of
 from headwater.text import counted, duration, utc
 
-_OWN_PATHS = (["tool_contexts", RUNTIME], ["tool_contexts", LEDGER], ["session_id"], ["request_id"])
+_OWN_PATHS = [["tool_contexts", each] for each in (RUNTIME, LEDGER, JOURNAL)]
+_OWN_PATHS += [["session_id"], ["request_id"]]
+_LONGEST_RESULT = 300
 _MOST_FIELDS = 5
 _REMEMBERED_STEPS = 8
 """A failure is written by another producer than the steps after it, so it may follow them."""
@@ -47,6 +53,9 @@ class Activity:
 
     While it ``is_open``, the log has no end for it, and ``duration_ms`` is a lower bound. That of a
     message is the time until it was taken. A failed step has an ``error``.
+
+    An effect's ``outcome`` is returned, refused, failed, unknown or withdrawn, and ``result`` is
+    the text of what it returned or raised. ``where`` is the file and line of a function's wait.
     """
 
     kind: str
@@ -59,10 +68,15 @@ class Activity:
     sender: str = ""
     error: str = ""
     traceback: str = ""
+    outcome: str = ""
+    result: str = ""
+    where: str = ""
 
     @property
     def title(self) -> str:
         """The kind, for people."""
+        if self.outcome in ("refused", "failed", "unknown"):
+            return f"{self.outcome} effect"
         return "failed step" if self.error else self.kind
 
     @property
@@ -117,11 +131,15 @@ class Timeline:
         self._claim: Activity | None = None
         self._wait: Activity | None = None
         self._effects: dict[str, Activity] = {}
+        self._refused: dict[str, Activity] = {}
+        """The refused effects of a class's step whose error the ledger has yet to show."""
         self._unread: dict[int, Activity] = {}
 
     def _remember(self, document: Document) -> None:
         runtime = runtime_of(document)
         self._next = dict(runtime.get(NEXT, ()))
+        self._errors = [*map(tuple, journal_of(document).get(ERRORS, ()))]
+        self._is_cancelled = CANCELLED in runtime
         self._outbox = set(spawns_of(document))
         self._is_started = start_of(document) is not None
         self._was_finished = outcome_of(document) is not None
@@ -142,6 +160,7 @@ class Timeline:
             if op[0] == APPEND and list(op[1]) == ["messages"]:
                 message = StoredMessage(*op[2])
                 topic = f" on {message.topic}" if message.topic else ""
+                topic = ", an answer" if message.topic.startswith(QUESTION) else topic
                 self._unread[message.id] = activity = Activity(
                     kind="message", at=message.sent_at, version=self._head.version,
                     text=f"from {message.sender or node_id or 'a program'}{topic}",
@@ -157,6 +176,8 @@ class Timeline:
             step = step or self._add_step(change, failure.began_at)
             step.error, step.traceback = failure.error, failure.traceback
             step._close(change.created_at)
+            if self._step is not None and self._step.activity is step:
+                self._leave_effects()
         if isinstance(header := headers.get(LIFE_HEADER), bytes):
             with suppress(UndecodableRecord):
                 self._take_note(change, header)
@@ -182,6 +203,7 @@ class Timeline:
         if change.kind == "CHECKPOINT":
             return
         self._step = self._changes = None
+        self._leave_effects()
         if change.kind == "CLAIM":
             self._take_claim(change, before)
         elif change.kind == "RELEASE":
@@ -202,6 +224,7 @@ class Timeline:
         if self._step is not None and mark.took_ms is not None:
             self._step.activity._close(self._step.activity.at + mark.took_ms)
         self._step = self._changes = None
+        self._leave_effects()
         if mark.number:
             self._steps[key] = self._add_step(change, mark.began_at)
             self._step = _Changes(self._steps[key])
@@ -238,7 +261,10 @@ class Timeline:
         is_start = has_runtime and not self._is_started and start_of(document) is not None
         if self._step is not None or (not is_start and (taken or not all(map(_is_own, ops)))):
             self._count_change(change, ops, taken)
-        self._take_effects(change, ops)
+        with suppress(InvalidState, LookupError, TypeError, ValueError):  # a program can edit them
+            self._take_effects(change, ops)
+            self._take_errors(change, document)
+            self._explain_refusals(document)
         if has_runtime:
             self._take_runtime(change, document)
 
@@ -266,20 +292,59 @@ class Timeline:
                 if (activity := self._effects.pop(key, None)) is not None:
                     activity.text += ", withdrawn"
                     activity.is_open = False
+                    if not activity.outcome:  # by the step that made the call, so it has raised
+                        activity.outcome, self._refused[key] = "refused", activity
+                        activity._close(change.created_at)
+                    elif activity.outcome == "unknown":
+                        activity.outcome = "withdrawn"
                 continue
             with suppress(InvalidState):
                 self._take_effect(change, RecordedEffect.of(key, entry))
 
     def _take_effect(self, change: StateChange, effect: RecordedEffect) -> None:
+        if not is_call(effect):
+            return
         activity = self._effects.pop(effect.key, None)
         if activity is None or activity.at != effect.began_at:
             text = effect.name if effect.step is not None else f"{effect.name} ({effect.key})"
             activity = self._add("effect", change, text, at=effect.began_at, is_open=True)
+        elif activity.outcome == "failed" and effect.finished:
+            text = f"{activity.text}, confirmed"
+            activity = self._add("effect", change, text, at=effect.ended_at)
         if effect.ended_at is None:
             self._effects[effect.key] = activity
         else:
             activity.version = self._head.version
+            activity.outcome = "refused" if is_refusal(effect.result) else "returned"
+            activity.result = (
+                result_text(effect) if effect.result is not None or effect.lost else ""
+            )
             activity._close(effect.ended_at)
+
+    def _leave_effects(self) -> None:
+        """A step or a session is over, so its open effects need a decision."""
+        self._refused.clear()
+        for each in self._effects.values():
+            each.outcome = each.outcome or "unknown"
+
+    def _take_errors(self, change: StateChange, document: Document) -> None:
+        """A function's calls that raised. An idempotent one has no intent, and so no activity."""
+        known, self._errors = self._errors, [*map(tuple, journal_of(document).get(ERRORS, ()))]
+        for key, began_at, ended_at, error in self._errors if self._errors != known else ():
+            if (activity := self._effects.get(key)) is None or activity.outcome:
+                text = "check of " * (activity is not None) + key.rpartition("@")[0]
+                activity = self._add("effect", change, text, at=began_at)
+            activity.outcome, activity.result = "failed", error
+            activity._close(ended_at)
+
+    def _explain_refusals(self, document: Document) -> None:
+        """The ledger gets the error of a class's call only when the step makes another call."""
+        for key, activity in [*self._refused.items()]:
+            note = LedgerEntries(document["tool_contexts"]).attempt_note(key)
+            if note and note.failures and note.failures[-1].version == activity.version:
+                error = json.loads(note.failures[-1].error)
+                parts = error["classes"][0].rpartition(":")[2], *map(str, error["args"])
+                self._refused.pop(key).result = clipped(": ".join(parts), _LONGEST_RESULT)
 
     def _take_runtime(self, change: StateChange, document: Document) -> None:
         if not self._is_started and (start := start_of(document)) is not None:
@@ -288,6 +353,8 @@ class Timeline:
         for child, spawn in spawns_of(document).items():
             if child not in self._outbox:
                 self._add("spawned", change, f"{child} as {spawn.start['kind']}")
+        if CANCELLED in runtime_of(document) and not (self._is_cancelled or outcome_of(document)):
+            self._add("cancelling", change, runtime_of(document)[CANCELLED])
         if runtime_of(document).get(NEXT, {}) != self._next:
             self._end_wait(change)
             self._take_next(change, document)
@@ -305,13 +372,29 @@ class Timeline:
         if self._was_finished and outcome is None:
             self._add("reopened", change)
         if wait is not None:
-            topics = "any message" if wait.topics is None else ", ".join(map(repr, wait.topics))
+            named = ", ".join(map(repr, shown_topics(wait.topics or ())))
+            topics = "any message" if wait.topics is None else named
+            topics = f"an answer on {topics}" if open_question(document) else topics
             parts = [topics and f"for {topics}", wait.due_at and f"until {utc(wait.due_at)}"]
             text = " ".join(part for part in parts if isinstance(part, str) and part)
-            self._wait = self._add("wait", change, text, is_open=True)
+            self._wait = self._add("wait", change, text, is_open=True, where=wait_site(document))
         elif outcome is not None:
             failed = "cancelled" if CANCELLED in runtime_of(document) else "failed"
             self._add("done" if outcome.error is None else failed, change, outcome.error or "")
+
+
+def is_call(effect: RecordedEffect) -> bool:
+    """False for the values that a function records in the ledger, such as ``ctx.now()``."""
+    return not effect.name.startswith(("ctx.now~", "ctx.uuid~", "ctx.random~"))
+
+
+def result_text(effect: RecordedEffect) -> str:
+    """The beginning of what a finished effect returned, or its refusal."""
+    if is_refusal(effect.result):
+        return str(effect.result.get("text"))
+    if effect.lost:
+        return f"not stored: {effect.lost}"
+    return preview(effect.result, _LONGEST_RESULT, None)
 
 
 def _is_own(op: Op) -> bool:

@@ -1,14 +1,18 @@
-"""The names under which a waiting agent is listed. Pure."""
+"""The names under which a waiting agent is listed, and what people read of its wait. Pure."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection
+from typing import Any
 
+from headwater.state.journal import WAITS_AT, journal_of
 from headwater.state.life import wait_of
 from headwater.state.model import Document
 
 ANY_TOPIC, INTERRUPT = "*", "interrupt"
+QUESTION = "headwater.question-"
+"""Begins the id of a function's question, which is also a topic for its answer."""
 
 WaitNames = tuple[str, ...] | None
 """None: only the agent's state tells."""
@@ -32,6 +36,30 @@ def wait_names_in(document: Document) -> tuple[str, ...]:
     """For the wait in a state, however large that is."""
     wait = wait_of(document)
     return () if wait is None else wait_names(wait.topics)
+
+
+def shown_topics(topics: Collection[str]) -> list[str]:
+    """Without the topics that a function adds for its questions."""
+    own = [each for each in topics if not each.startswith(QUESTION)]
+    return own if len(own) in (1, len(topics)) else [each for each in own if each != INTERRUPT]
+
+
+def open_question(document: Document) -> dict[str, Any] | None:
+    """The ``id``, ``topic`` and stored ``value`` of the question that a function waits at."""
+    match document["data"].get("interrupts"):
+        case [{"id": str(), "topic": str(), "value": _} as question] if wait_site(document):
+            return dict(question)
+    return None
+
+
+def wait_site(document: Document) -> str:
+    """``FILE:LINE`` while a function waits; else empty."""
+    return "" if wait_of(document) is None else journal_of(document).get(WAITS_AT, "")
+
+
+def short_site(site: str) -> str:
+    """A `wait_site` without its folders."""
+    return site.rpartition("/")[2]
 
 
 def fits_entry(topics: object) -> bool:

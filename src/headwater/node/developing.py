@@ -16,7 +16,14 @@ from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.routes import read_routes
 from headwater.life.selecting import Selection
 from headwater.log.lists import LifeStage
-from headwater.log.waits import INTERRUPT, wait_names
+from headwater.log.waits import (
+    INTERRUPT,
+    open_question,
+    short_site,
+    shown_topics,
+    wait_names,
+    wait_site,
+)
 from headwater.node.agent_run import AgentRun
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.debugging import is_debugging
@@ -25,6 +32,7 @@ from headwater.node.node import Node
 from headwater.node.sparing import abandon_unless_in_call, is_in_call
 from headwater.state.life import StoredWait, cancel_reason, outcome_of, wait_of
 from headwater.state.model import Document
+from headwater.state.previews import preview
 from headwater.text import Content, age, clean_text, suggested
 
 log = logging.getLogger("headwater.up")
@@ -64,7 +72,8 @@ class DevelopmentNode:
             return
         if not slot.done:
             if slot.waiting and (wait := wait_of(document)) is not None:
-                log.info("agent %s waits for %s", name, _awaited(wait, document))
+                line = f" ({short_site(site)})" if (site := wait_site(document)) else ""
+                log.info("agent %s waits for %s%s", name, _awaited(wait, document), line)
         elif cancel_reason(document) is not None:
             log.info("agent %s was cancelled", name)
         elif outcome is not None and outcome.error is not None:
@@ -153,10 +162,14 @@ def _open_effect(slot: AgentSlot) -> str:
 
 
 def _awaited(wait: StoredWait, document: Document) -> str:
+    if question := open_question(document):
+        asked = preview(question["value"], _LONGEST_RESULT, None)
+        return Content(f"an answer on {question['topic']!r} to {asked}")
     if INTERRUPT in wait_names(wait.topics) and (questions := document["data"].get("interrupts")):
         return Content(f"an answer to {clean_text(repr(questions), _LONGEST_RESULT)}")
     span = "" if wait.due_at is None else age(wait.due_at - wall_ms() + 999)
-    if wait.topics == ():
+    topics = shown_topics(wait.topics or ())
+    if wait.topics is not None and not topics:
         return span
-    message = "a message" + (f" on {' or '.join(map(repr, wait.topics))}" if wait.topics else "")
+    message = "a message" + (f" on {' or '.join(map(repr, topics))}" if topics else "")
     return Content(f"{message}, at most {span}" if span else message)

@@ -21,7 +21,7 @@ from headwater.console.markup import command_line, templates
 from headwater.console.plots import plots_of
 from headwater.console.sources import source_rows
 from headwater.console.tables import FleetTables
-from headwater.console.values import branches, descend, differing, preview
+from headwater.console.values import branches, descend, differing
 from headwater.fleet.alerts import Alert, escalation_of
 from headwater.fleet.conditions import Condition
 from headwater.fleet.metrics import MetricTable
@@ -30,6 +30,7 @@ from headwater.fleet.records import AgentReport, Heartbeat, KindReport, Metric, 
 from headwater.fleet.status import STATUSES, situation_of
 from headwater.fleet.usage import LimitReport, SourceReport
 from headwater.log.lives import NO_LIFE
+from headwater.state.previews import preview
 from headwater.state.types import Types
 from tests.support.runs import find_runs, read_runs
 
