@@ -1,0 +1,51 @@
+"""A chat that searches for a trip, asks for approval, and books all of it or nothing."""
+
+import os
+
+import headwater
+from examples.travel import model, suppliers
+from examples.travel.suppliers import Offer, Query, SoldOut
+from headwater import AsyncFunctionContext
+
+ITEMS = ("flight", "hotel", "car")
+SEARCH_TIMEOUT = os.getenv("SEARCH_TIMEOUT") or "10s"
+
+
+@headwater.function
+async def chat(ctx: AsyncFunctionContext) -> object:
+    """One turn for each message of the user."""
+    message = await ctx.receive("user")
+    ctx.messages.append({"role": "user", "content": message.payload})
+    wish = await ctx.run(model.read_wish, ctx.messages, idempotent=True)
+    outcome = await arrange(ctx, wish.city) if wish.city else "A trip needs a destination."
+    answer = await ctx.run(model.answer, ctx, ctx.messages, outcome, idempotent=True)
+    ctx.messages.append({"role": "assistant", "content": answer})
+    ctx.reply(message, answer)
+    return headwater.AGAIN
+
+
+async def arrange(ctx: AsyncFunctionContext, city: str) -> str:
+    """Offer what the suppliers find in time, and book it once the user approves."""
+    searches = [await ctx.spawn(search, Query(item=item, city=city)) for item in ITEMS]
+    found = await ctx.gather(searches, timeout=SEARCH_TIMEOUT, cancel_rest=True)
+    offers = [each for each in found if isinstance(each, Offer)]
+    if not offers:
+        return "No supplier made an offer in time."
+    if not await ctx.ask("approval", offers, timeout="1d", default=False, answer_type=bool):
+        return "The trip was not approved."
+    try:
+        async with ctx.saga() as saga:
+            for offer in offers:
+                booking = await ctx.run(
+                    suppliers.book, ctx.uuid(), offer, raises=SoldOut, check=suppliers.find_booking
+                )
+                saga.undo(suppliers.refund, booking, check=suppliers.find_refund)
+    except SoldOut as error:
+        return f"The {error} is sold out, so all other bookings were refunded."
+    return f"Booked for {city}: {', '.join(offer.item for offer in offers)}."
+
+
+@headwater.function(max_attempts=3)
+async def search(ctx: AsyncFunctionContext, query: Query) -> Offer:
+    """Each search is a child, so that the chat can continue without a late one."""
+    return await ctx.run(suppliers.find_offer, query, idempotent=True)

@@ -1,0 +1,37 @@
+"""The two model calls, with the `openai` SDK."""
+
+import os
+
+from openai import AsyncOpenAI
+from openai.types.chat import ChatCompletionMessageParam
+from pydantic import BaseModel
+
+from headwater import AsyncFunctionContext
+
+MODEL = os.getenv("OPENAI_MODEL") or "gpt-4o-mini"
+Messages = list[ChatCompletionMessageParam]
+llm = AsyncOpenAI()
+
+
+class Wish(BaseModel):
+    """The destination of the trip that the last message asks for, if it asks for one."""
+
+    city: str | None
+
+
+async def read_wish(messages: Messages) -> Wish:
+    """What the user wants, as structured output."""
+    reply = await llm.chat.completions.parse(model=MODEL, messages=messages, response_format=Wish)
+    return reply.choices[0].message.parsed or Wish(city=None)
+
+
+async def answer(ctx: AsyncFunctionContext, messages: Messages, outcome: str) -> str:
+    """Put an outcome into words, and stream the draft."""
+    prompt: Messages = [*messages, {"role": "system", "content": f"Tell the user: {outcome}"}]
+    text = ""
+    async with await llm.chat.completions.create(model=MODEL, messages=prompt, stream=True) as it:
+        async for chunk in it:
+            token = "".join(choice.delta.content or "" for choice in chunk.choices)
+            await ctx.stream(token)
+            text += token
+    return text
