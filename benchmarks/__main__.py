@@ -17,7 +17,7 @@ from benchmarks.report import emit
 BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
-    *("request", "footprint", "monitoring", "langgraph"),
+    *("request", "footprint", "monitoring", "langgraph", "turns"),
     *("messages", "year", "lives", "intake", "encryption", "slow", "tables", "scale"),
 )
 _OWNERS = {"engine": "lives", "part": "scale"}
@@ -51,7 +51,7 @@ def _two_sizes(text: str) -> tuple[int, int]:
 )
 @click.option(
     "--engine",
-    type=click.Choice(["headwater", "dbos", "restate", "temporal"]),
+    type=click.Choice(["headwater", "headwater_function", "dbos", "restate", "temporal"]),
     multiple=True,
     help="lives: run only this engine; may be repeated.",
 )

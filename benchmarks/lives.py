@@ -32,6 +32,13 @@ TARGETS = {
     "idle_cpu_share": Target(at_most=0.08),
     "idle_pss_mb": Target(at_most=450),
     "ready_s": Target(at_most=6),
+    "function_cpu_over_class": Target(at_most=1.25),
+}
+_FUNCTION = "headwater_function"
+_FUNCTION_RATIOS = {
+    "function_cpu_over_class": "cpu_ms",
+    "function_worker_cpu_over_class": "cpu_ms_worker",
+    "slow_model_function_cpu_over_class": "slow_model_cpu_ms",
 }
 _RATIOS = {
     "cpu_vs_dbos": ("cpu_ms", "dbos"),
@@ -48,6 +55,7 @@ _RATIOS = {
 }
 _APPS = {
     "headwater": "benchmarks.lives_agents",
+    _FUNCTION: "benchmarks.lives_function",
     "dbos": "benchmarks.peers.dbos_lives",
     "restate": "benchmarks.peers.restate_lives",
     "temporal": "benchmarks.peers.temporal_lives",
@@ -115,11 +123,16 @@ def _round(name: str, python: str, number: int, sizes: Mapping[str, int]) -> dic
     return {name: found} | ({f"{name}_{LEAN}": lean} if lean else {})
 
 
+def _engine_of(name: str) -> str:
+    return "headwater" if name == _FUNCTION else name
+
+
 def left_out(names: Sequence[str]) -> set[str]:
     """The targets that need an engine other than these."""
     if "headwater" not in names:
         return set(TARGETS)
     peers = {field: peer.removesuffix(f"_{LEAN}") for field, (_, peer) in _RATIOS.items()}
+    peers |= dict.fromkeys(_FUNCTION_RATIOS, _FUNCTION)
     return {field for field in TARGETS if field in peers and peers[field] not in names}
 
 
@@ -140,13 +153,18 @@ def figures(results: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
         for field, (figure, peer) in _RATIOS.items()
         if figure in results.get(peer, ())
     }
+    ratios |= {
+        field: results[_FUNCTION][figure] / ours[figure]
+        for field, figure in _FUNCTION_RATIOS.items()
+        if figure in results.get(_FUNCTION, ())
+    }
     return ratios | {field: ours[field] for field in TARGETS if field in ours}
 
 
 def measure(params: dict[str, Any]) -> dict[str, Any]:
     """The side: one round of one engine."""
     name, folder = params["name"], Path(params["scratch"])
-    with running(name, _APPS[name], params["app_python"], folder) as engine:
+    with running(_engine_of(name), _APPS[name], params["app_python"], folder) as engine:
         if key := params.get("encryption_key"):
             engine.export("HEADWATER_ENCRYPTION_KEY", key)
         began_s = time.monotonic()
@@ -277,7 +295,7 @@ def _install(report: Report, names: Sequence[str]) -> dict[str, str]:
     pythons = {}
     for name in names:
         try:
-            pythons[name], versions = ENGINES[name].install(_APPS[name])
+            pythons[name], versions = ENGINES[_engine_of(name)].install(_APPS[name])
         except PeerUnavailable as error:
             if name not in _OPTIONAL:
                 raise

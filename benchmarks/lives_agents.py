@@ -33,12 +33,14 @@ class FiveTurns(headwater.HostedAgent):
 class HeadwaterLives:
     """The three calls of a life."""
 
-    def __init__(self, hw: headwater.AsyncClient) -> None:
-        self._hw = hw
+    def __init__(
+        self, hw: headwater.AsyncClient, kind: type[headwater.HostedAgent] = FiveTurns
+    ) -> None:
+        self._hw, self._kind = hw, kind
 
     async def start(self, agent_id: str, task: dict[str, Any], label: str) -> None:
         """With a label."""
-        await self._hw.start(agent_id, kind=FiveTurns, task=task, labels={"user": label})
+        await self._hw.start(agent_id, kind=self._kind, task=task, labels={"user": label})
 
     async def send(self, agent_id: str, message: str) -> None:
         """On the topic that the agent waits for."""
@@ -49,10 +51,11 @@ class HeadwaterLives:
         return await self._hw.result(agent_id)
 
 
-async def _client() -> None:
+async def run_client(kind: type[headwater.HostedAgent]) -> None:
+    """The client process."""
     async with headwater.connect() as hw:
-        await drive(HeadwaterLives(hw))
+        await drive(HeadwaterLives(hw, kind))
 
 
 if __name__ == "__main__":
-    asyncio.run(_client())
+    asyncio.run(run_client(FiveTurns))

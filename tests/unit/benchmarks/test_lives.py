@@ -84,7 +84,7 @@ def test_a_lost_turn_fails_the_run():
 @pytest.fixture
 def sides(monkeypatch):
     """What each engine's round gives, or raises."""
-    results = dict.fromkeys(lives.ENGINES, OURS)
+    results = dict.fromkeys([*lives.ENGINES, "headwater_function"], OURS)
     results["counted"] = {"requests_per_life": 20, "idle_requests_per_s": 30, "requests": {}}
 
     def run(side, name="counted", **params):
@@ -122,7 +122,16 @@ def test_both_forms_of_a_peer_are_reported_and_each_target_has_a_figure(sides):
     assert (found["cpu_vs_dbos"], found["cpu_vs_dbos_lean"]) == (0.5, 0.8)
     assert found["slow_model_cpu_vs_dbos_lean"] == 1.5
     assert not report.unmeasured()
-    assert lives.left_out(["headwater", "dbos"]) == {"cpu_vs_restate"}
+    assert lives.left_out(["headwater", "dbos"]) == {"cpu_vs_restate", "function_cpu_over_class"}
+
+
+@linux
+def test_a_function_is_compared_with_the_class_without_any_peer(sides):
+    sides["headwater_function"] = OURS | {"cpu_ms": 44}
+    report = lives.run(quick=False, engine=["headwater", "headwater_function"])
+    found = report.to_json()
+    assert (found["function_cpu_over_class"], found["peers"]) == (1.1, {})
+    assert not report.unmeasured()
 
 
 def test_idle_requests_leave_out_the_heartbeats_of_groups():
