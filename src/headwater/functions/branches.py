@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
@@ -18,6 +19,9 @@ _TICKS = 10
 """So many rounds of the event loop pass a result through nested groups, locks and queues."""
 _POLL_S, _FEWEST_POLLS = 0.01, 5
 
+_put_off: set[object] = set()
+"""The tasks whose cancellation waits for their next ``await``."""
+
 
 class Branches:
     """For one run of a function. Until it ``is_parallel``, only :meth:`complete` waits."""
@@ -25,6 +29,7 @@ class Branches:
     def __init__(self, patience_s: float) -> None:
         self.is_parallel = False
         self.running: set[asyncio.Task[Any]] = set()
+        self._busy: dict[asyncio.Future[None], bool] = {}
         self._patience_s = patience_s
         self._results: list[tuple[int, int, asyncio.Future[None], Callable[[], int]]] = []
         self._count = 0
@@ -70,14 +75,27 @@ class Branches:
             self._idle.discard(task)
             await self.drain()
 
-    async def settle(self) -> None:
+    @contextmanager
+    def busy(self, *, undoes: bool = False) -> Iterator[None]:
+        """Surrounds a task's call, or all its undo calls, for :meth:`settle`."""
+        if not self.is_parallel:
+            yield
+            return
+        self._busy[ended := asyncio.get_running_loop().create_future()] = undoes
+        try:
+            yield
+        finally:
+            del self._busy[ended]
+            ended.set_result(None)
+
+    async def settle(self, *, undos: bool = True) -> None:
         """Wait until no call runs, and no task is about to make one."""
         while self.is_parallel:
             await self.drain()
-            await self.drain()  # the tasks that waited for the first one begin their calls
-            if not self.running:
+            if not (busy := [each for each, undoes in self._busy.items() if undos or not undoes]):
                 return
-            await _uninterrupted(asyncio.create_task(asyncio.wait(list(self.running))))
+            for each in busy:
+                await _uninterrupted(each)
 
     def _delivering(self) -> asyncio.Task[None]:
         if self._delivery is None or self._delivery.done():
@@ -113,17 +131,24 @@ async def pass_ticks(count: int = _TICKS) -> None:
 
 async def _uninterrupted(future: asyncio.Future[T]) -> T:
     """Put off the caller's cancellation until its next wait, so that it can register an undo."""
-    is_cancelled = False
+    was_cancelled = False
     while not future.done():
         try:
             await asyncio.shield(future)
         except asyncio.CancelledError:
-            is_cancelled = True
-    if is_cancelled and (task := asyncio.current_task()) is not None:
+            was_cancelled = True
+    if was_cancelled and (task := asyncio.current_task()) is not None:
+        _put_off.add(task)
         task.get_loop().call_soon(_cancel_again, task)
     return future.result()
 
 
+def is_cancelled(task: Any) -> bool:
+    """Before Python 3.13, ``cancelling()`` alone stays true after a TaskGroup has failed."""
+    return task in _put_off and task.cancelling() > 0
+
+
 def _cancel_again(task: asyncio.Task[Any]) -> None:
+    _put_off.discard(task)
     if task.cancelling() and task.cancel():  # else `asyncio.timeout` has taken it back
         task.uncancel()

@@ -227,6 +227,8 @@ class TurnCalls:
     async def _settle(self, call: PlannedCall, intent: RecordedEffect | None) -> None:
         """Find out whether an interrupted call was made."""
         replay, writer = self._replay, self._replay.writer
+        if self._journal.call(call.name) != intent:
+            return  # a sibling's change has brought its outcome
         if intent is not None:
             if (id_ := writer.id_of(intent)) in writer.local.running:
                 raise Unavailable(f"{call.name} is still running on the thread of an earlier step")

@@ -49,6 +49,9 @@ class TurnJournal:
         """The registered undo calls that were made. Their saga must not continue or succeed."""
         self.spare: set[str] = set()
         """All recorded calls that it has not come to."""
+        self.undoable: set[str] = set()
+        """The calls that a clean-up may skip, but then has to name: a saga's idempotent calls, and
+        those that followed a restored version."""
         self.last_ms = 0
         self._counts: Counter[str] = Counter()
         self._new: dict[str, dict[str, Any]] = {RECORDS: {}, NOTES: {}}
@@ -67,10 +70,14 @@ class TurnJournal:
         if not is_function(self._session._document):
             _check_unused(entries)
         self.unreached = dict.fromkeys(self.stored.get(RECORDS, ()))
+        notes = self.stored.get(NOTES, {}).items()
+        self.undoable = {name for name, tries in notes if type(tries) is int and tries}
         for effect in (each for each in entries.keyless() if each.step == self.turn):
             name, is_nested, _ = effect.name.partition("/")
             self.last_ms = max(self.last_ms, effect.ended_at or effect.began_at)
             self.spare.add(name)
+            if effect.key in later and not name.startswith("ctx."):
+                self.undoable.add(name)
             if entries.call_of(effect).idempotent or (
                 effect.key in later and DETOUR in self.stored
             ):
@@ -88,9 +95,8 @@ class TurnJournal:
     def reach(self, name: str) -> Any:
         """The run has come to a name. Returns its record, if it is a wait or a child."""
         self.unreached.pop(name, None)
-        self.optional.discard(name)
-        self.undone.discard(name)
-        self.spare.discard(name)
+        for each in (self.optional, self.undone, self.spare, self.undoable):
+            each.discard(name)
         return self.get(name, RECORDS)
 
     def key(self, name: str) -> str:

@@ -13,7 +13,7 @@ from headwater.errors import ConfigError, describe
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
 from headwater.functions.replay import Replay, at_once
 from headwater.functions.signatures import annotated_classes
-from headwater.functions.sites import finally_blocks
+from headwater.functions.sites import clauses_of
 from headwater.functions.turn import FunctionTurn
 from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.state.life import Done, Failed
@@ -95,7 +95,7 @@ def function(body: Any = None, /, **options: Any) -> Any:
     is_generator = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
     if is_generator or not hasattr(inspect.unwrap(body), "__code__"):
         raise ConfigError(f"expected a function without `yield`, not {describe(body)}")
-    finally_blocks(inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces the file
+    clauses_of(inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces the file
     members = {name: getattr(body, name) for name in ("__module__", "__qualname__", "__doc__")}
     members |= options | {"body": staticmethod(body), "takes_task": _takes_task(body)}
     members["types"] = _AnnotatedTypes(options.get("types", ()))

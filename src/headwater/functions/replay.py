@@ -31,7 +31,7 @@ MOST_RECORDS = 10_000
 _MOST_NAMED = 5
 
 cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=None)
-"""The task that has got `Cancelled`. The tasks that it starts afterwards are its handler's."""
+"""The task that has got `Cancelled`. The tasks that it starts afterwards may be its handler's."""
 
 
 class Cancelled(BaseException):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
@@ -10,9 +11,10 @@ from typing import Any
 from headwater.agent.call_errors import causes_of
 from headwater.agent.effect_blocks import check_arguments
 from headwater.errors import ConfigError, TooLarge
+from headwater.functions.branches import is_cancelled
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.replay import Cancelled, Replay
-from headwater.functions.sites import CallSite
+from headwater.functions.sites import CallSite, awaits_in
 from headwater.threads import current_caller
 
 _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
@@ -39,6 +41,8 @@ class SagaScope:
 
 
 _scope: ContextVar[SagaScope | None] = ContextVar("headwater_saga", default=None)
+_follows: ContextVar[SagaScope | None] = ContextVar("headwater_after_saga", default=None)
+"""The last block that the function's own task had left when it started this one."""
 
 
 class TurnSagas:
@@ -47,6 +51,8 @@ class TurnSagas:
     def __init__(self, replay: Replay, calls: TurnCalls) -> None:
         self._replay, self._calls = replay, calls
         self._count = 0
+        self._just_left: SagaScope | None = None
+        self._proceeding = asyncio.Lock()
         self.owed: _Undos = {}
         """Of blocks that another exception has left. If no handler catches it, it is a bug, which a
         deploy can mend; so they wait until the function continues."""
@@ -61,10 +67,15 @@ class TurnSagas:
     async def proceed(self, site: CallSite) -> None:
         """Before each call, wait or child: the function continues after its sagas."""
         self._replay.check()
-        if site.in_main and not site.in_finally:
-            self.last, owed, self.owed = {}, self.owed, {}
-            if owed:
-                await self._undo(owed)
+        is_later = self._just_left is not None and _follows.get() is self._just_left
+        if not site.in_finally and (
+            site.in_main or (is_later and not awaits_in(self._replay.main, "finally"))
+        ):
+            async with self._proceeding:
+                self.last, owed, self.owed = {}, self.owed, {}
+                if owed:
+                    await self._undo(owed)
+                self._just_left = None
 
     async def run(self, call: PlannedCall) -> Any:
         """Make a call of the function."""
@@ -73,11 +84,11 @@ class TurnSagas:
             self._keep_room(call)
 
         def is_barred() -> bool:
-            is_cancelled = isinstance(caller, asyncio.Task) and caller.cancelling() > 0
-            is_over = is_cancelled or (scope is not None and scope.is_aborted())
+            is_over = is_cancelled(caller) or (scope is not None and scope.is_aborted())
             return is_over and not call.site.cleans_up
 
-        return await self._calls.run(call, is_barred, scope is not None)
+        with self._replay.branches.busy():
+            return await self._calls.run(call, is_barred, scope is not None)
 
     def _keep_room(self, call: PlannedCall) -> None:
         session, limit = self._replay.session, self._replay.session._max_state_bytes
@@ -108,6 +119,11 @@ class TurnSagas:
         """End a block. The change that follows it commits it, so a cancellation may come first."""
         replay, journal = self._replay, self._replay.journal
         _scope.set(scope.outer)
+        if current_caller() is replay.main:
+            self._just_left = scope
+            _follows.set(scope)
+            if error is None:  # a failed `gather` leaves tasks that have yet to register an undo
+                await replay.branches.settle()
         if replay.halt is not None:
             return
         is_late = replay.is_cleaning and not (scope.is_clean_up or journal.get(scope.name))
@@ -141,12 +157,13 @@ class TurnSagas:
 
     async def _undo(self, undos: _Undos) -> None:
         """Running calls end first, and their tasks register what undoes them."""
-        await self._replay.branches.settle()
-        if undos is not self.owed and current_caller() is self._replay.main:
-            undos |= self.owed
-            self.owed.clear()
-        while undos:
-            for number in sorted(undos, reverse=True):
-                self._replay.check()
-                call = undos.pop(number)
-                await self._calls.run(call, bool, in_saga=False)
+        branches, in_main = self._replay.branches, current_caller() is self._replay.main
+        with nullcontext() if in_main else branches.busy(undoes=True):
+            await branches.settle(undos=in_main)
+            if undos is not self.owed and in_main:
+                undos |= self.owed
+                self.owed.clear()
+            while undos:
+                for number in sorted(undos, reverse=True):
+                    self._replay.check()
+                    await self._calls.run(undos.pop(number), bool, in_saga=False)

@@ -24,7 +24,7 @@ from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import Replay, Suspension, Unwinding, at_once, cancelled_in
 from headwater.functions.sagas import TurnSagas
-from headwater.functions.sites import CallSite, is_in_finally
+from headwater.functions.sites import CallSite, awaits_in, is_in_finally
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -38,7 +38,7 @@ from headwater.state.journal import (
 )
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, unknown_effects
 from headwater.state.life import Done, Failed, is_failing
-from headwater.state.runtime import UNDOES, set_runtime
+from headwater.state.runtime import UNDOES, runtime_of, set_runtime
 from headwater.state.types import Stored
 from headwater.state.values import pack
 from headwater.text import Content, error_text
@@ -104,7 +104,9 @@ class FunctionTurn:
         if caller is not replay.main and not (replay.is_async and isinstance(caller, asyncio.Task)):
             raise ConfigError("ctx is for one thread; for parallel work, use asyncio or children")
         self._check_awaited(self._last_wait)
-        is_handlers = cancelled_in.get() not in (None, caller)
+        is_handlers = (starter := cancelled_in.get()) not in (None, caller) and (
+            awaits_in(starter, "except") or awaits_in(starter, "finally")
+        )
         matters = replay.is_cleaning or replay.branches.is_parallel or self.sagas.has_ended_blocks
         self._last_site = CallSite(
             where=f"{frame.f_code.co_filename}:{frame.f_lineno}",
@@ -166,6 +168,8 @@ class FunctionTurn:
         outcome = self._inherited()
         if halt is None and outcome is None:
             self._journal.load()
+            if self._journal.stored and UNDOES not in runtime_of(session._document):
+                await replay.write(self._journal.write)  # or a cancelled fork would not clean up
             outcome = await self._in_own_context(self._run(call))
             halt, replay.halt = replay.halt, timedelta(0)  # a stray task makes no further call
         if self.calls.errors and (isinstance(halt, Exception | Suspension)):
@@ -277,8 +281,7 @@ class FunctionTurn:
             self._store_copies()
         self._journal.edit(lambda _, state: state.data.pop(STREAM, None))
         if self.replay.is_cleaning:
-            names = ", ".join(self.calls.unsettled)
-            end = Failed(f"it is not known whether {names} took place") if names else Done()
+            end = self._end_of_clean_up()
             self._journal.edit(lambda _, state: state.then(end))
             return
         if isinstance(outcome, Done):  # here, so that its error does not count against a message
@@ -287,6 +290,14 @@ class FunctionTurn:
         result = outcome.value if isinstance(outcome, Done) else outcome
         self.waits.end(result, continues=outcome is AGAIN)
         self._journal.edit(partial(self._next_turn, outcome))
+
+    def _end_of_clean_up(self) -> Done | Failed:
+        left = {
+            "it is not known whether {} took place": self.calls.unsettled,
+            "after a deploy or restore, it cannot undo {}": sorted(self._journal.undoable),
+        }
+        problems = [text.format(", ".join(names)) for text, names in left.items() if names]
+        return Failed("; ".join(problems)) if problems else Done()
 
     def _next_turn(self, outcome: Any, entries: LedgerEntries, state: StateView) -> None:
         clear_turn(state.tool_contexts)

@@ -5,6 +5,7 @@ import pytest
 
 import headwater
 from headwater import AgentCancelled, AgentFailed, Cancelled, Failed, RetryAfter
+from headwater.state.life import outcome_of
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import SoldOut
 
@@ -267,6 +268,127 @@ def test_a_refusal_undoes_the_siblings_that_were_still_running(shop, together):
     assert 4 in sizes
 
 
+async def book_in_task(ctx, shop, item):
+    await ctx.run(shop.book, item, raises=SoldOut)
+
+
+def test_a_function_continues_after_its_task_group_has_failed(shop):
+    @headwater.function
+    async def trip(ctx):
+        with contextlib.suppress(ExceptionGroup):
+            await in_group([book_in_task(ctx, shop, "sold out")])
+        return await ctx.run(shop.book, "a")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert h.result("t") == "book a"
+
+
+@pytest.mark.parametrize(("leaves", "undone"), [(False, []), (True, ["refund a"])])
+def test_a_function_continues_after_a_saga_also_in_tasks(shop, leaves, undone):
+    @headwater.function
+    async def trip(ctx):
+        with contextlib.suppress(ValueError):
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "a")
+                if leaves:
+                    raise ValueError
+        await asyncio.gather(*(book_in_task(ctx, shop, item) for item in ("sold out", "b")))
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", *undone, "book b"])
+
+
+def test_a_saga_waits_for_the_tasks_that_a_caught_refusal_has_left(shop):
+    @headwater.function
+    async def trip(ctx):
+        async def reserve():
+            for item in "ab":
+                await shop.reserve(ctx, saga, item)
+
+        async with ctx.saga() as saga:
+            try:
+                await asyncio.gather(book_in_task(ctx, shop, "sold out"), reserve())
+            except SoldOut:
+                return Failed("no")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", UNDONE)
+
+
+def test_a_turn_waits_for_the_undo_calls_of_a_task_that_gather_has_left(shop):
+    items = "abcdefgh"
+
+    @headwater.function
+    async def trip(ctx):
+        async def reserve():
+            async with ctx.saga() as saga:
+                for item in [*items, "last"]:
+                    await shop.reserve(ctx, saga, item)
+
+        await asyncio.gather(book_in_task(ctx, shop, "sold out"), reserve())
+
+    shop.is_down = {"book last", "refund d"}
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        shop.is_down.clear()
+        h.advance("1m")
+        assert h.status("t") == "cancelled"
+    assert shop.log[len(items) :] == [f"refund {each}" for each in reversed(items)]
+
+
+def test_parallel_calls_that_end_during_a_cancellation_are_not_unknown():
+    async def book(item):
+        await asyncio.sleep(0)
+        if item == "a":
+            h.cancel("t", run=False)
+
+    @headwater.function
+    async def trip(ctx):
+        await asyncio.gather(*(ctx.run(book, item) for item in "abc"))
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert h.status("t") == "cancelled"
+
+
+def test_a_fork_cleans_up_before_its_first_call(function, shop):
+    with Harness(trip := trip_of(function, shop), retry=True) as h:
+        h.start("t", kind=trip, task=["a", "b", "bug"])
+        h.hw.fork("t", h.hw.get("t").version, "copy")
+        h.start("copy", kind=trip)
+        h.cancel("copy")
+    assert shop.log == UNDONE
+
+
+@pytest.mark.parametrize("restores", [True, False])
+def test_a_clean_up_names_the_calls_that_a_restore_or_a_deploy_hides(function, shop, restores):
+    item = "a"
+
+    @function
+    async def trip(ctx, task):
+        async with ctx.saga() as saga:
+            await ctx.receive("go")
+            await ctx.run(shop.book, item, idempotent=True)
+            saga.undo(shop.refund, item)
+            raise KeyError
+
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        waiting = h.hw.get("t").version
+        h.send("t", None, topic="go")
+        h.stop("t")
+        if restores:
+            h.hw.restore("t", waiting)
+        else:
+            item = "b"
+        h.cancel("t")
+        assert "it cannot undo book~" in outcome_of(h.hw.recover("t").agent.document)[1]
+
+
 def test_a_handler_of_the_cancellation_can_make_calls_in_tasks(shop):
     @headwater.function
     async def trip(ctx, task):
@@ -277,7 +399,7 @@ def test_a_handler_of_the_cancellation_can_make_calls_in_tasks(shop):
             await ctx.sleep("1d")
         except Cancelled as reason:
             await asyncio.gather(refund("a"), refund(str(reason)))
-        await ctx.run(shop.book, "too late")
+        await asyncio.gather(ctx.run(shop.book, "too late"), refund("too late"))
 
     with Harness(trip) as h:
         h.start("t", kind=trip)
