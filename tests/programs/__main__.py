@@ -6,16 +6,18 @@ import random
 import signal
 import sys
 import traceback
+from functools import partial
 from multiprocessing import get_context
 
-from tests.programs import language
-from tests.programs.drawing import draw, shrink
+from tests.programs import drawing, language
+from tests.programs.drawing import shrink
+from tests.programs.functions.drawing import draw_function
 from tests.programs.on_harness import run
 
 MOST_CPU_S = 120
 
 
-def fails(seed):
+def fails(draw, seed):
     signal.signal(signal.SIGVTALRM, give_up)
     signal.setitimer(signal.ITIMER_VIRTUAL, MOST_CPU_S)
     try:
@@ -43,6 +45,7 @@ def main():
     parser = argparse.ArgumentParser(prog="python -m tests.programs", description=__doc__)
     parser.add_argument("seed", type=int, nargs="?", help="the first; by default a random one")
     parser.add_argument("--count", type=int, default=1000)
+    parser.add_argument("--functions", action="store_true", help="draw functions, not classes")
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
     parser.add_argument("--case", help="run this one, as a failure prints it")
@@ -53,11 +56,12 @@ def main():
         return int(error is not None)
     first = random.randrange(10**9) if given.seed is None else given.seed
     seeds, failed, number = range(first, first + given.count), 0, 0
+    draw = draw_function if given.functions else drawing.draw
     run(draw(0))  # imports
     gc.freeze()
     gc.set_threshold(50_000)  # a sixth faster
     with get_context("fork").Pool(given.jobs) as pool:
-        for number, failure in enumerate(pool.imap(fails, seeds, 5), 1):
+        for number, failure in enumerate(pool.imap(partial(fails, draw), seeds, 5), 1):
             if number % 500 == 0:
                 print(f"{number:,} programs", file=sys.stderr)
             if failure is not None:

@@ -49,6 +49,12 @@ class Agents:
                 self.kind(each.program)
         return self.kinds[program]
 
+    def decide(self, agent, effect, account):
+        """Confirm or withdraw an unknown effect, as the bank's books say."""
+        if made := account.posting(site_of(effect, agent.state.data.get("run", 0))):
+            return agent.effect.confirm(effect.key, made.receipt)
+        return agent.effect.withdraw(effect.key)
+
     def _members(self, program):
         def method(name):
             async def awaited(hosted, agent, *args):
@@ -162,7 +168,7 @@ class Attempt:
     async def decide_effects(self, effects):
         for effect in effects:
             if not effect.unused:
-                await self.result_of(decide(self.agent, effect, self.account))
+                await self.result_of(self.agents.decide(self.agent, effect, self.account))
 
     async def on_failure(self):
         async with self.change() as state:
@@ -337,10 +343,3 @@ class _Opaque:
 def _reply(state, order, call):
     state.inbox.reply(call, f"reply to {order}")
     state.data.setdefault("answered", []).append(order)
-
-
-def decide(agent, effect, account):
-    """Confirm or withdraw an unknown effect, as the bank's books say."""
-    if made := account.posting(site_of(effect, agent.state.data.get("run", 0))):
-        return agent.effect.confirm(effect.key, made.receipt)
-    return agent.effect.withdraw(effect.key)

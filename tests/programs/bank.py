@@ -27,6 +27,9 @@ class Request:
     undoes: str = ""
     because: tuple = ()
     """The sites whose refusals the program has had."""
+    plan: str | None = None
+    reference: object = None
+    """A function's arguments: a model's answer, and an idempotency key."""
 
 
 @dataclass(frozen=True)

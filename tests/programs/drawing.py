@@ -15,14 +15,18 @@ from tests.programs.language import (
     Error,
     Fail,
     NextStep,
+    Parallel,
     Part,
     Pay,
     Program,
     Refund,
+    Saga,
     Serve,
     Sleep,
     Together,
+    Try,
     Work,
+    parts_of,
 )  # fmt: skip
 
 WAYS = (KEYED, KEYED, KEYLESS, IDEMPOTENT)
@@ -35,10 +39,10 @@ ACTS = {
 
 def draw(seed):
     """Each seed has only some features: all at once would hide what needs one undisturbed."""
-    return _Author(random.Random(f"program {seed}")).case()
+    return Author(random.Random(f"program {seed}")).case()
 
 
-class _Author:
+class Author:
     def __init__(self, rng):
         self.rng, self.count, self.fallible = rng, 0, []
         shares = {Together: 1, Work: 1, Sleep: 2, Serve: 2, Child: 1, NextStep: 2, Consult: 0.5}
@@ -135,11 +139,14 @@ def _simpler(value):
             yield value[:at] + value[at + 1 :]
             if isinstance(each, Together):
                 yield value[:at] + each.payments + value[at + 1 :]
+            if isinstance(each, Saga | Try):
+                yield value[:at] + each.body + value[at + 1 :]
         for at, each in enumerate(value):
             yield from ((*value[:at], simpler, *value[at + 1 :]) for simpler in _simpler(each))
     elif isinstance(value, Part):
         for field in reversed(fields(value)):
             now = getattr(value, field.name)
-            if field.default is not MISSING and now != field.default:
+            is_needed = field.name == "is_async" and any(parts_of(value, Parallel))
+            if field.default is not MISSING and now != field.default and not is_needed:
                 yield replace(value, **{field.name: field.default})
             yield from (replace(value, **{field.name: each}) for each in _simpler(now))

@@ -2,14 +2,15 @@
 
 A stage has `hw`, `day_s`, `now_s()`, `open(kinds)`, `pass_time(seconds)`, `let_run()`, `kill()`,
 `drain(id)`, `resume(id)` and `check_alert(id, keys)`; and for the agents `travel()`,
-`travel_async()` and `consult(attempt, hw, statement)`.
+`travel_async()` and `consult(attempt, hw, statement)`. Functions also need `cancel(id)`,
+`restart()` for all nodes, and `interrupt(act)`, by which a running call has the operator act.
 """
 
 from dataclasses import replace
 from itertools import count
 
 import headwater
-from tests.programs.agents import Agents, decide, reset
+from tests.programs.agents import Agents, reset
 from tests.programs.bank import Account, Answer, Bank, Request, WrongAccounts
 from tests.programs.language import KEYED
 
@@ -26,25 +27,37 @@ class Judge:
     def __init__(self, case, stage):
         self.case, self.stage = case, stage
         self.bank = Bank(case.errors, stage.now_s, KEEP_DAYS * stage.day_s)
-        self.agents = Agents(self.bank, stage)
+        self.agents, self.bank.accounts["trip"] = self._set_up()
         self.kind = self.agents.kind(case.program)
         self.roots, self.calls, self.numbers = ["trip"], {}, count(1)
         self.story = self.bank.story
 
+    def _set_up(self):
+        return Agents(self.bank, self.stage), Account(self.case.program)
+
+    def expects(self, error):
+        """Whether a step may raise this."""
+        return isinstance(error, OSError | headwater.EffectUnknown)
+
     def run(self):
         self.stage.open(self.agents.kinds.values())
         self.hw = self.stage.hw
-        self.bank.accounts["trip"] = Account(self.case.program)
         self.hw.start("trip", kind=self.kind)
         for act in self.case.script:
             name = self.roots[-min(len(self.roots), 1 + act.is_on_older)]
-            self.story.append(f"{act.what} {name}")
-            getattr(self, "_" + act.what.replace(" ", "_"))(name, act.amount)
+            self._act(act, name)
             self._check()
         self._finish()
         for name, status in self._statuses().items():
-            if status == "done":
-                self.bank.check_books(name, self.hw.result(name, timeout=60))
+            self._check_end(name, status)
+
+    def _act(self, act, name):
+        self.story.append(f"{act.what} {name}")
+        getattr(self, "_" + act.what.replace(" ", "_"))(name, act.amount)
+
+    def _check_end(self, name, status):
+        if status == "done":
+            self.bank.check_books(name, self.hw.result(name, timeout=60))
 
     def _check(self):
         """Callers repeat their calls, as each timeout advises."""
@@ -218,7 +231,7 @@ class Judge:
             account.is_mended = True
             self.hw.send(name, None, start=self.kind, key=f"again {next(self.numbers)}")
         else:
-            return status not in ("waiting", "done", "failed")
+            return status not in ("waiting", "done", "failed", "cancelled")
         return True
 
     def _decide(self, name, account):
@@ -230,7 +243,7 @@ class Judge:
             for effect in (each for each in effects if each.key != CLEAN_UP):
                 if effect.unused:
                     raise WrongAccounts(f"{name} has diverged, although its program cannot")
-                decide(agent, effect, account)
+                self.agents.decide(agent, effect, account)
             if any(each.key == CLEAN_UP for each in effects):
                 self._begin_anew(agent, account)
         self.hw.start(name, kind=self.agents.kind(account.program))

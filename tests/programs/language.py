@@ -146,7 +146,113 @@ class Act(Part):
 class Case(Part):
     """`kills` are crash points, as a Harness numbers them."""
 
-    program: Program
+    program: Program | Function
     errors: tuple = ()
     kills: tuple = ()
     script: tuple = ()
+    strikes: tuple = ()
+    """Acts while a function runs. `amount` counts the starts of runs, and both ends of calls."""
+
+
+# Functions also use `Work`, and `Fail`, which may also "reject": raise an exception to be caught.
+
+CHECKED, UNCHECKED = "checked", "unchecked"
+"""With `check=`, and without. An idempotent payment has a `ctx.uuid()`. A query asks a model."""
+
+
+@part
+class Function(Part):
+    """Each of its turns runs `body`."""
+
+    body: tuple
+    is_async: bool = False
+    turns: int = 1
+    max_attempts: int | None = None
+
+
+@part
+class Call(Part):
+    """It gets the model's last answer. In a saga, a call of the kind `undo` refunds a payment.
+    `change` is what the deploy does to it, and `ticks` how long it takes; with 0 it is not async.
+    """
+
+    name: str
+    how: str = CHECKED
+    refusals: int = 0
+    undo: str = CHECKED
+    has_key: bool = False
+    change: str = ""
+    ticks: int = 1
+
+    def exists(self, *, is_new):
+        return self.change not in (("remove",) if is_new else ("insert", "since"))
+
+    @property
+    def feeds(self):
+        """Whether later calls get its result. The deploy changes the arguments of no other call."""
+        return self.how == QUERY and self.change not in ("remove", "insert", "since")
+
+    @property
+    def diverges(self):
+        """Whether the deploy pauses a waiting turn that has passed it, by the guide's table."""
+        return {
+            "remove": self.how not in (IDEMPOTENT, QUERY),
+            "arguments": not self.has_key,
+        }.get(self.change, self.change in ("insert", "rename"))
+
+
+@part
+class Reordered(Part):
+    """Two payments that the deploy swaps."""
+
+    first: Call
+    second: Call
+
+
+@part
+class Saga(Part):
+    body: tuple
+
+
+@part
+class Try(Part):
+    """`catches` names a class, or is "finally"."""
+
+    body: tuple
+    handler: tuple = ()
+    catches: str = "Refused"
+    reraises: bool = False
+
+
+@part
+class Parallel(Part):
+    branches: tuple
+    by: str = "gather"
+
+
+@part
+class Await(Part):
+    """A "sleep", "ask" or "receive". The last two get an answer only if `days` is 0."""
+
+    name: str
+    how: str = "sleep"
+    days: float = 1
+
+
+@part
+class Gather(Part):
+    """Spawns functions, and waits for them; with `days`, only so long."""
+
+    name: str
+    children: tuple
+    days: float = 0
+    cancel_rest: bool = False
+
+
+def parts_of(value, kinds):
+    """All parts of these kinds, at any depth."""
+    if isinstance(value, kinds):
+        yield value
+    if isinstance(value, tuple | Part):
+        for each in value if isinstance(value, tuple) else vars(value).values():
+            yield from parts_of(each, kinds)

@@ -2,7 +2,7 @@
 
 from tests.simulation.mutation import Mutation
 
-OF_PROGRAMS = (
+OF_CLASSES = (
     Mutation(
         name="refusal-forgotten",
         # Nothing relies on a failure, so a step that fails twice asks for the refused call again.
@@ -63,3 +63,64 @@ OF_PROGRAMS = (
         found_by=151,
     ),
 )
+
+OF_FUNCTIONS = (
+    Mutation(
+        name="undos-in-order",
+        module="headwater.functions.sagas",
+        replace={"sorted(undos, reverse=True)": "sorted(undos)"},
+        seeds=1000,
+        found_by=800_004,
+    ),
+    Mutation(
+        name="inner-saga-commits",
+        module="headwater.functions.sagas",
+        replace={"if scope.outer is not None:\n": "if False:\n"},
+        seeds=1000,
+        found_by=800_021,
+    ),
+    Mutation(
+        name="check-ignored",
+        module="headwater.functions.calls",
+        replace={"if result is not None:": "if False:"},
+        seeds=1000,
+        found_by=800_004,
+    ),
+    Mutation(
+        name="idempotent-booking-unnoted",
+        module="headwater.functions.calls",
+        replace={"if in_saga and call.idempotent:": "if False:"},
+        seeds=1000,
+        found_by=800_015,
+    ),
+    Mutation(
+        name="uuid-unrecorded",
+        module="headwater.functions.calls",
+        replace={"journal.edit(self._recording(name, value := draw()))": "value = draw()"},
+        seeds=1000,
+        found_by=800_000,
+    ),
+    Mutation(
+        name="diverged-call-made",
+        module="headwater.functions.calls",
+        replace={"if tries or not is_barred():": "if False:"},
+        seeds=1000,
+        found_by=800_060,
+    ),
+    Mutation(
+        name="since-always-true",
+        module="headwater.functions.context",
+        replace={"not (journal.unreached or journal.optional)": "True"},
+        seeds=1000,
+        found_by=800_085,
+    ),
+    Mutation(
+        name="late-children-continue",
+        module="headwater.functions.children",
+        replace={"if own and cancel_rest:": "if False:"},
+        seeds=1000,
+        found_by=800_025,
+    ),
+)
+
+OF_PROGRAMS = OF_CLASSES + OF_FUNCTIONS

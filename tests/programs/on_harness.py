@@ -1,10 +1,15 @@
 """Runs a case on a Harness."""
 
+import asyncio
 import logging
 from contextlib import ExitStack
+from unittest.mock import patch
 
 from headwater.testing import Harness
-from tests.programs.judging import Judge
+from tests.programs.functions.agents import Rejected
+from tests.programs.functions.judging import FunctionJudge
+from tests.programs.judging import KEEP_DAYS, Judge
+from tests.programs.language import Function
 
 LONGEST_BACK_OFF_S = 8
 
@@ -14,10 +19,15 @@ class HarnessStage(ExitStack):
 
     def __init__(self, case):
         super().__init__()
-        self.faults = [f"crash at {each}" for each in case.kills]
+        self.options = {"faults": [f"crash at {each}" for each in case.kills]}
+        if isinstance(case.program, Function):
+            # A fork polls the original's children, and diverged tasks wait in real time.
+            self.day_s = 20
+            self.options |= {"effects_keep": KEEP_DAYS * self.day_s, "effects_wait": "50ms"}
+            self.options["sleep_after"] = 10 * self.day_s
 
     def open(self, kinds):
-        self.harness = self.enter_context(Harness(*kinds, retry=True, faults=self.faults))
+        self.harness = self.enter_context(Harness(*kinds, retry=True, **self.options))
         self.hw, self.kill = self.harness.hw, self.harness.crash
         self.resume, self.pass_time = self.harness.resume, self.harness.advance
 
@@ -32,6 +42,17 @@ class HarnessStage(ExitStack):
         if self.hw.status(agent_id) in ("waiting", "failing"):
             with self.hw.agent(agent_id, claim="steal"):
                 pass
+
+    def restart(self):
+        self.harness.crash()
+
+    def interrupt(self, act):
+        act()
+
+    def cancel(self, agent_id):
+        """The node's crash must not strike the operator, who shares its thread."""
+        with patch.object(self.harness._fleet.faults, "names", []):
+            self.harness.cancel(agent_id, run=False)
 
     def check_alert(self, agent_id, keys):
         """A Harness has none."""
@@ -49,17 +70,14 @@ class HarnessStage(ExitStack):
 def run(case):
     """What went wrong, or None; and the story."""
     with HarnessStage(case) as stage:
-        judge = Judge(case, stage)
+        judge = (FunctionJudge if isinstance(case.program, Function) else Judge)(case, stage)
         stage.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.CRITICAL)
         try:
             judge.run()
-            unexpected = [e for e in stage.harness.errors if not _is_expected(e)]
-        except Exception as error:  # noqa: BLE001 - each is a finding
-            unexpected = [error]
+            unexpected = [e for e in stage.harness.errors if not judge.expects(e)]
+        except (Exception, asyncio.CancelledError, BaseExceptionGroup) as error:  # noqa: BLE001 - each is a finding
+            # Shrinking may remove the handler of a rejection, which makes another failure.
+            unexpected = [*(e for e in stage.harness.errors if isinstance(e, Rejected)), error]
             judge.story += [f"a step raised {e!r}" for e in stage.harness.errors[-3:]]
     return next(iter(unexpected), None), judge.story
-
-
-def _is_expected(error):
-    return isinstance(error, OSError) or type(error).__name__ == "EffectUnknown"

@@ -7,18 +7,27 @@ import pytest
 from tests.programs import language
 from tests.programs.__main__ import report
 from tests.programs.drawing import draw, shrink
+from tests.programs.functions.drawing import draw_function
 from tests.programs.language import Case, Error, Pay, Program
-from tests.programs.mutations import OF_PROGRAMS
+from tests.programs.mutations import OF_FUNCTIONS, OF_PROGRAMS
 from tests.programs.on_harness import run
 from tests.support.processes import run_while_it_prints
 
 BATCH = 50
+FUNCTIONS = 800_000
+"""The first seed of functions."""
 
 
 @pytest.mark.parametrize("first", range(1, 301, BATCH))
 def test_the_accounts_stay_right(first):
     for seed in range(first, first + BATCH):
         assert run(draw(seed))[0] is None, f"Seed {seed}, shrunk: {report(draw(seed))}"
+
+
+@pytest.mark.parametrize("first", [FUNCTIONS, FUNCTIONS + BATCH])
+def test_a_function_keeps_its_accounts(first):
+    for seed in range(first, first + BATCH):
+        assert run(case := draw_function(seed))[0] is None, f"Seed {seed}, shrunk: {report(case)}"
 
 
 def test_a_case_shrinks_to_what_its_failure_needs_and_prints_as_python():
@@ -40,7 +49,8 @@ def test_a_case_shrinks_to_what_its_failure_needs_and_prints_as_python():
 )
 def test_a_defect_that_is_put_back_is_found(mutation):
     command = [sys.executable, "-m", "tests.support.mutated", mutation.name, "tests.programs"]
-    for seed, count in ((mutation.found_by, 1), (1, mutation.seeds)):
+    command += ["--functions"] * (is_function := mutation in OF_FUNCTIONS)
+    for seed, count in ((mutation.found_by, 1), (FUNCTIONS if is_function else 1, mutation.seeds)):
         if (search := run_while_it_prints([*command, str(seed), "--count", str(count)])).returncode:
             break
     assert "WrongAccounts" in search.stdout, search.stdout + search.stderr

@@ -30,10 +30,11 @@ from tests.simulation.scenario import (
 )
 
 STORY_LINES = 60
-MODES = ("lives", "backlog", "silence", "programs")
+MODES = ("lives", "backlog", "silence", "programs", "functions")
 NAMES = (
     *{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG, **SILENCE, **PROGRAMS},
     "cancellations",
+    "functions",
 )
 
 
@@ -56,6 +57,7 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--backlog", action="store_true", help="only runs with a backlog")
     mode.add_argument("--silence", action="store_true", help="only runs with lasting losses")
     mode.add_argument("--programs", action="store_true", help="only runs of generated programs")
+    mode.add_argument("--functions", action="store_true", help="only runs of generated functions")
     parser.add_argument(
         "--focus",
         metavar="TARGET",
@@ -175,6 +177,8 @@ def main() -> int:
         scenario_of = draw_silence
     if given.programs or "programs" in (given.only or ()):
         scenario_of = draw_programs
+    if given.functions or "functions" in (given.only or ()):
+        scenario_of = partial(draw_programs, form="functions")
     return search((scenario_of(seed, given.only, without, given.focus) for seed in seeds), given)
 
 

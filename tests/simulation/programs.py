@@ -124,16 +124,21 @@ class ProgramWorld(World):
             self.faults.stop()
             self.say("judge", "all faults have ended")
 
-    def _judge(self):
+    def _new_judge(self):
         case = draw(self.scenario.seed)
-        self.say("judge", repr(case))
         judge = NodeJudge(case, stage := NodeStage(self, case))
+        judge.bank.post = partial(stage.post, judge.bank.post)
+        return judge
+
+    def _judge(self):
+        self.judge = judge = self._new_judge()
+        self.say("judge", repr(judge.case))
         self.faults.start()
         self.sim.after(self.scenario.length_s, self.end_faults)
         if self.scenario.has("deploys"):
             self.sim.process("deployer", self._deploy)
         judge.run()
-        stage.check_desk()
+        judge.stage.check_desk()
         self._check_rights()
         self.sim.done = True
 
@@ -249,7 +254,7 @@ class NodeStage:
         """Longer while nothing happens, so that the judge's rounds outlast a recovery."""
         if (idle_s := self.sim.now - self.active_s) > PATIENCE_S:
             raise BrokenPromise(f"nothing has happened for {idle_s:.0f} s")
-        self.sim.sleep(min(1.0, self.sim.rng.uniform(0.05, 0.4) + idle_s / 10))
+        self.pass_time(min(1.0, self.sim.rng.uniform(0.05, 0.4) + idle_s / 10))
 
     # The operator.
 
@@ -325,9 +330,12 @@ class NodeStage:
             yield
         except Exception as error:
             self.say(f"a step of {name} raises {error!r:.160}")
-            if not isinstance(error, (OSError, EffectUnknown, *TRANSIENT)):
+            if not self._expects(name, error):
                 self.sim.fail(self.sim.running(), error)
             raise
+
+    def _expects(self, agent_id, error):
+        return isinstance(error, (OSError, EffectUnknown, *TRANSIENT))
 
     def say(self, text):
         self.active_s = self.sim.now
@@ -408,7 +416,6 @@ class NodeJudge(Judge):
     def __init__(self, case, stage):
         super().__init__(case, stage)
         self.story = self.bank.story = _Story(stage.say)
-        self.bank.post = partial(stage.post, self.bank.post)
 
     def _kill(self, name, _):
         self.stage.kill(name)

@@ -83,6 +83,7 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     from tests.simulation.backlog import BacklogWorld
     from tests.simulation.cancelling import CancellingWorld
     from tests.simulation.expiring import ExpiringWorld
+    from tests.simulation.functions import FunctionWorld
     from tests.simulation.lives import LivesWorld
     from tests.simulation.programs import ProgramWorld
     from tests.simulation.reopening import ReopeningWorld
@@ -94,6 +95,7 @@ def _simulate(scenario: Scenario) -> dict[str, Any]:
     worlds = {
         "backlog": BacklogWorld,
         "silence": SilenceWorld,
+        "functions": FunctionWorld,
         "programs": ProgramWorld,
         "steady": SteadyWorld,
         "expiries": ExpiringWorld,

@@ -219,13 +219,15 @@ def draw_programs(
     only: Collection[str] | None = None,
     without: Collection[str] = (),
     focus: str | None = None,
+    *,
+    form: str = "programs",
 ) -> Scenario:
     """The faults for the generated program of a seed."""
     rng = random.Random(f"programs {seed}")
     drawn = {name for name, share in {**FAULTS, **PROGRAMS}.items() if rng.random() < share}
     drawn -= {"tiers", "rules", "signals", "cancels", "archives", "clocks"}
     return replace(
-        draw(seed, drawn if only is None else {*only, "programs", "nodes"}, without, focus),
+        draw(seed, {*(drawn if only is None else only), "programs", "nodes", form}, without, focus),
         length_s=rng.choice([5.0, 9.0, 15.0]),
         fault_gap_s=rng.choice([0.5, 1.0, 2.5]),
     )

@@ -23,6 +23,12 @@ def test_the_accounts_stay_right_whatever_fails():
     assert done.stderr.splitlines()[-1].startswith(f"{SEEDS} seeds")
 
 
+def test_a_function_keeps_its_accounts_whatever_fails():
+    seeds = min(SEEDS, 30)
+    done = run("tests.simulation", "800000", "--count", str(seeds), "--keep-going", "--functions")
+    assert done.stderr.splitlines()[-1].startswith(f"{seeds} seeds")
+
+
 def test_an_alert_names_the_effect_after_a_second_stop_and_after_the_nodes_death():
     cases = "second_stop", "lost_report", "lost_after_timeout", "late_report"
     run("tests.simulation.stop_cases", *cases)

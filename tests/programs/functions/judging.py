@@ -1,0 +1,150 @@
+"""The operator of a generated function, who also cancels, deploys and rolls back."""
+
+import math
+from functools import partial
+from itertools import count
+
+import headwater
+from headwater.state.life import outcome_of
+from tests.programs.functions.agents import FunctionAccount, Functions, wait_of
+from tests.programs.functions.model import check_course, require
+from tests.programs.judging import Judge
+from tests.programs.language import IDEMPOTENT, Await, Call, Fail, Saga, parts_of
+
+
+class FunctionJudge(Judge):
+    def _set_up(self):
+        self.moments, self.bank.keep_s = count(), math.inf
+        function = self.case.program
+        return Functions(function, self.bank, self.stage, self._strike), FunctionAccount(function)
+
+    def expects(self, error):
+        if isinstance(error, headwater.CodeMismatch):
+            return "diverged at " in str(error) and any(
+                a.may_pause for a in self.bank.accounts.values()
+            )
+        return super().expects(error) or type(error).__name__ == "UndoFailed"
+
+    # The operator's acts.
+
+    def _strike(self):
+        moment, name = next(self.moments), self.roots[-1]
+        for act in (each for each in self.case.strikes if each.amount == moment):
+            self.story.append(f"{act.what} {name}, while a function runs")
+            self.stage.interrupt(
+                partial(self._cancel if act.what == "cancel" else self._release, name)
+            )
+
+    def _cancel(self, name, _=0):
+        account = self.bank.accounts[name]
+        account.is_cancelled = True
+        self.stage.cancel(name)
+        if account.cancelled_at is None:
+            account.cancelled_at = len(account.answers)
+
+    def _release(self, name):
+        """The agent's next run has the new code."""
+        self.bank.accounts[name].release = "deployed"
+
+    def _deploy(self, name, _):
+        self.stage.let_run()
+        self._release(name)
+        self.stage.restart()
+
+    def _go(self, *_):
+        self._help([name for name, status in self._settle().items() if status == "waiting"])
+
+    def _act(self, act, name):
+        """A version from before a cancellation or a deploy is neither restored nor forked."""
+        if act.what.startswith(("restore", "fork", "import")):
+            self.stage.let_run()
+            account = self.bank.accounts[name]
+            if account.is_cancelled or account.release != "old":
+                return
+        super()._act(act, name)
+
+    def _stop(self, name):
+        self.hw.stop(name)
+        return self.hw.get(name, level=headwater.STRONG).version
+
+    def _past(self, name, share, *, keeps_ledger):
+        account, now = self.bank.accounts[name], self._stop(name)
+        version = now - int(share * (now - account.reset_at))
+        if keeps_ledger:
+            account.redone.update(
+                range(self.hw.at(name, version).state.step, self._state(name).step)
+            )
+            account.rewound = {each.request.site for each in account.answers}
+            account.waits.clear()
+        return version
+
+    # Bringing all agents to their end.
+
+    def _attend(self, name, status):
+        account = self.bank.accounts[name]
+        if status != "paused":
+            return status != "failed" and super()._attend(name, status)
+        require(account.may_pause, f"{name} is paused, although it has not diverged")
+        if account.release == "new":
+            self.story.append(f"{name} is paused, so its deploy is rolled back")
+            account.release, account.must_pause = "rolled back", False
+            self.stage.restart()
+        return True
+
+    def _help(self, waiting):
+        days = []
+        for name in waiting:
+            state = self._state(name)
+            wait = self.agents.parts.get(wait_of(state))
+            if isinstance(wait, Await) and not wait.days:
+                site = f"{state.step}/{wait.name}"
+                topic = state.data["interrupts"][0]["id"] if wait.how == "ask" else site
+                self.hw.send(name, site, topic=topic, key=f"answer {next(self.numbers)}")
+                return
+            days += [wait.days] if wait and wait.days else []
+        self.stage.pass_time(min(days, default=0) * self.stage.day_s)
+
+    def _check_end(self, name, status):
+        account = self.bank.accounts[name]
+        function, gather = account.program, account.gather
+        require(not account.has_diverged, f"{name} has diverged, and was not paused")
+        if status == "cancelled" and not account.epoch:
+            return  # a copy that never ran has no clean-up
+        if status == "done":
+            maker, turns = self.hw.result(name, timeout=60)
+            require(turns == [*range(function.turns)], f"{maker} reports the turns {turns}")
+        if status == "cancelled":
+            is_asked = (account.parent or account).is_cancelled
+            require(
+                is_asked or (gather and gather.days and gather.cancel_rest), f"{name} is cancelled"
+            )
+        has_bug = Fail("raises") in parts_of(function, Fail)
+        is_exhausted = gather and (has_bug or account.errors >= function.max_attempts)
+        may_be_cut = status == "cancelled" or (status == "failed" and is_exhausted)
+        ahead = self._ahead(name, account) if status == "cancelled" else set()
+        check_course(name, account, status, may_be_cut=may_be_cut, ahead=ahead)
+        for child, outcome in account.reports.items():
+            self._check_report(account, child, outcome)
+
+    def _ahead(self, name, account):
+        """A clean-up cannot come to the calls behind a restored wait, or to idempotent calls
+        behind a changed one. It has to say so, unless their turn had ended.
+        """
+        error = outcome_of(self.hw.recover(name).agent.document)[1]
+        is_named = "it cannot undo" in error
+        skipped = {a.request.site for a in account.answers if a.request.how == IDEMPOTENT}
+        if not is_named:
+            sagas = tuple(parts_of(account.program, Saga))
+            owed = {each.name for each in parts_of(sagas, Call)}
+            skipped = {each for each in skipped if each.partition("/")[2] not in owed}
+        ahead = account.rewound if is_named or account.redone else set()
+        return ahead | skipped if account.may_pause else ahead
+
+    def _check_report(self, parent, child, outcome):
+        account, status = self.bank.accounts[child], self.hw.status(child)
+        if isinstance(outcome, headwater.Failed):
+            may_continue = not account.gather.cancel_rest or account.parent is not parent
+            is_right = status != "done" or (account.gather.days and may_continue)
+        else:
+            is_right = status == "done" and outcome[0] == child
+        require(is_right, f"{child} is {status}, and its parent got {outcome}")
