@@ -260,17 +260,33 @@ class TurnCalls:
         self, name: str, result: Any, intent: RecordedEffect | None = None
     ) -> Callable[[LedgerEntries, StateView], None]:
         """The edit that records a result which no block of an effect has got."""
-        writer, journal = self._replay.writer, self._journal
+        writer = self._replay.writer
 
         def record(entries: LedgerEntries, _: StateView) -> None:
-            (epoch, version), now_ms = writer.token, self._replay.stamp()
-            place: dict[str, Any] = {"key": journal.key(name), "step": journal.turn, "name": name}
-            begun = intent or RecordedEffect(**place, epoch=epoch, version=version, began_at=now_ms)
-            made = replace(begun, ended_at=now_ms, result=result)
+            begun = self._begun(name)
+            made = replace(intent or begun, ended_at=begun.began_at, result=result)
             entries.put(made, None if intent else StepCall(entries.rounds.current, True))
             writer.schedule_expiry(entries, made)
 
         return record
+
+    def _begun(self, name: str) -> RecordedEffect:
+        (epoch, version), journal = self._replay.writer.token, self._journal
+        place: dict[str, Any] = {"key": journal.key(name), "step": journal.turn, "name": name}
+        return RecordedEffect(**place, epoch=epoch, version=version, began_at=self._replay.stamp())
+
+    def _may_have_expired(self, call: PlannedCall) -> bool:
+        """After a restore. The ledger does not tell a clean-up, since that has its own round."""
+        if not self._replay.is_cleaning or call.idempotent:
+            return False
+        entries = self._replay.writer.entries()
+        is_gone = entries.cancelled_step is not None and entries.lacks_cancelled_step
+        return is_gone and not self._journal.get(f"doubted {call.name}")
+
+    def _doubt(self, name: str, entries: LedgerEntries, state: StateView) -> None:
+        self._journal.put(f"doubted {name}", True)
+        self._journal.write(entries, state)
+        entries.put(self._begun(name), StepCall(entries.rounds.current, False))
 
     def value(self, site: CallSite, what: str, draw: Callable[[], Any]) -> Any:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
@@ -288,6 +304,9 @@ class TurnCalls:
     async def _make(self, call: PlannedCall) -> None:
         replay, journal, session = self._replay, self._journal, self._replay.session
         check_arguments(call.bound)
+        if self._may_have_expired(call):
+            await replay.write(partial(self._doubt, call.name))
+            return
         edit = journal.write if journal.is_urgent or not call.idempotent else None
         block = session, call.name, call.idempotent, call.types, edit, replay.stamp
         effect = (AsyncTurnEffect if replay.is_async else TurnEffect)(*block)

@@ -45,6 +45,9 @@ class FunctionAccount(Account):
     """The waits that have returned."""
     rewound: set = field(default_factory=set)
     """The sites that had an answer at its last restore."""
+    refunds: set = field(default_factory=set)
+    """The sites of the refunds that were begun."""
+    is_abandoned: bool = False
     reports: dict = field(default_factory=dict)
     """What `gather` has returned for each child."""
     children: dict = field(default_factory=dict)
@@ -69,6 +72,12 @@ class FunctionAccount(Account):
         )
         return self.must_pause and not (self.is_cancelled and any(swallows))
 
+    @property
+    def may_lack_records(self):
+        """A restore does not bring back an ended turn's calls, if any was undone since."""
+        turns = (int(site.partition("/")[0]) for site in self.refunds)
+        return bool(self.redone) and min(self.redone) <= max(turns, default=-1)
+
     def last(self, site):
         return next((a for a in reversed(self.answers) if a.request.site == site), None)
 
@@ -76,7 +85,7 @@ class FunctionAccount(Account):
         return FunctionAccount(
             **vars(super().copy(version)), release=self.release, may_pause=self.may_pause,
             changed_turns={*self.changed_turns}, redone={*self.redone},
-            passed={*self.passed}, rewound={*self.rewound},
+            passed={*self.passed}, rewound={*self.rewound}, refunds={*self.refunds},
         )  # fmt: skip
 
 
@@ -240,6 +249,7 @@ class Shop:
         self.require(not account.has_diverged, f"has diverged, and still calls {site}")
         request = Request(site, how, call.refusals, plan=plan, reference=reference)
         if name != call.name:
+            account.refunds.add(site)
             request = replace(request, refusals=0, undoes=self.site(call.name))
         elif self.turn in account.redone and (last := account.last(site)):
             request = replace(request, refusals=0 if last.receipt else 999)

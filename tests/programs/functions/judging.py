@@ -21,7 +21,7 @@ class FunctionJudge(Judge):
     def expects(self, error):
         if isinstance(error, headwater.CodeMismatch):
             return "diverged at " in str(error) and any(
-                a.may_pause for a in self.bank.accounts.values()
+                a.may_pause or a.may_lack_records for a in self.bank.accounts.values()
             )
         return super().expects(error) or type(error).__name__ == "UndoFailed"
 
@@ -84,6 +84,11 @@ class FunctionJudge(Judge):
         account = self.bank.accounts[name]
         if status != "paused":
             return status != "failed" and super()._attend(name, status)
+        if account.may_lack_records and not (account.may_pause and account.release == "new"):
+            self.story.append(f"{name} is paused after its restore, and is given up")
+            account.is_cancelled = account.is_abandoned = True
+            self.hw.cancel(name, clean_up=False)
+            return True
         require(account.may_pause, f"{name} is paused, although it has not diverged")
         if account.release == "new":
             self.story.append(f"{name} is paused, so its deploy is rolled back")
@@ -108,7 +113,7 @@ class FunctionJudge(Judge):
         account = self.bank.accounts[name]
         function, gather = account.program, account.gather
         require(not account.has_diverged, f"{name} has diverged, and was not paused")
-        if status == "cancelled" and not account.epoch:
+        if account.is_abandoned or (status == "cancelled" and not account.epoch):
             return  # a copy that never ran has no clean-up
         if status == "done":
             maker, turns = self.hw.result(name, timeout=60)

@@ -221,6 +221,29 @@ def test_a_restore_to_before_the_undo_cannot_succeed(function, shop):
         assert (h.status("t"), shop.log) == ("paused", UNDONE)
 
 
+def test_a_clean_up_in_a_restored_turn_does_not_repeat_an_expired_undo(function, shop):
+    @function
+    async def chat(ctx, task):
+        item = (await ctx.receive("user")).payload
+        with contextlib.suppress(ValueError):
+            async with ctx.saga() as saga:
+                saga.undo(shop.refund, item, check=shop.find_refund)
+                await ctx.sleep("1h")
+                raise ValueError
+        return headwater.AGAIN
+
+    with Harness(chat) as h:
+        h.send("c", "a", topic="user", start=chat)
+        sleeping = h.hw.get("c").version
+        for item in "bc":
+            h.send("c", item, topic="user")
+        h.advance("1d")
+        h.stop("c")
+        h.hw.restore("c", sleeping)
+        h.cancel("c")
+        assert (h.status("c"), shop.log) == ("cancelled", [f"refund {each}" for each in "abc"])
+
+
 def test_a_fork_of_a_cancelled_saga_stops_and_can_book_anew(function, shop):
     with Harness(trip := trip_of(function, shop), retry=True) as h:
         h.start("t", kind=trip, task=["a", "b", "wait"])
