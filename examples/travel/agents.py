@@ -12,7 +12,7 @@ SEARCH_TIMEOUT = os.getenv("SEARCH_TIMEOUT") or "10s"
 
 
 @headwater.function
-async def chat(ctx: AsyncFunctionContext) -> object:
+async def chat(ctx: AsyncFunctionContext) -> headwater.Again:
     """One turn for each message of the user."""
     message = await ctx.receive("user")
     ctx.messages.append({"role": "user", "content": message.payload})

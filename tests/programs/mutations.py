@@ -117,7 +117,7 @@ OF_FUNCTIONS = (
     Mutation(
         name="late-children-continue",
         module="headwater.functions.children",
-        replace={"if own and cancel_rest:": "if False:"},
+        replace={"if late and cancel_rest:": "if False:"},
         seeds=1000,
         found_by=800_025,
     ),

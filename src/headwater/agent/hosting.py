@@ -119,6 +119,12 @@ class SessionControl:
         """Whether one runs, or has raised since a time of :func:`suspended_clock`."""
         return self._session._effects.is_in_call(since_s)
 
+    @property
+    def has_open_call(self) -> bool:
+        """Whether the ledger has one without an outcome."""
+        effects = self._session._peek_ledger()[0].effects(with_result=False)
+        return not all(each.finished for each in effects)
+
     @contextmanager
     def before_calls(self, hook: Callable[[], None]) -> Iterator[None]:
         """Within the block, call ``hook`` before each; :meth:`is_in_call` sees the earlier ones."""

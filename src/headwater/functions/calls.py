@@ -31,7 +31,7 @@ from headwater.errors import (
     Unavailable,
     describe,
 )
-from headwater.functions.journal import UNDO
+from headwater.functions.journal import UNDO, VALUE
 from headwater.functions.replay import Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
@@ -41,6 +41,7 @@ from headwater.functions.signatures import (
     result_types,
 )
 from headwater.functions.sites import CallSite
+from headwater.node.hosted import HostedAgent
 from headwater.state.draft import StateView
 from headwater.state.journal import REFUSAL, UNDONE, is_refusal
 from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
@@ -75,6 +76,13 @@ class PlannedCall:
     def is_undo(self) -> bool:
         """Whether a saga has registered it."""
         return self.name.startswith(UNDO)
+
+    def check_arguments(self) -> None:
+        """Raise a TypeError while it is certain that nothing was done."""
+        try:
+            check_arguments(self.bound)
+        except TypeError as error:
+            raise TypeError(f"{self.site.where}: {name_of(self.bound)}(): {error}") from None
 
 
 class TurnCalls:
@@ -125,6 +133,8 @@ class TurnCalls:
                 f"expected a function, not {describe(function)}; write ctx.run(book, offer), and "
                 "not ctx.run(book(offer))"
             )
+        if isinstance(function, type) and issubclass(function, HostedAgent):
+            raise ConfigError(f"{function.__name__} is a kind of agent; start it with ctx.spawn()")
         if not self._replay.is_async and inspect.iscoroutinefunction(function):
             raise ConfigError(f"{name_of(partial(function))} is async, so its agent must be too")
 
@@ -209,7 +219,10 @@ class TurnCalls:
     def _after_error(self, call: PlannedCall, error: BaseException) -> BaseException | Suspension:
         if isinstance(error, HeadwaterError) or not isinstance(error, Exception):
             return error
-        now_ms = self._replay.session._now_ms()
+        now_ms, note = self._replay.session._now_ms(), f"in a call at {call.site.where}"
+        if note not in getattr(error, "__notes__", ()):  # its traceback lacks the function
+            with suppress(AttributeError):
+                error.add_note(note)
         if call.is_undo:
             failed = UndoFailed(f"{call.name} raised {error_text(error)} ({call.site.where})")
             # An error that says when to try again would never raise an alert.
@@ -243,16 +256,17 @@ class TurnCalls:
             )
         check = partial(call.check, *call.bound.args, **call.bound.keywords)
         result = await self._invoke(replace(call, bound=check, raises=()), None)
-        if result is False:
+        if result is False or (type(result) is list and not result):
             raise ConfigError(
-                f"{call.site.where}: the check of {call.name} returned False; return None if the "
-                "call was not made, and otherwise its result"
+                f"{call.site.where}: the check of {call.name} returned {result}; return None if "
+                "the call was not made, and otherwise its result"
             )
         if result is not None:
             await replay.write(self._recording(call.name, _stored(call, result), intent))
             replay.note_progress()
         elif intent is not None:
             await replay.write(lambda entries, _: entries.withdraw(intent))
+            replay.check_attempts()
         else:
             self._journal.put(call.name, 0)
 
@@ -292,7 +306,7 @@ class TurnCalls:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
         replay, journal = self._replay, self._journal
         replay.records += 1
-        journal.reach(name := journal.numbered(f"ctx.{what}~"))
+        journal.reach(name := journal.numbered(f"{VALUE}{what}~"))
         if (found := journal.call(name)) is not None:
             return found.result
         if not (replay.branches.is_parallel or replay.is_cleaning):
@@ -303,7 +317,7 @@ class TurnCalls:
 
     async def _make(self, call: PlannedCall) -> None:
         replay, journal, session = self._replay, self._journal, self._replay.session
-        check_arguments(call.bound)
+        call.check_arguments()
         if self._may_have_expired(call):
             await replay.write(partial(self._doubt, call.name))
             return

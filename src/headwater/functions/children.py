@@ -8,10 +8,11 @@ from typing import Any
 
 from headwater.client import Client
 from headwater.config.levels import EVENTUAL
-from headwater.errors import AgentFailed, CodeMismatch
+from headwater.errors import AgentFailed, CodeMismatch, ConfigError
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import Replay, Suspension
 from headwater.functions.sites import CallSite
+from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.recovery.bulk import look_many
 from headwater.state.ids import prefixed_id
 from headwater.state.journal import RECORDS, REPORTS, WAITS_AT
@@ -25,6 +26,15 @@ from headwater.state.values import unpack
 _LATE = "it did not finish in time"
 _POLL_MS = 10_000
 """How often a fork looks at the original's children, which do not report to it."""
+
+
+class FailedChild(Failed):
+    """It is false, so that ``all(results)`` does not take it for a success."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return False
 
 
 class TurnChildren:
@@ -48,6 +58,11 @@ class TurnChildren:
         if (recorded := journal.reach(name)) is not None:
             return str(recorded)
         if replay.is_cleaning:
+            if site.cleans_up and replay.was_cancelled:
+                advice = (
+                    "a clean-up spawns no children; use ctx.run(), if need be with ctx.hw.start"
+                )
+                replay.stop(ConfigError(f"{site.where}: {advice}"))
             await replay.cancel()
         await replay.admit(name, site)
         replay.check_limit(site)
@@ -67,7 +82,10 @@ class TurnChildren:
     ) -> list[Any]:
         """See ``ctx.gather``."""
         if "over" not in (record := await self._waits.open(name, site, timeout)):
-            late = await self._collect(site, children, record, cancel_rest)
+            late = self._journal.get(f"late in {name}")
+            late = late or await self._collect(site, children, record)
+            if late and cancel_rest:
+                late = await self._cancel(name, late)
             record = self._waits.close(name, late)
         late_ones, types = set(record["over"]), self._types.strict()
         try:
@@ -83,12 +101,11 @@ class TurnChildren:
         return self._journal.get(f"outcome of {child}")
 
     async def _collect(
-        self, site: CallSite, children: list[str], record: dict[str, Any], cancel_rest: bool
+        self, site: CallSite, children: list[str], record: dict[str, Any]
     ) -> list[str]:
         """Wait for the outcomes. Returns the children that are too late."""
         replay, is_due = self._replay, self._waits.is_due(record)
-        if is_due:  # the change starts the new children, so that they can be cancelled
-            await replay.blocking(partial(replay.writer.write, self._journal.write, EVENTUAL))
+        if is_due:
             await replay.blocking(self._session._sync_inbox)
         self.take_reports()
         runtime = runtime_of(self._session._document)
@@ -100,10 +117,19 @@ class TurnChildren:
             times = [record["until"], self._session._now_ms() + _POLL_MS if others else None]
             until = min(filter(None, times), default=None)
             replay.stop(Suspension(site.where, (USUAL_TOPIC,), until, reports=len(own)))
-        if own and cancel_rest:
-            cancelled = set(await replay.blocking(partial(self._client.cancel, *own, reason=_LATE)))
-            await self._read([each for each in own if each not in cancelled])  # they came first
-        return [each for each in missing if self._outcome(each) is None]
+        return own + others
+
+    async def _cancel(self, name: str, late: list[str]) -> list[str]:
+        """Returns the children that are still late: one may finish before its cancellation."""
+        replay = self._replay
+        self._journal.put(f"late in {name}", late)  # its change also starts the new children
+        await replay.blocking(partial(replay.writer.write, self._journal.write, EVENTUAL))
+        spawned = runtime_of(self._session._document).get(CHILDREN, ())
+        if own := [each for each in late if each in spawned]:  # a fork's are the original's
+            cancel = partial(self._client._cancel, own, _LATE, True, CLAIM_TIMEOUT, True)
+            cancelled = set(await replay.blocking(cancel))
+            await self._read([each for each in own if each not in cancelled])
+        return [each for each in late if self._outcome(each) is None]
 
     async def _read(self, children: list[str]) -> list[str]:
         """Read the outcomes of agents whose reports will not come. Returns the unfinished ones."""
@@ -142,5 +168,4 @@ class TurnChildren:
 
 
 def _failed(child: str, reason: str) -> Failed:
-    is_late = reason == f"it was cancelled: {_LATE}"  # by an attempt that was interrupted
-    return Failed(agent_id=child, error=AgentFailed(child, _LATE if is_late else reason))
+    return FailedChild(agent_id=child, error=AgentFailed(child, reason))

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from datetime import UTC, datetime
 from functools import partial
+from hashlib import sha256
+from types import FrameType
 from typing import Any, ParamSpec, Self, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 from uuid import UUID, uuid4
 
@@ -20,7 +22,7 @@ from headwater.functions.journal import UNDO
 from headwater.functions.replay import at_once
 from headwater.functions.sagas import SagaScope
 from headwater.functions.signatures import label_of
-from headwater.functions.sites import CallSite
+from headwater.functions.sites import CallSite, has_returned_inside
 from headwater.functions.turn import FunctionTurn
 from headwater.state.ids import IdLike
 from headwater.state.inbox import Message, as_topics
@@ -58,8 +60,9 @@ class AskOptions(TypedDict, total=False):
 class Saga:
     """The block of ``ctx.saga()``. If it does not complete, its undo calls run in reverse."""
 
-    def __init__(self, turn: FunctionTurn) -> None:
+    def __init__(self, turn: FunctionTurn, frame: FrameType) -> None:
         self._turn = turn
+        self._has_returned = partial(has_returned_inside, frame, frame.f_lineno)
         self._scope: SagaScope | None = None
 
     @overload
@@ -85,7 +88,7 @@ class Saga:
         at_once(self.__aexit__(kind, error, trace))
 
     async def __aenter__(self) -> Self:
-        self._scope = self._turn.sagas.enter()
+        self._scope = self._turn.sagas.enter(self._has_returned)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -135,7 +138,9 @@ class BaseFunctionContext:
         return datetime.fromtimestamp(now_ms / 1000, UTC)
 
     def uuid(self) -> UUID:
-        """A recorded random UUID, for example for a supplier's idempotency key."""
+        """A recorded random UUID, for example for a supplier's idempotency key. Recorded values
+        are identified by their order, so a deploy must not remove or move one.
+        """
         return cast("UUID", self._turn.calls.value(self._site(), "uuid", uuid4))
 
     def random(self) -> float:
@@ -156,7 +161,7 @@ class BaseFunctionContext:
 
     def saga(self) -> Saga:
         """A ``with`` or ``async with`` block whose calls are undone unless all of it completes."""
-        return Saga(self._turn)
+        return Saga(self._turn, sys._getframe(1))
 
     def reply(self, message: Message, value: Any = None) -> None:
         """Answer the ``hw.call`` that sent a message of this turn; ``Failed(reason)`` makes it
@@ -207,6 +212,8 @@ class BaseFunctionContext:
 
     def _spawn(self, kind: KindLike, task: Any, labels: LabelsLike | None, key: _Key) -> Any:
         turn, site = self._turn, self._site(3)
+        if key is not None:  # the name becomes an id, which is never encrypted
+            key = sha256(label_of(key).encode()).hexdigest()[:16]
         name = turn.calls.name(f"{label_of(kind_name(kind))}-", digest_of(task), key)
         return turn.start(site, partial(turn.children.spawn, site, name, kind, task, labels))
 
@@ -291,8 +298,8 @@ class FunctionContext(BaseFunctionContext):
     def gather(
         self, children: Iterable[str], *, timeout: _Time | None = None, cancel_rest: bool = False
     ) -> list[Any]:
-        """Wait for children. Returns the result of each, or a :class:`Failed` if it has failed or
-        has not finished by ``timeout``. Late children continue, unless you pass ``cancel_rest``.
+        """Wait for children. Returns the result of each, or a false :class:`Failed` if it has
+        failed or is later than ``timeout``. Late ones continue, unless you pass ``cancel_rest``.
         """
         return list(self._gather(children, timeout, cancel_rest))
 

@@ -31,8 +31,8 @@ from headwater.state.types import Stored
 
 QUESTIONS, STREAM = "interrupts", "stream"
 """The keys in ``state.data`` that a function shares with hosted graphs."""
-UNDO = "undo:"
-"""Begins the name of an undo call."""
+UNDO, VALUE = "undo:", "ctx."
+"""Begin the names of an undo call, and of a value such as ``ctx.now()``."""
 
 
 class TurnJournal:
@@ -76,7 +76,10 @@ class TurnJournal:
             name, is_nested, _ = effect.name.partition("/")
             self.last_ms = max(self.last_ms, effect.ended_at or effect.began_at)
             self.spare.add(name)
-            if effect.key in later and not name.startswith("ctx."):
+            if name.startswith(VALUE):
+                if effect.key not in later:  # a later line would get it, such as another payment
+                    self.unreached[name] = None
+            elif effect.key in later:
                 self.undoable.add(name)
             if entries.call_of(effect).idempotent or (
                 effect.key in later and DETOUR in self.stored

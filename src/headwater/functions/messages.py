@@ -6,6 +6,7 @@ import logging
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import fields
+from types import GenericAlias
 from typing import Any
 
 from headwater.agent.steps import Wait
@@ -13,10 +14,10 @@ from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import pass_ticks
 from headwater.functions.replay import Replay, Suspension
 from headwater.functions.sites import CallSite
-from headwater.log.waits import INTERRUPT
+from headwater.log.waits import INTERRUPT, QUESTION
 from headwater.state.draft import StateView
 from headwater.state.inbox import InboxCursor, Message, StoredMessage
-from headwater.state.journal import CLOSED, RECORDS
+from headwater.state.journal import CLOSED, NOTES, RECORDS
 from headwater.state.life import Failed
 from headwater.state.replies import CALLER, SHIFT
 from headwater.state.reports import USUAL_TOPIC
@@ -28,7 +29,6 @@ from headwater.threads import current_caller
 
 log = logging.getLogger("headwater.node")
 
-_QUESTION = "headwater.question-"
 _MOST_CLOSED = 3
 _NOT_ASKED = "the question was answered before, or is not being asked"
 _NO_REPLY = Failed("the turn ended without ctx.reply()")
@@ -45,20 +45,31 @@ class ReceivedMessage(Message):
             "`message.payload` for what it says. For an approval, use ctx.ask()"
         )
 
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str | int):
+            raise ConfigError("a message is not its payload: compare `message.payload`")
+        return isinstance(other, Message) and self.id == other.id
+
+    def __hash__(self) -> int:
+        return hash(self.id)
+
 
 class TurnWaits:
     """A wait's record has its deadline as ``until``, and ``over`` once it has ended."""
 
     def __init__(self, replay: Replay) -> None:
         self._replay, self._journal, self._session = replay, replay.journal, replay.session
+        self._types = replay.session._types
         self._callers: dict[int, int | None] = {}
         """For each call without a reply: its own id, or that of the answer that gets the reply."""
         self._answers: list[int] = []
         """The calls that have answered a question."""
+        self._part = NOTES if replay.is_cleaning else RECORDS
+        """A retry or a fork does not come to the waits of a clean-up."""
         self.closed: list[str] = list(self._journal.stored.get(CLOSED, ()))
 
     async def open(self, name: str, site: CallSite, timeout: Any) -> dict[str, Any]:
-        """The record of a wait. A new or open one raises `Cancelled` in a clean-up."""
+        """The record of a wait. After a cancellation, only its handlers can wait."""
         replay = self._replay
         if current_caller() is not replay.main:
             raise ConfigError(
@@ -67,11 +78,13 @@ class TurnWaits:
             )
         replay.records += 1
         record: dict[str, Any] = self._journal.reach(name) or {}
+        if replay.is_cleaning and "over" not in record:
+            if not (site.in_finally or (site.in_handler and replay.was_cancelled)):
+                await replay.cancel()
+            record = self._journal.get(name) or record
         if "over" in record:
             await replay.branches.drain()
             return record
-        if replay.is_cleaning:
-            await replay.cancel()
         await pass_ticks(2 * replay.is_async)  # a task that was just created makes its first call
         await replay.admit(name, site)
         await replay.branches.settle()
@@ -81,7 +94,7 @@ class TurnWaits:
             ends = {} if timeout is None else Wait(until=timeout)._entry()
             after_ms = ends.get("after_ms")
             until = ends.get("until") if after_ms is None else self._session._now_ms() + after_ms
-            self._journal.put(name, record := {"until": until}, RECORDS, is_urgent=False)
+            self._journal.put(name, record := {"until": until}, self._part, is_urgent=False)
         return record
 
     def is_due(self, record: dict[str, Any]) -> bool:
@@ -90,7 +103,7 @@ class TurnWaits:
 
     def close(self, name: str, over: Any, *, is_urgent: bool = True) -> dict[str, Any]:
         """Record how a wait has ended."""
-        self._journal.put(name, record := {"over": over}, RECORDS, is_urgent=is_urgent)
+        self._journal.put(name, record := {"over": over}, self._part, is_urgent=is_urgent)
         return record
 
     async def sleep(self, site: CallSite, until: Any) -> None:
@@ -118,9 +131,10 @@ class TurnWaits:
         self, site: CallSite, name: str, topic: str, value: Any, timeout: Any, expected: Any
     ) -> Message | None:
         """See ``ctx.ask``."""
+        self._types = self._types.including(GenericAlias(tuple, expected))
 
         def fits(answer: StoredMessage) -> bool:
-            if isinstance(self._session._types.load(unpack(answer.payload)), expected):
+            if isinstance(self._types.load(unpack(answer.payload)), expected):
                 return True
             self._refuse(
                 [answer], f"the answer must be a {getattr(expected, '__name__', expected)}"
@@ -131,8 +145,8 @@ class TurnWaits:
             if "id" not in record:
                 await self._replay.blocking(self._session._sync_inbox)
                 self._refuse(self._journal.unread([topic]), "it was sent before the question")
-                record = {**record, "id": _QUESTION + secrets.token_hex(8)}
-                self._journal.put(name, record, RECORDS)
+                record = {**record, "id": QUESTION + secrets.token_hex(8)}
+                self._journal.put(name, record, self._part)
             shown = {"id": record["id"], "topic": topic, "value": Types.any().store(value)[0]}
             wait = Suspension(site.where, (topic, record["id"]), record["until"], shown)
             record = self.close(name, await self._next(wait, record, fits))
@@ -165,7 +179,7 @@ class TurnWaits:
     def _load(self, stored: list[Any] | None) -> Message | None:
         if stored is None:
             return None
-        message = InboxCursor.of(None).load(StoredMessage(*stored), self._session._types)
+        message = InboxCursor.of(None).load(StoredMessage(*stored), self._types)
         return ReceivedMessage(**{f.name: getattr(message, f.name) for f in fields(Message)})
 
     def _refuse(self, answers: Iterable[StoredMessage], reason: str) -> None:
@@ -217,9 +231,9 @@ class TurnWaits:
 
     def _refuse_late(self, wanted: tuple[str, ...]) -> None:
         if self.closed:
-            answers = (m for m in self._journal.unread(()) if m.topic.startswith(_QUESTION))
+            answers = (m for m in self._journal.unread(()) if m.topic.startswith(QUESTION))
             self._refuse((each for each in answers if each.topic not in wanted), _NOT_ASKED)
 
 
 def _is_for_function(message: StoredMessage) -> bool:
-    return message.topic != USUAL_TOPIC and not message.topic.startswith(_QUESTION)
+    return message.topic != USUAL_TOPIC and not message.topic.startswith(QUESTION)

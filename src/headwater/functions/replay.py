@@ -21,7 +21,7 @@ from headwater.functions.branches import Branches
 from headwater.functions.journal import TurnJournal
 from headwater.functions.sites import CallSite
 from headwater.node.agent_slot import AgentSlot
-from headwater.state.life import cancel_reason, is_cleaning
+from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
 from headwater.threads import current_caller, in_thread
 
@@ -36,12 +36,16 @@ cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=
 
 class Cancelled(BaseException):
     """Raised in a function whose agent is cancelled, or fails as a child without attempts left.
-    From then on, only exception handlers and ``finally`` blocks make new calls.
+    From then on, only exception handlers and ``finally`` blocks make new calls, or wait.
     """
 
 
 class Unwinding(BaseException):
     """Ends a run of a function. `Replay.halt` says why, even if the function swallows this."""
+
+
+class NoAttemptsLeft(Exception):
+    """Repeats the error of a child's last attempt."""
 
 
 class Suspension(NamedTuple):
@@ -99,6 +103,13 @@ class Replay:
         self.writer.mine.progress_s = time.monotonic()
         if self._slot is not None:
             self._slot.note_progress(self.session, ends_streak=not self.journal.spare)
+
+    def check_attempts(self) -> None:
+        """A child's last attempt counts once `check` has found that its call was not made."""
+        slot, is_child = self._slot, parent_of(self.session._document) is not None
+        most = slot and is_child and not self.is_cleaning and slot.kind.max_attempts
+        if slot and most and slot.streak.failed >= most:
+            self.stop(NoAttemptsLeft(slot.last_error))
 
     def stamp(self) -> int:
         """The time in ms. Among parallel calls, each stamp is later than all before it."""

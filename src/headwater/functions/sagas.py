@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.agent.call_errors import causes_of
-from headwater.agent.effect_blocks import check_arguments
 from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.replay import Cancelled, Replay
 from headwater.functions.sites import CallSite, awaits_in
+from headwater.state.journal import RECORDS
 from headwater.threads import current_caller
 
 _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
@@ -31,6 +32,7 @@ class SagaScope:
     name: str
     outer: SagaScope | None
     is_clean_up: bool
+    has_returned: Callable[[], bool]
     undos: _Undos = field(default_factory=dict)
     is_open: bool = True
     has_failed: bool = False
@@ -43,6 +45,7 @@ class SagaScope:
 _scope: ContextVar[SagaScope | None] = ContextVar("headwater_saga", default=None)
 _follows: ContextVar[SagaScope | None] = ContextVar("headwater_after_saga", default=None)
 """The last block that the function's own task had left when it started this one."""
+_previous: ContextVar[PlannedCall | None] = ContextVar("headwater_previous_call", default=None)
 
 
 class TurnSagas:
@@ -56,8 +59,8 @@ class TurnSagas:
         self.owed: _Undos = {}
         """Of blocks that another exception has left. If no handler catches it, it is a bug, which a
         deploy can mend; so they wait until the function continues."""
-        self.last: _Undos = {}
-        """Of blocks that have just ended, perhaps by ``return Failed()``."""
+        self.last: list[SagaScope] = []
+        """The blocks that have just ended, perhaps by ``return Failed()``."""
 
     @property
     def has_ended_blocks(self) -> bool:
@@ -72,7 +75,7 @@ class TurnSagas:
             site.in_main or (is_later and not awaits_in(self._replay.main, "finally"))
         ):
             async with self._proceeding:
-                self.last, owed, self.owed = {}, self.owed, {}
+                self.last, owed, self.owed = [], self.owed, {}
                 if owed:
                     await self._undo(owed)
                 self._just_left = None
@@ -87,6 +90,7 @@ class TurnSagas:
             is_over = is_cancelled(caller) or (scope is not None and scope.is_aborted())
             return is_over and not call.site.cleans_up
 
+        _previous.set(call if scope is not None else None)
         with self._replay.branches.busy():
             return await self._calls.run(call, is_barred, scope is not None)
 
@@ -97,11 +101,12 @@ class TurnSagas:
             what = f"{call.name} was not made: with room for its saga's undo calls, the state"
             self._replay.stop(TooLarge(what, session.size_bytes + wanted, limit))
 
-    def enter(self) -> SagaScope:
+    def enter(self, has_returned: Callable[[], bool]) -> SagaScope:
         """Begin a block."""
         name = self._replay.journal.numbered("saga")
+        _previous.set(None)
         is_clean_up = self._replay.was_cancelled and current_caller() is self._replay.main
-        _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up))
+        _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
         return scope
 
     def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
@@ -109,7 +114,9 @@ class TurnSagas:
         if scope is None or not (scope.is_open or scope.has_failed):
             raise ConfigError("saga.undo() belongs inside the block of `with ctx.saga() as saga`")
         if not self._replay.is_cleaning:
-            check_arguments(call.bound)
+            call.check_arguments()
+            if (made := _previous.get()) and made.idempotent:  # a deploy must not hide it now
+                self._replay.journal.put(made.name, True, RECORDS)
         if self._replay.journal.call(call.name) is not None:
             self._replay.journal.undone.add(call.name)
         self._count += 1
@@ -128,11 +135,12 @@ class TurnSagas:
             return
         is_late = replay.is_cleaning and not (scope.is_clean_up or journal.get(scope.name))
         if error is None and not is_late:
+            replay.give_way()
             journal.put(scope.name, True)
             self._hand_over(scope)
         else:
             scope.has_failed = True
-            if replay.is_cleaning or (error is not None and self.ends_turn(error)):
+            if error is None or replay.was_cancelled or self.ends_turn(error):
                 await self._undo(scope.undos)
             self.owed |= scope.undos
         scope.is_open = False
@@ -143,7 +151,7 @@ class TurnSagas:
         if scope.outer is not None:
             (scope.outer.undos if scope.outer.is_open else self.owed).update(scope.undos)
         elif current_caller() is self._replay.main:
-            self.last |= scope.undos
+            self.last.append(scope)
 
     def ends_turn(self, error: BaseException) -> bool:
         """Whether an uncaught exception is an outcome, and not a bug."""
@@ -152,7 +160,9 @@ class TurnSagas:
 
     async def finish(self, *, has_failed: bool) -> None:
         """The function has ended: make the undo calls that are left."""
-        self.owed |= self.last if has_failed else {}
+        for scope in self.last:
+            if has_failed and scope.has_returned():
+                self.owed |= scope.undos
         await self._undo(self.owed)
 
     async def _undo(self, undos: _Undos) -> None:

@@ -57,17 +57,32 @@ def _is_in(frame: FrameType, clause: str) -> bool:
     return any(frame.f_lineno in b and frame.f_code.co_firstlineno not in b for b in blocks)
 
 
+def has_returned_inside(frame: FrameType, line: int) -> bool:
+    """Whether a finished frame may have returned from within its ``with`` block at a line."""
+    found = clauses_of(frame.f_code.co_filename)
+    if (block := next((each for each in found.get("with", ()) if each[0] == line), None)) is None:
+        return True
+    is_outside = any(frame.f_lineno in each and each[0] not in block for each in found["exit"])
+    return not is_outside and any(each[0] in block for each in found["exit"])
+
+
 @cache
 def clauses_of(file: str) -> dict[str, list[range]]:
     """The lines of each such clause, as the file was at the first call. Empty without a source."""
     source = "".join(linecache.getlines(file))
+    found: dict[str, list[range]] = {"except": [], "finally": [], "with": [], "exit": []}
     try:
-        nodes = ast.walk(ast.parse(source if "try" in source else ""))
+        for node in ast.walk(ast.parse(source)):
+            for clause, block in _clauses_in(node):
+                found[clause] += [range(block[0].lineno, block[-1].end_lineno + 1)] if block else []
     except SyntaxError:
         return {}
-    found: dict[str, list[range]] = {"except": [], "finally": []} if source else {}
-    for node in (each for each in nodes if isinstance(each, ast.Try | ast.TryStar)):
-        for clause, block in (("except", node.handlers), ("finally", node.finalbody)):
-            if block:
-                found[clause].append(range(block[0].lineno, (block[-1].end_lineno or 0) + 1))
-    return found
+    return found if source else {}
+
+
+def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
+    if isinstance(node, ast.Try | ast.TryStar):
+        return [("except", node.handlers), ("finally", node.finalbody)]
+    if isinstance(node, ast.With | ast.AsyncWith):
+        return [("with", [each.context_expr, node]) for each in node.items]
+    return [("exit", [node])] if isinstance(node, ast.Return | ast.Raise) else []

@@ -164,7 +164,7 @@ class FunctionTurn:
         session._provisional = ("data", STREAM)
         # Also after a cancellation, so that a fork does not continue with undone work.
         session._effects.cleans_up = replay.is_cleaning
-        halt: object = None if replay.is_cleaning else self.children.keep_waiting()
+        halt: object = self.children.keep_waiting()
         outcome = self._inherited()
         if halt is None and outcome is None:
             self._journal.load()
@@ -177,12 +177,14 @@ class FunctionTurn:
                 await replay.write(self._note_errors)
         if isinstance(halt, BaseException):
             raise halt
+        if isinstance(halt, timedelta):
+            return halt  # without its edits, which could commit a saga just before a cancellation
         if isinstance(halt, Suspension):
             self._journal.edit(partial(self._suspend, halt, self.waits.suspend(halt)))
-        elif halt is None:
+        else:
             self._end(outcome)
         await replay.write(self._journal.write)
-        return halt if isinstance(halt, timedelta) else None
+        return None
 
     def _inherited(self) -> Done | Failed | None:
         """The outcome of the agent of which this is a fork, unless it has got another task."""
@@ -297,6 +299,8 @@ class FunctionTurn:
             "after a deploy or restore, it cannot undo {}": sorted(self._journal.undoable),
         }
         problems = [text.format(", ".join(names)) for text, names in left.items() if names]
+        for each in problems:
+            log.error("agent %s: its clean-up failed: %s", self._session.agent_id, Content(each))
         return Failed("; ".join(problems)) if problems else Done()
 
     def _next_turn(self, outcome: Any, entries: LedgerEntries, state: StateView) -> None:

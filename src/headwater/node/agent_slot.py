@@ -544,6 +544,8 @@ class AgentSlot:
         is_child, most = parent_of(document) is not None, self.kind.max_attempts
         if self.kind.is_replayed and is_cleaning(document):  # no undo call may be dropped
             is_child, most = False, None
+        elif self.kind.is_replayed and is_child and SessionControl(session).has_open_call:
+            most = None  # its parent must not get a failure if that call was made
         return after_failure(
             fault, before, max_attempts=most, is_child=is_child, is_paused=self.paused
         )

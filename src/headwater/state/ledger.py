@@ -607,7 +607,8 @@ def _rewind_turn(document: Document, current: Document, own: LedgerEntries) -> N
     undone = journal.journal_of(current).get(journal.UNDONE, -1)
     later = (each for each in entries.keyless() if (each.step or 0) >= turn)
     journal.note_rewound(document, [e.key for e in later if own.get(e.key) is None], undone)
-    for effect in own.keyless() if undone < turn < current["step"] else ():
+    has_ended = turn < current["step"] or entries.rounds.has_forgotten((own.rounds.current, turn))
+    for effect in own.keyless() if has_ended and undone < turn else ():
         if effect.step == turn and entries.get(effect.key) is None:
             entries.put(effect, own.call_of(effect))
 

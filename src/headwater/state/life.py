@@ -76,6 +76,7 @@ KindLike = type | str
 LabelsLike = Mapping[str, Any]
 """Names with values: strings, or UUIDs and whole numbers, which stand for their text."""
 
+_CLEAN_UP_FAILED = "; its clean-up failed: "
 _MOST_LABELS = 64
 _LONGEST_LABEL = 1024
 _LONGEST_KIND = 1000
@@ -259,8 +260,11 @@ def awaits_on_failure(document: Document) -> bool:
 
 def failure_of(agent_id: str, document: Document, error: str) -> AgentFailed:
     """What a wait for the result raises, if ``error`` keeps the agent from having one."""
-    reason = cancel_reason(document)
-    return AgentFailed(agent_id, error) if reason is None else AgentCancelled(agent_id, reason)
+    if (reason := cancel_reason(document)) is None:
+        return AgentFailed(agent_id, error)
+    cancelled = AgentCancelled(agent_id, reason)
+    cancelled.args = (str(cancelled) + "".join(error.partition(_CLEAN_UP_FAILED)[1:]),)
+    return cancelled
 
 
 def as_reason(reason: object) -> str:
@@ -303,7 +307,7 @@ def set_next(draft: RuntimeDraft, following: NextStep) -> None:
     if (reason := cancel_reason(draft.document)) is not None:
         error = f"it was cancelled: {reason}" if reason else "it was cancelled"
     if "topics" not in entry and error is not None:
-        problem = f"; its clean-up failed: {entry['error']}" if "error" in entry else ""
+        problem = _CLEAN_UP_FAILED + entry["error"] if "error" in entry else ""
         entry = {"error": error + problem}
     set_runtime(draft, NEXT, entry)
 

@@ -56,9 +56,11 @@ def name_of(cls: type) -> str:
 def not_named(type_name: str) -> str:
     """The message for a class that the application did not name, with the line to add."""
     short = type_name.partition(":")[2].partition("[")[0].rpartition("<locals>.")[2]
+    if short == "FailedChild" and type_name.startswith("headwater."):
+        return "ctx.gather() has returned a Failed for this child; store its `reason` instead"
     return (
         f"type {type_name.replace(':', '.')} is not named; add it: "
-        f"headwater.connect(types=[{short}]), or `types = [{short}]` in a HostedAgent"
+        f"headwater.connect(types=[{short}]), or `types = [{short}]` in a HostedAgent or function"
     )
 
 

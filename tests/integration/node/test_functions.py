@@ -149,6 +149,6 @@ def test_encryption_covers_keys_questions_and_children(config, headwater_kafka):
         hw.start("d", kind=desk)
         [question] = hw.call("d", secret, topic="user", timeout=60)["__interrupt__"]
         assert hw.call("d", question["value"], topic=question["id"], timeout=60) == secret
-    files = ours(headwater_kafka).directory
+    files = ours(headwater_kafka).status.data_dir
     assert topics_with(files, b"d/0/part-")
     assert not topics_with(files, secret.encode())

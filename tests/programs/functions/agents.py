@@ -191,11 +191,8 @@ class Shop:
                 account.last(self.site(changed.name))
                 or (changed.change == "insert" and not self._is_in_branch(changed))
             )
-        elif changed.change == "remove" and changed.how == IDEMPOTENT != changed.undo:
-            # Its refund is removed with it.
-            account.may_pause = not is_exact or bool(
-                account.last(self.site(f"refund_{changed.name}"))
-            )
+        elif changed.change == "remove" and changed.how == IDEMPOTENT and changed.undo:
+            account.may_pause = True  # its refund would be removed with it
 
     def _is_in_branch(self, call):
         return call in parts_of(tuple(parts_of(self.account.program, Parallel)), Call)

@@ -35,7 +35,7 @@ BARRED = {
     "plain": {Parallel},
     "branch": {Await, Gather, Parallel, Fail, Work},
     "handler": {Gather, Parallel, Fail, Try},
-    "clean-up": {Await, Saga, Work},
+    "clean-up": {Saga, Work},
 }
 """What is not drawn in each kind of place."""
 

@@ -5,6 +5,7 @@ from functools import partial
 from itertools import count
 
 import headwater
+from headwater.log.waits import wait_site
 from headwater.state.life import outcome_of
 from tests.programs.functions.agents import FunctionAccount, Functions, wait_of
 from tests.programs.functions.model import check_course, require
@@ -23,7 +24,7 @@ class FunctionJudge(Judge):
             return "diverged at " in str(error) and any(
                 a.may_pause or a.may_lack_records for a in self.bank.accounts.values()
             )
-        return super().expects(error) or type(error).__name__ == "UndoFailed"
+        return super().expects(error) or type(error).__name__ in ("UndoFailed", "NoAttemptsLeft")
 
     # The operator's acts.
 
@@ -79,6 +80,15 @@ class FunctionJudge(Judge):
         return version
 
     # Bringing all agents to their end.
+
+    def _statuses(self):
+        """A clean-up can wait too."""
+        statuses = super()._statuses()
+        for name in [name for name, status in statuses.items() if status == "cancelling"]:
+            found = self.hw.recover(name)
+            if wait_site(found.agent.document) and wait_of(found.state):
+                statuses[name] = "waiting"
+        return statuses
 
     def _attend(self, name, status):
         account = self.bank.accounts[name]

@@ -70,7 +70,7 @@ class Course:
             for n, a in enumerate(account.answers)
             if a.receipt and a.request.how != QUERY
         }
-        self.before, self.waits, self.ended = {}, set(), []
+        self.before, self.waits = {}, set()
         self.is_deployed, self.ahead = account.release != "old", ahead
 
     def either(self):
@@ -89,10 +89,8 @@ class Course:
         for turn in range(self.account.program.turns):
             if raised or self.is_cut(task):
                 break
-            self.turn, self.ended, task.plan = turn, [], None
+            self.turn, task.plan = turn, None
             raised = self.block(self.account.program.body, task)
-        if raised and not (task.is_cut and (CANCELLED in raised or self.either())):
-            self.undo(self.ended, task)  # it has not continued after these sagas
         require(
             not (extra := self.order.keys() - self.before - self.ahead),
             f"it does not make {sorted(extra)}",
@@ -109,6 +107,12 @@ class Course:
             case Await(name) | Gather(name):
                 self.proceed(task)
                 site = f"{self.turn}/{name}"
+                # Another handler can wait if the function has swallowed `Cancelled` before.
+                is_late = task.clause and task.is_cut and self.either()
+                if task.clause in ("finally", CANCELLED) or is_late:
+                    self.waits.add(site)
+                    require(site in self.account.passed, f"{site} returns")
+                    return set()
                 self.waits |= set() if task.is_cut else {site}
                 require(self.is_cut(task) or site in self.account.passed, f"{site} returns")
                 return {CANCELLED} if task.is_cut else set()
@@ -130,7 +134,6 @@ class Course:
 
     def proceed(self, task):
         if task.clause != "finally":
-            self.ended = []
             task.past = task.past | task.owed
 
     def post(self, site, past):
@@ -196,7 +199,7 @@ class Course:
         if raised <= {RETURNED} and self.is_cut(task) and not (task.clause and self.either()):
             raised = {CANCELLED}
         if (raised == {RETURNED} and outer is not None) or not raised:
-            (outer if outer is not None else [] if task.is_branch else self.ended).extend(booked)
+            ([] if outer is None else outer).extend(booked)
         elif raised & {REFUSED, CANCELLED}:
             task.past = task.past | self.undo(booked, task)
         elif (refunds := self.undo(booked, task)) and REJECTED in raised:

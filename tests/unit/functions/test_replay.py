@@ -311,7 +311,8 @@ def lookup(key=None):
     [
         (lambda ctx: ctx.run(lambda: [Seat(1)]), CodeMismatch, "result_type="),
         (lambda ctx: ctx.run(object), ChangeRejected, "was made, but"),
-        (lambda ctx: ctx.run(issue), TypeError, "row"),
+        (lambda ctx: ctx.run(issue), TypeError, r"issue\(\).*row"),
+        (lambda ctx: ctx.run(HostedAgent), ConfigError, "ctx.spawn"),
         (lambda ctx: ctx.run(7), ConfigError, "expected a function"),
         (lambda ctx: ctx.run(asyncio.sleep, 1), ConfigError, "is async"),
         (lambda ctx: ctx.run(lookup, key="k"), ConfigError, "functools.partial"),
@@ -340,3 +341,42 @@ def test_a_missing_await_is_neither_an_approval_nor_a_lost_call(shop, asks):
     with Harness(careless) as h, pytest.raises(ConfigError, match="`await` is missing"):
         h.start("c", kind=careless)
     assert shop.log == []
+
+
+def test_a_deploy_does_not_hand_a_used_uuid_to_another_payment(function, shop):
+    def release(has_deposit):
+        @function
+        async def order(ctx, task):
+            if has_deposit:
+                await ctx.run(shop.book, ctx.uuid(), idempotent=True)
+            await ctx.sleep("1h")
+            await ctx.run(shop.refund, ctx.uuid(), idempotent=True)
+
+        return order
+
+    with Harness(old := release(True)) as h:
+        h.start("o", kind=old)
+        h.deploy(release(False))
+        with pytest.raises(CodeMismatch, match=r"ctx\.uuid"):
+            h.advance("1h")
+
+
+def test_a_second_restore_forward_into_an_ended_turn_finds_its_calls(function, shop):
+    @function
+    async def loop(ctx, task):
+        ctx.messages.append(await ctx.run(shop.book, len(ctx.messages), check=shop.find_booking))
+        await ctx.receive()
+        return AGAIN
+
+    with Harness(loop) as h:
+        h.start("l", kind=loop)
+        versions = []
+        for _ in range(3):
+            versions.append(h.hw.get("l").version)
+            h.send("l", None)
+        h.stop("l")
+        for each in versions[:2]:
+            h.hw.restore("l", each)
+        h.start("l", kind=loop)
+        h.send("l", None)
+        assert (h.state("l").messages, len(shop.log)) == (["book 0", "book 1"], 4)

@@ -470,3 +470,116 @@ def test_a_full_state_keeps_room_for_the_undo_calls(shop):
         h.cancel("t")
         assert 10 < booked < 400
         assert (h.status("t"), len(shop.log)) == ("cancelled", 2 * booked)
+
+
+def test_a_failure_directly_after_a_completed_saga_leaves_its_calls(function, shop):
+    @function
+    async def trip(ctx, items):
+        for item in items:
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, item)
+                if item == "c":
+                    return Failed("inside")
+        return Failed("after")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip, task="a")
+        h.start("u", kind=trip, task="bc")
+    assert shop.log == ["book a", "book b", "book c", "refund c"]
+
+
+def test_a_handler_of_the_cancellation_can_wait(function, shop):
+    trip = trip_of(function, shop)
+
+    @function
+    async def agency(ctx, task):
+        children = [await ctx.spawn(trip, each) for each in (["a"], ["wait"])]
+        try:
+            await ctx.gather(children)
+        except Cancelled:
+            await ctx.sleep("1m")
+            booked = [bool(each) for each in await ctx.gather(children)]
+            await ctx.run(shop.refund, booked, check=shop.find_refund)
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("p", kind=agency)
+        h.cancel("p")
+        assert h.status("p") == "cancelling"
+        h.advance("1m")
+        assert (h.status("p"), shop.log) == ("cancelled", ["book a", "refund [True, False]"])
+
+    crash_at_every_point(scenario, agency, trip)
+
+
+def test_a_spawn_in_a_clean_up_is_an_error_and_not_skipped(function):
+    @function
+    async def trip(ctx, task):
+        try:
+            await ctx.sleep("1d")
+        finally:
+            await ctx.spawn(trip)
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        with pytest.raises(headwater.ConfigError, match="spawns no children"):
+            h.cancel("t")
+
+
+@pytest.mark.parametrize("pays", [True, False])
+def test_a_childs_last_attempt_is_checked_before_it_fails(function, shop, pays):
+    tries = []
+
+    def book(item):
+        tries.append(item)
+        if pays and len(tries) == 2:
+            shop.book(item)
+        raise TimeoutError("no answer")
+
+    @function(max_attempts=2)
+    async def pay(ctx, task):
+        return await ctx.run(book, "a", check=shop.find_booking)
+
+    with Harness(parent := parent_of(pay), pay, retry=True) as h:
+        h.start("p", kind=parent)
+        h.advance("1m")
+        assert h.result("p").endswith("book a" if pays else "TimeoutError: no answer")
+    assert len(tries) == 2
+
+
+def test_a_deploy_cannot_hide_an_idempotent_booking_from_its_undo(function, shop):
+    def version(items):
+        @function
+        async def trip(ctx, task):
+            async with ctx.saga() as saga:
+                for item in items:
+                    await ctx.run(shop.book, item, idempotent=True)
+                    saga.undo(shop.refund, item)
+                await ctx.sleep("1d")
+
+        return trip
+
+    with Harness(old := version("ab"), retry=True) as h:
+        h.start("t", kind=old)
+        h.deploy(version("b"))
+        h.cancel("t")
+        h.advance("1m")
+        h.deploy(old)
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("cancelled", UNDONE)
+
+
+def test_a_cancellation_undoes_a_saga_whose_bug_has_passed_a_finally_block(function, shop):
+    @function
+    async def trip(ctx, task):
+        try:
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "a")
+                raise KeyError
+        finally:
+            await ctx.run(shop.refund, "lock")
+
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        assert (h.status("t"), shop.log) == ("cancelled", ["book a", "refund lock", "refund a"])
