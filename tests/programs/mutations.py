@@ -103,7 +103,7 @@ OF_FUNCTIONS = (
     Mutation(
         name="diverged-call-made",
         module="headwater.functions.calls",
-        replace={"if tries or not is_barred():": "if False:"},
+        replace={"await replay.admit(call.name, call.site, is_call=not call.is_undo)": "pass"},
         seeds=1000,
         found_by=800_060,
     ),

@@ -180,12 +180,9 @@ class TurnCalls:
             if found is not None or (tries and call.check):
                 await self._complete(call, self._settle(call, found))
                 continue
-            if replay.is_cleaning and not (call.site.cleans_up or 0 < tries <= _MOST_REPETITIONS):
-                self.unsettled += [call.name] * bool(tries)
-                await replay.cancel()
             await replay.branches.drain()
             if tries or not is_barred():
-                await replay.admit(call.name, call.site, is_call=not call.is_undo)
+                await self._admit(call, tries)
             if not tries and is_barred():
                 raise asyncio.CancelledError
             replay.give_way()
@@ -197,6 +194,13 @@ class TurnCalls:
                     journal.put(call.name, tries or 1)
             await self._complete(call, self._make(call))
         return found
+
+    async def _admit(self, call: PlannedCall, tries: int) -> None:
+        replay = self._replay
+        if replay.is_cleaning and not (call.site.cleans_up or 0 < tries <= _MOST_REPETITIONS):
+            self.unsettled += [call.name] * bool(tries)
+            await replay.cancel()
+        await replay.admit(call.name, call.site, is_call=not call.is_undo)
 
     async def _complete(self, call: PlannedCall, work: Coroutine[Any, Any, None]) -> None:
         """No handler sees an error of this work, so none compensates for an outage."""

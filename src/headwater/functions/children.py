@@ -58,7 +58,7 @@ class TurnChildren:
         if (recorded := journal.reach(name)) is not None:
             return str(recorded)
         if replay.is_cleaning:
-            if site.cleans_up and replay.was_cancelled:
+            if replay.is_clean_up(site):
                 advice = (
                     "a clean-up spawns no children; use ctx.run(), if need be with ctx.hw.start"
                 )

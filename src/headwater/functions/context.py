@@ -61,7 +61,7 @@ class Saga:
     """The block of ``ctx.saga()``. If it does not complete, its undo calls run in reverse."""
 
     def __init__(self, turn: FunctionTurn, frame: FrameType) -> None:
-        self._turn = turn
+        self._turn, self._site = turn, turn.site(frame)
         self._has_returned = partial(has_returned_inside, frame, frame.f_lineno)
         self._scope: SagaScope | None = None
 
@@ -88,7 +88,7 @@ class Saga:
         at_once(self.__aexit__(kind, error, trace))
 
     async def __aenter__(self) -> Self:
-        self._scope = self._turn.sagas.enter(self._has_returned)
+        self._scope = self._turn.sagas.enter(self._site, self._has_returned)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:

@@ -79,7 +79,7 @@ class TurnWaits:
         replay.records += 1
         record: dict[str, Any] = self._journal.reach(name) or {}
         if replay.is_cleaning and "over" not in record:
-            if not (site.in_finally or (site.in_handler and replay.was_cancelled)):
+            if not replay.is_clean_up(site):
                 await replay.cancel()
             record = self._journal.get(name) or record
         if "over" in record:

@@ -151,6 +151,10 @@ class Replay:
             )
             self.stop(ConfigError(text))
 
+    def is_clean_up(self, site: CallSite) -> bool:
+        """Whether a wait, child or saga belongs to the clean-up, and so gets no `Cancelled`."""
+        return site.in_main and (site.in_finally or (site.in_handler and self.was_cancelled))
+
     async def cancel(self) -> NoReturn:
         """Raise `Cancelled`, once parallel tasks have come to the calls that preceded it."""
         entries, unreached = self.writer.entries(), self.journal.unreached

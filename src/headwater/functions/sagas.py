@@ -101,11 +101,11 @@ class TurnSagas:
             what = f"{call.name} was not made: with room for its saga's undo calls, the state"
             self._replay.stop(TooLarge(what, session.size_bytes + wanted, limit))
 
-    def enter(self, has_returned: Callable[[], bool]) -> SagaScope:
+    def enter(self, site: CallSite, has_returned: Callable[[], bool]) -> SagaScope:
         """Begin a block."""
         name = self._replay.journal.numbered("saga")
         _previous.set(None)
-        is_clean_up = self._replay.was_cancelled and current_caller() is self._replay.main
+        is_clean_up = self._replay.is_clean_up(site)
         _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
         return scope
 

@@ -1,4 +1,4 @@
-"""Where in its code a function uses its context."""
+"""Where in its code a function uses its context. Only the source tells a ``finally`` block."""
 
 from __future__ import annotations
 
@@ -27,12 +27,10 @@ class CallSite(NamedTuple):
         return self.in_handler or self.in_finally
 
 
-def is_in_finally(frame: FrameType | None) -> bool:
-    """Whether a frame of the user's code, or a caller of it, is in a ``finally`` block. Without an
-    exception, only the source tells.
-    """
+def runs_in(frame: FrameType | None, clause: str) -> bool:
+    """Whether a user's frame, or a caller of it, is in an ``except`` or ``finally`` clause."""
     while frame and not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
-        if _is_in(frame, "finally"):
+        if _is_in(frame, clause):
             return True
         frame = frame.f_back
     return False

@@ -24,7 +24,7 @@ from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import Replay, Suspension, Unwinding, at_once, cancelled_in
 from headwater.functions.sagas import TurnSagas
-from headwater.functions.sites import CallSite, awaits_in, is_in_finally
+from headwater.functions.sites import CallSite, awaits_in, runs_in
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -48,6 +48,8 @@ log = logging.getLogger("headwater.node")
 
 T = TypeVar("T")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_TRIAL = timedelta(microseconds=1)
+"""The halt of `FunctionTurn._let_bug_pass`."""
 _PARALLEL = "parallel"
 """The note of a turn in which other tasks than the function's own have used the context."""
 
@@ -77,6 +79,8 @@ class FunctionTurn:
         self._outer_error = sys.exception()
         self._unstarted: dict[Coroutine[Any, Any, Any], CallSite] = {}
         self._last_wait: Coroutine[Any, Any, Any] | None = None
+        self._passing: tuple[Exception | None, str] = None, ""
+        """The last exception in a ``finally`` block, and the name of the note that it is caught."""
         self._drafts: set[str] = set()
 
     @cached_property
@@ -100,6 +104,8 @@ class FunctionTurn:
                 f"the call {running_call.get()} uses ctx, and only ctx.stream() works there; call "
                 "a helper that takes ctx directly, and not through ctx.run()"
             )
+        if caller is replay.main and not replay.is_cleaning:
+            self._let_bug_pass(frame)
         replay.check()
         if caller is not replay.main and not (replay.is_async and isinstance(caller, asyncio.Task)):
             raise ConfigError("ctx is for one thread; for parallel work, use asyncio or children")
@@ -112,9 +118,24 @@ class FunctionTurn:
             where=f"{frame.f_code.co_filename}:{frame.f_lineno}",
             in_main=caller is replay.main,
             in_handler=is_handlers or sys.exception() not in (None, self._outer_error),
-            in_finally=matters and is_in_finally(frame),
+            in_finally=matters and runs_in(frame, "finally"),
         )
         return self._last_site
+
+    def _let_bug_pass(self, frame: FrameType) -> None:
+        """A bug is retried, so its ``finally`` blocks must make no call. An exception first passes
+        them with all calls barred. If a handler then catches it, the next step makes them.
+        """
+        error = sys.exception()
+        if not isinstance(error, Exception) or error is self._outer_error:
+            return
+        if self.sagas.ends_turn(error) or runs_in(frame, "except") or not runs_in(frame, "finally"):
+            return
+        if self._passing[0] is not error:
+            self._passing = error, self._journal.numbered("caught")
+        if not self._journal.get(self._passing[1]):
+            self.replay.note_halt(_TRIAL)
+            raise error
 
     def start(
         self, site: CallSite, work: Callable[[], Coroutine[Any, Any, T]], *, is_wait: bool = False
@@ -177,6 +198,9 @@ class FunctionTurn:
                 await replay.write(self._note_errors)
         if isinstance(halt, BaseException):
             raise halt
+        if halt is _TRIAL:
+            self._journal.put(self._passing[1], True)
+            await replay.write(self._journal.write)
         if isinstance(halt, timedelta):
             return halt  # without its edits, which could commit a saga just before a cancellation
         if isinstance(halt, Suspension):
@@ -215,7 +239,8 @@ class FunctionTurn:
             outcome = await self._outcome(call)
             await self._finish(outcome)
         except BaseException as error:  # noqa: BLE001 - the step raises it
-            if replay.halt is None:  # else a handler has raised it while the function unwound
+            # After any other halt, a handler has raised it while the function unwound.
+            if replay.halt is None or (replay.halt is _TRIAL and isinstance(error, Exception)):
                 replay.halt = error
         await replay.branches.settle()
         for each in self._unstarted:

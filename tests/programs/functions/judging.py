@@ -39,7 +39,12 @@ class FunctionJudge(Judge):
     def _cancel(self, name, _=0):
         account = self.bank.accounts[name]
         account.is_cancelled = True
-        self.stage.cancel(name)
+        try:
+            self.stage.cancel(name)
+        except headwater.AgentNotFound:
+            require(not account.epoch, f"{name} has run, and is not found")
+            account.is_cancelled = False  # a copy that is not started yet
+            return
         if account.cancelled_at is None:
             account.cancelled_at = len(account.answers)
 

@@ -186,7 +186,11 @@ class Course:
     def reordered(self, pair, task):
         """One release may make the payments, and the other their refunds."""
         calls, past = (pair.first, pair.second), task.past
-        raised = self.block(calls[:: -1 if self.is_deployed and self.either() else 1], task)
+        first, second = calls[:: -1 if self.is_deployed and self.either() else 1]
+        was_cut, raised = task.is_cut, self.call(first, task)
+        if not raised and self.is_deployed and second.how == IDEMPOTENT and task.saga is not None:
+            task.is_cut = was_cut  # the clean-up repeats it, if the other release had begun it
+        raised = raised or self.call(second, task)
         if self.is_deployed:
             self.before |= dict.fromkeys(task.past - past, past)
         return raised

@@ -569,7 +569,7 @@ def test_a_deploy_cannot_hide_an_idempotent_booking_from_its_undo(function, shop
         assert (h.status("t"), shop.log) == ("cancelled", UNDONE)
 
 
-def test_a_cancellation_undoes_a_saga_whose_bug_has_passed_a_finally_block(function, shop):
+def test_a_bug_makes_neither_undo_nor_finally_calls_until_a_cancellation(function, shop):
     @function
     async def trip(ctx, task):
         try:
@@ -581,5 +581,51 @@ def test_a_cancellation_undoes_a_saga_whose_bug_has_passed_a_finally_block(funct
 
     with Harness(trip, retry=True) as h:
         h.start("t", kind=trip)
+        assert (shop.log, type(h.errors[0])) == (["book a"], KeyError)
         h.cancel("t")
         assert (h.status("t"), shop.log) == ("cancelled", ["book a", "refund lock", "refund a"])
+
+
+def test_a_caught_exception_makes_the_calls_of_its_finally_blocks(function, shop):
+    @contextlib.asynccontextmanager
+    async def locked(ctx, item):
+        await ctx.run(shop.book, item, check=shop.find_booking)
+        try:
+            yield
+        finally:
+            await ctx.run(shop.refund, item, check=shop.find_refund)
+
+    @function
+    async def trip(ctx, task):
+        with contextlib.suppress(ValueError):
+            async with locked(ctx, "a"), locked(ctx, "b"):
+                raise ValueError
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("done", UNDONE)
+
+    crash_at_every_point(scenario, trip)
+
+
+def test_a_clean_up_replays_a_task_group_that_a_refusal_had_ended(shop):
+    async def book(item):
+        for _ in range(0 if item == "sold out" else 100):
+            await asyncio.sleep(0)
+        return shop.book(item)
+
+    @headwater.function
+    async def trip(ctx):
+        async def book_all(items):
+            for item in items:
+                await ctx.run(book, item, raises=SoldOut)
+
+        with contextlib.suppress(ExceptionGroup):
+            await in_group(map(book_all, (["sold out"], "ab")))
+        await ctx.sleep("1d")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        assert (h.status("t"), shop.log) == ("cancelled", ["book a"])
