@@ -114,22 +114,23 @@ def _lineage(cls: type) -> list[str]:
 
 
 def load_error(
-    text: str, *, or_any: bool = False, as_class: type[Exception] | None = None
+    text: str, *, or_any: bool = False, base: type[Exception] | None = None
 ) -> Exception | None:
     """Rebuild a stored error. Returns None if its class is not loaded, or needs its constructor.
 
     With ``or_any``, it returns a plain ``Exception`` instead, which ``except Exception`` catches.
-    ``as_class`` replaces the stored class.
+    The class ``base`` stands in for a stored one that is not among its subclasses.
     """
     fields = json.loads(text)
     with suppress(Exception):
-        return _rebuilt(fields, as_class)
+        return _rebuilt(fields, base)
     return Exception(fields["classes"][0], *fields["args"]) if or_any else None
 
 
-def _rebuilt(fields: dict[str, Any], cls: type[Exception] | None = None) -> Exception:
+def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exception:
     # The last: a class that is defined in a function exists once for each call.
-    cls = cls or [e for e in _subclasses(Exception) if _lineage(e) == fields["classes"]][-1]
+    found = [e for e in _subclasses(base or Exception) if _lineage(e) == fields["classes"]]
+    cls = base if base and not found else found[-1]
     args = fields["args"]
     if "group" in fields:
         args = [*args, [_rebuilt(each) for each in fields["group"]]]

@@ -52,6 +52,7 @@ from headwater.text import Content, error_text
 log = logging.getLogger("headwater.effects")
 
 _OPTIONS = ("key", "idempotent", "raises", "check", "result_type")
+_YIELD_EVERY = 31
 _MOST_REPETITIONS = 5
 """A clean-up repeats an interrupted idempotent call so often, to learn what it has to undo."""
 
@@ -160,6 +161,8 @@ class TurnCalls:
         if (found := journal.call(call.name)) is None or not found.finished:
             async with self._in_flight.setdefault(call.name, asyncio.Lock()):  # for a shared key
                 found = await self._obtain(call, is_barred, in_saga)
+        elif replay.is_async and not (replay.branches.is_parallel or replay.records % _YIELD_EVERY):
+            await asyncio.sleep(0)  # a long replay must not block the node's event loop
         replay.writer.attempt().use(found.key)
 
         def missing() -> int:  # a refusal may cancel the tasks that have yet to come to these
@@ -413,8 +416,7 @@ def _as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
 
 def _load_refusal(call: PlannedCall, result: dict[str, Any]) -> Exception | None:
     text = result["error"] or dump_error(Exception()) or ""
-    if isinstance(error := load_error(text), call.raises):
-        return error
-    # Its class has moved to another module, or is defined anew in each run.
-    named = (each for each in call.raises if each.__name__ == result[REFUSAL])
-    return next((load_error(text, as_class=each) for each in named), None)
+    # By name, since its class may have moved to another module, or be defined anew in each run.
+    named = [each for each in call.raises if each.__name__ == result[REFUSAL]]
+    error = load_error(text, base=named[0] if len(named) == 1 else None)
+    return error if isinstance(error, call.raises) else None

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from headwater.agent.ledger_writer import LedgerEdit
 from headwater.agent.session import Session
-from headwater.config.levels import EVENTUAL, Level
+from headwater.config.levels import EVENTUAL
 from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.branches import Branches
 from headwater.functions.journal import TurnJournal
@@ -172,12 +172,12 @@ class Replay:
         document = self.session._document
         raise Cancelled(cancel_reason(document) or runtime_of(document).get(FAILING, ""))
 
-    async def write(self, edit: LedgerEdit, level: Level = EVENTUAL) -> None:
+    async def write(self, edit: LedgerEdit, *, expires: bool = False) -> None:
         """One change, which also has the outcomes that the ledger lacks."""
         if self.is_async:
-            await self.writer.write_async(edit, level, expires=False)
+            await self.writer.write_async(edit, EVENTUAL, expires=expires)
         else:
-            self.writer.write(edit, level, expires=False)
+            self.writer.write(edit, EVENTUAL, expires=expires)
 
     async def blocking(self, call: Callable[[], T]) -> T:
         """Make a blocking call of Headwater's own. No handler of the function sees its error."""

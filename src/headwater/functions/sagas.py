@@ -169,6 +169,9 @@ class TurnSagas:
         """Running calls end first, and their tasks register what undoes them."""
         branches, in_main = self._replay.branches, current_caller() is self._replay.main
         with nullcontext() if in_main else branches.busy(undoes=True):
+            await branches.drain()
+            for call in undos.values():  # or a sibling's new call would wait for these in turn
+                self._replay.journal.reach(call.name)
             await branches.settle(undos=in_main)
             if undos is not self.owed and in_main:
                 undos |= self.owed

@@ -207,7 +207,7 @@ class FunctionTurn:
             self._journal.edit(partial(self._suspend, halt, self.waits.suspend(halt)))
         else:
             self._end(outcome)
-        await replay.write(self._journal.write)
+        await replay.write(self._journal.write, expires=halt is None)
         return None
 
     def _inherited(self) -> Done | Failed | None:

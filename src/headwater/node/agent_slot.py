@@ -87,7 +87,8 @@ class AgentSlot:
         self._checks, self._clock = checks, clock
         self._lock, self._releasing = threading.Condition(), threading.Lock()
         self._position = (0, 0, 0)
-        self._retry_s = self._earlier_s = 0.0
+        self._retry_s = 0.0
+        self._earlier_s = 0.0
         """For how long the step ran before its last recorded call."""
         self._waits: PermitWaits | None = None
         self.run: AgentRun | None = None

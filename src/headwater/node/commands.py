@@ -143,8 +143,8 @@ class CommandExecutor:
     def _interruptible(
         self, command: Command, reply: ReplyStream, slots: list[AgentSlot]
     ) -> Iterator[list[AgentSlot]]:
-        """The agents whose steps a command may interrupt: for a person, all at once. A recovery
-        gets an agent that is in a call when that has ended, unless ``wait_s`` has passed.
+        """The agents whose steps a command may interrupt: for a person, all classes at once. A
+        recovery gets an agent that is in a call when that has ended, unless ``wait_s`` has passed.
         """
         if not command.failure_id:
             yield from self._after_function_calls(reply, slots)
@@ -176,6 +176,7 @@ class CommandExecutor:
         until_s = suspended_clock() + _FUNCTION_CALL_S
 
         def is_spared(slot: AgentSlot) -> bool:
+            # A Harness executes the command on the thread of a call that cancels its own agent.
             is_caller = slot.run is not None and slot.run.session is current_agent()
             return is_in_call(slot) and not is_caller and suspended_clock() < until_s
 

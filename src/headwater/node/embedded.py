@@ -83,7 +83,9 @@ def host(
     given: tuple[object, ...] = kinds or (None,)
     for each in given:
         if not (isinstance(each, type) and issubclass(each, HostedAgent)):
-            raise ConfigError(f"host() takes subclasses of HostedAgent, not {describe(each)}")
+            raise ConfigError(
+                f"host() takes a @headwater.function or a HostedAgent class, not {describe(each)}"
+            )
     as_address(listen, "listen")
     options = NodeSettings(
         listen=listen,

@@ -378,5 +378,5 @@ def _classes(spec: str) -> list[type[HostedAgent]]:
         and each.__module__ == module.__name__
     ]
     if not found_all:
-        raise ConfigError(f"{name} defines no subclass of HostedAgent")
+        raise ConfigError(f"{name} defines no subclass of HostedAgent, and no @headwater.function")
     return found_all

@@ -77,7 +77,8 @@ class FailureNotes:
 
 def step_frames(frames: TracebackType | None) -> TracebackType | None:
     """A traceback without the node's own frames at its beginning."""
-    while frames and frames.tb_next and frames.tb_frame.f_globals.get("__package__") == __package__:
+    own = __package__, "headwater.functions"
+    while frames and frames.tb_next and frames.tb_frame.f_globals.get("__package__") in own:
         frames = frames.tb_next
     return frames
 

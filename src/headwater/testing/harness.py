@@ -329,7 +329,9 @@ class Harness:
 def _as_kinds(classes: Sequence[type[HostedAgent]]) -> dict[str, AgentKind]:
     for cls in classes:
         if HostedAgent not in getattr(cls, "__mro__", ()):
-            raise ConfigError(f"a Harness takes subclasses of HostedAgent, not {describe(cls)}")
+            raise ConfigError(
+                f"a Harness takes a @headwater.function or a HostedAgent class, not {describe(cls)}"
+            )
     return {kind.name: kind for kind in map(kind_of, classes)}
 
 

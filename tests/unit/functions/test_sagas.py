@@ -629,3 +629,36 @@ def test_a_clean_up_replays_a_task_group_that_a_refusal_had_ended(shop):
         h.start("t", kind=trip)
         h.cancel("t")
         assert (h.status("t"), shop.log) == ("cancelled", ["book a"])
+
+
+@pytest.mark.long
+def test_a_turn_of_ten_thousand_bookings_is_undone(shop):
+    with Harness(trip := trip_of(headwater.function, shop), retry=True) as h:
+        h.start("t", kind=trip, task=list(range(10_001)))
+        assert (len(shop.log), "headwater.AGAIN" in str(h.errors[0])) == (10_000, True)
+        h.cancel("t")
+    assert shop.log[10_000:] == [f"refund {each}" for each in reversed(range(10_000))]
+
+
+def test_a_new_call_and_a_siblings_recorded_undo_do_not_wait_for_each_other(shop):
+    @headwater.function
+    async def trip(ctx):
+        async def failing():
+            with contextlib.suppress(SoldOut):
+                async with ctx.saga() as saga:
+                    for item in ("a", "sold out"):
+                        await shop.reserve(ctx, saga, item)
+
+        async def queued():
+            while "refund a" not in shop.log:  # noqa: ASYNC110 - as if for a permit
+                await asyncio.sleep(0.001)
+            await ctx.run(shop.book, "b", idempotent=True)
+
+        await asyncio.gather(failing(), queued())
+
+    shop.is_down = {"book b"}
+    with Harness(trip, retry=True, effects_wait=1) as h:
+        h.start("t", kind=trip)
+        shop.is_down.clear()
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("done", ["book a", "refund a", "book b"])

@@ -194,3 +194,19 @@ def test_a_fork_and_a_restored_parent_get_the_outcomes_of_the_same_children(func
             h.advance("2d")
             assert h.result("r") == h.result("copy") == [0.01, 0.02]
         assert len(h.agents(kind=search)) == 2
+
+
+def test_turns_without_calls_free_their_recorded_values(function):
+    @function
+    async def ticker(ctx, task):
+        ctx.data["last"] = ctx.now()
+        await ctx.sleep("1m")
+        return AGAIN
+
+    with Harness(ticker) as h:
+        h.start("t", kind=ticker)
+        sizes = []
+        for _ in range(2):
+            h.advance("10m")
+            sizes.append(len(h.state("t").tool_contexts["headwater.effects"]))
+    assert sizes[0] == sizes[1]
