@@ -69,11 +69,15 @@ class Branches:
         """:meth:`drain`, and wait for tasks that may yet come to the ``missing`` records."""
         await self.drain()
         if self.is_parallel and missing():
-            self._idle.add(task := asyncio.current_task())
-            async with self._gate:  # one task polls for all
-                await self._await_others(missing)
-            self._idle.discard(task)
+            waiting = asyncio.create_task(self._await_at_gate(missing))
+            self._idle |= (tasks := {waiting, asyncio.current_task()})
+            await _uninterrupted(waiting)
+            self._idle -= tasks
             await self.drain()
+
+    async def _await_at_gate(self, missing: Callable[[], int]) -> None:
+        async with self._gate:  # one task polls for all
+            await self._await_others(missing)
 
     @contextmanager
     def busy(self, *, undoes: bool = False) -> Iterator[None]:

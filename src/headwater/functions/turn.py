@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.steps import DONE, Wait
 from headwater.client import Client
-from headwater.errors import ConfigError, HeadwaterError, describe
+from headwater.errors import ConfigError, EffectUnknown, HeadwaterError, describe
 from headwater.functions.branches import pass_ticks
 from headwater.functions.calls import TurnCalls
 from headwater.functions.children import TurnChildren
@@ -196,6 +196,8 @@ class FunctionTurn:
         if self.calls.errors and (isinstance(halt, Exception | Suspension)):
             with suppress(HeadwaterError):
                 await replay.write(self._note_errors)
+        if isinstance(halt, EffectUnknown):  # the alert also names those of parallel tasks
+            halt.effects = tuple(session.effect.pending()) or halt.effects
         if isinstance(halt, BaseException):
             raise halt
         if halt is _TRIAL:

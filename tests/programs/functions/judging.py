@@ -5,6 +5,7 @@ from functools import partial
 from itertools import count
 
 import headwater
+from headwater.fleet.records import RouteStatus
 from headwater.log.waits import wait_site
 from headwater.state.life import outcome_of
 from tests.programs.functions.agents import FunctionAccount, Functions, wait_of
@@ -99,6 +100,8 @@ class FunctionJudge(Judge):
         account = self.bank.accounts[name]
         if status != "paused":
             return status != "failed" and super()._attend(name, status)
+        if self.hw.locate(name).status is not RouteStatus.PAUSED:
+            return True  # a node also pauses an agent while it stops it for an unknown effect
         if account.may_lack_records and not (account.may_pause and account.release == "new"):
             self.story.append(f"{name} is paused after its restore, and is given up")
             account.is_cancelled = account.is_abandoned = True
