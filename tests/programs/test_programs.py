@@ -30,6 +30,17 @@ def test_a_function_keeps_its_accounts(first):
         assert run(case := draw_function(seed))[0] is None, f"Seed {seed}, shrunk: {report(case)}"
 
 
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1_017_069, id="a deploy changes which task draws its UUID first"),
+        pytest.param(1_018_250, id="a restore to a call in flight is undone"),
+    ],
+)
+def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
+    assert run(case := draw_function(seed))[0] is None, report(case)
+
+
 def test_a_case_shrinks_to_what_its_failure_needs_and_prints_as_python():
     def fails(case):
         return case.errors and any(getattr(s, "name", "") == "pay3" for s in case.program.body)

@@ -313,7 +313,7 @@ class TurnCalls:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
         replay, journal = self._replay, self._journal
         replay.records += 1
-        journal.reach(name := journal.numbered(f"{VALUE}{what}~"))
+        journal.reach(name := journal.numbered(f"{VALUE}{what}~{site.branch}"))
         if (found := journal.call(name)) is not None:
             return found.result
         if not (replay.branches.is_parallel or replay.is_cleaning):

@@ -139,7 +139,7 @@ class BaseFunctionContext:
 
     def uuid(self) -> UUID:
         """A recorded random UUID, for example for a supplier's idempotency key. Recorded values
-        are identified by their order, so a deploy must not remove or move one.
+        are identified by their order in their task, so a deploy must not remove or move one.
         """
         return cast("UUID", self._turn.calls.value(self._site(), "uuid", uuid4))
 

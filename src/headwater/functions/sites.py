@@ -13,13 +13,18 @@ _LIBRARIES = ("asyncio.", "headwater.")
 
 class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
-    ``in_main``: the code runs in the function's own task.
+    ``branch`` numbers the tasks by their first use of the context; the function's own has 0.
     """
 
     where: str
-    in_main: bool = True
+    branch: int = 0
     in_handler: bool = False
     in_finally: bool = False
+
+    @property
+    def in_main(self) -> bool:
+        """Whether it runs in the function's own task."""
+        return not self.branch
 
     @property
     def cleans_up(self) -> bool:

@@ -81,6 +81,7 @@ class FunctionTurn:
         self._last_wait: Coroutine[Any, Any, Any] | None = None
         self._passing: tuple[Exception | None, str] = None, ""
         """The last exception in a ``finally`` block, and the name of the note that it is caught."""
+        self._tasks: dict[object, int] = {}
         self._drafts: set[str] = set()
 
     @cached_property
@@ -98,7 +99,7 @@ class FunctionTurn:
 
     def site(self, frame: FrameType) -> CallSite:
         """Begin an operation of the context, which the code of ``frame`` asks for."""
-        replay, caller = self.replay, current_caller()
+        replay, caller, tasks = self.replay, current_caller(), self._tasks
         if running_call.get():
             raise ConfigError(
                 f"the call {running_call.get()} uses ctx, and only ctx.stream() works there; call "
@@ -116,7 +117,7 @@ class FunctionTurn:
         matters = replay.is_cleaning or replay.branches.is_parallel or self.sagas.has_ended_blocks
         self._last_site = CallSite(
             where=f"{frame.f_code.co_filename}:{frame.f_lineno}",
-            in_main=caller is replay.main,
+            branch=0 if caller is replay.main else tasks.setdefault(caller, len(tasks) + 1),
             in_handler=is_handlers or sys.exception() not in (None, self._outer_error),
             in_finally=matters and runs_in(frame, "finally"),
         )
@@ -285,7 +286,8 @@ class FunctionTurn:
         await replay.admit("its end", self._last_site)
         await self.sagas.finish(has_failed=False)  # of the tasks that were late
         replay.check_reached("its end", self._last_site, self._journal.undone)
-        if effects := [each for each in self._session.effect.pending() if each.key != CLEAN_UP]:
+        own = (e for e in self._session.effect.pending() if e.step in (None, self._journal.turn))
+        if effects := [each for each in own if each.key != CLEAN_UP]:
             raise unknown_effects(self._session.agent_id, effects)
         replay.give_way()
 

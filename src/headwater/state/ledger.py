@@ -609,7 +609,7 @@ def _rewind_turn(document: Document, current: Document, own: LedgerEntries) -> N
     journal.note_rewound(document, [e.key for e in later if own.get(e.key) is None], undone)
     has_ended = turn < current["step"] or entries.rounds.has_forgotten((own.rounds.current, turn))
     for effect in own.keyless() if has_ended and undone < turn else ():
-        if effect.step == turn and entries.get(effect.key) is None:
+        if effect.finished and effect.step == turn and entries.get(effect.key) is None:
             entries.put(effect, own.call_of(effect))
 
 

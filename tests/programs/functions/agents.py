@@ -66,11 +66,13 @@ class FunctionAccount(Account):
 
     @property
     def has_diverged(self):
-        """A function that swallows `Cancelled` at the change may still come to all its records."""
-        swallows = (
-            t.catches == "Cancelled" and not t.reraises for t in parts_of(self.program, Try)
-        )
-        return self.must_pause and not (self.is_cancelled and any(swallows))
+        """A function that gets `Cancelled` at the change may still come to all its records."""
+        has_finally = any(each.catches == "finally" for each in parts_of(self.program, Try))
+        return self.must_pause and not (self.is_cancelled and (has_finally or self.swallows))
+
+    @property
+    def swallows(self):
+        return any(t.catches == "Cancelled" and not t.reraises for t in parts_of(self.program, Try))
 
     @property
     def may_lack_records(self):

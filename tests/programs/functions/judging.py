@@ -7,7 +7,7 @@ from itertools import count
 import headwater
 from headwater.fleet.records import RouteStatus
 from headwater.log.waits import wait_site
-from headwater.state.life import outcome_of
+from headwater.state.life import is_cleaning, outcome_of
 from tests.programs.functions.agents import FunctionAccount, Functions, wait_of
 from tests.programs.functions.model import check_course, require
 from tests.programs.judging import Judge
@@ -98,20 +98,30 @@ class FunctionJudge(Judge):
 
     def _attend(self, name, status):
         account = self.bank.accounts[name]
+        if status == "failing" and self._has_bug_in_clean_up(name, account):
+            return self._abandon(name, "has a bug in its clean-up")
         if status != "paused":
             return status != "failed" and super()._attend(name, status)
         if self.hw.locate(name).status is not RouteStatus.PAUSED:
             return True  # a node also pauses an agent while it stops it for an unknown effect
         if account.may_lack_records and not (account.may_pause and account.release == "new"):
-            self.story.append(f"{name} is paused after its restore, and is given up")
-            account.is_cancelled = account.is_abandoned = True
-            self.hw.cancel(name, clean_up=False)
-            return True
+            return self._abandon(name, "is paused after its restore")
         require(account.may_pause, f"{name} is paused, although it has not diverged")
         if account.release == "new":
             self.story.append(f"{name} is paused, so its deploy is rolled back")
             account.release, account.must_pause = "rolled back", False
             self.stage.restart()
+        return True
+
+    def _has_bug_in_clean_up(self, name, account):
+        has_bug = account.swallows and Fail("raises") in parts_of(account.program, Fail)
+        return has_bug and is_cleaning(self.hw.recover(name).agent.document)
+
+    def _abandon(self, name, why):
+        self.story.append(f"{name} {why}, and is abandoned")
+        account = self.bank.accounts[name]
+        account.is_cancelled = account.is_abandoned = True
+        self.hw.cancel(name, clean_up=False)
         return True
 
     def _help(self, waiting):
