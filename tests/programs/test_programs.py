@@ -35,6 +35,9 @@ def test_a_function_keeps_its_accounts(first):
     [
         pytest.param(1_017_069, id="a deploy changes which task draws its UUID first"),
         pytest.param(1_018_250, id="a restore to a call in flight is undone"),
+        pytest.param(1_101_648, id="a saga fails directly after another has completed"),
+        pytest.param(1_106_792, id="a deploy inserts a call while an idempotent undo fails"),
+        pytest.param(1_119_510, id="a finally block precedes recorded undo calls"),
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):

@@ -191,6 +191,8 @@ class TurnCalls:
             replay.give_way()
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
+                if call.idempotent:
+                    journal.put(f"begun {call.name}", True)
             else:
                 replay.check_limit(call.site)
                 if in_saga and call.idempotent:

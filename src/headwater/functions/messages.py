@@ -60,7 +60,7 @@ class TurnWaits:
     def __init__(self, replay: Replay) -> None:
         self._replay, self._journal, self._session = replay, replay.journal, replay.session
         self._types = replay.session._types
-        self._callers: dict[int, int | None] = {}
+        self._callers: dict[int, int] = {}
         """For each call without a reply: its own id, or that of the answer that gets the reply."""
         self._answers: list[int] = []
         """The calls that have answered a question."""
@@ -197,9 +197,9 @@ class TurnWaits:
             stored = Stored(self._session._types.store(value, ("reply",))[0]) if is_value else value
             self._send([caller], stored)
 
-    def _send(self, callers: Iterable[int | None], value: Any) -> None:
+    def _send(self, callers: Iterable[int], value: Any) -> None:
         """A call that has its reply is no longer deferred, so a replay does not answer it again."""
-        if not (ids := sorted({each for each in callers if each is not None})):
+        if not (ids := sorted(set(callers))):
             return
         self._callers = {own: to for own, to in self._callers.items() if to not in ids}
         self._answers = [each for each in self._answers if each not in ids]

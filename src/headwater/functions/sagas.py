@@ -105,20 +105,23 @@ class TurnSagas:
         """Begin a block."""
         name = self._replay.journal.numbered("saga")
         _previous.set(None)
+        if site.in_main and not site.in_finally:
+            self.last = []
         is_clean_up = self._replay.is_clean_up(site)
         _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
         return scope
 
     def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
-        """Add an undo call. If it was made before a restore, the saga must not succeed."""
+        """Add an undo call. If it began before a restore or deploy, the saga must not continue."""
         if scope is None or not (scope.is_open or scope.has_failed):
             raise ConfigError("saga.undo() belongs inside the block of `with ctx.saga() as saga`")
         if not self._replay.is_cleaning:
             call.check_arguments()
             if (made := _previous.get()) and made.idempotent:  # a deploy must not hide it now
                 self._replay.journal.put(made.name, True, RECORDS)
-        if self._replay.journal.call(call.name) is not None:
-            self._replay.journal.undone.add(call.name)
+        journal = self._replay.journal
+        if journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
+            journal.undone.add(call.name)
         self._count += 1
         (scope.undos if scope.is_open else self.owed)[self._count] = call
 
@@ -142,6 +145,7 @@ class TurnSagas:
             scope.has_failed = True
             if error is None or replay.was_cancelled or self.ends_turn(error):
                 await self._undo(scope.undos)
+            self._reach(scope.undos)
             self.owed |= scope.undos
         scope.is_open = False
         if error is None and is_late:
@@ -165,13 +169,17 @@ class TurnSagas:
                 self.owed |= scope.undos
         await self._undo(self.owed)
 
+    def _reach(self, undos: _Undos) -> None:
+        """These are certain to follow, so a new call before them is no divergence."""
+        for call in undos.values():
+            self._replay.journal.reach(call.name)
+
     async def _undo(self, undos: _Undos) -> None:
         """Running calls end first, and their tasks register what undoes them."""
         branches, in_main = self._replay.branches, current_caller() is self._replay.main
         with nullcontext() if in_main else branches.busy(undoes=True):
             await branches.drain()
-            for call in undos.values():  # or a sibling's new call would wait for these in turn
-                self._replay.journal.reach(call.name)
+            self._reach(undos)
             await branches.settle(undos=in_main)
             if undos is not self.owed and in_main:
                 undos |= self.owed
