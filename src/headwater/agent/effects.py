@@ -167,6 +167,8 @@ class EffectLedger(FormerLedger):
 
     def _returned_in_step(self) -> list[str]:
         """The generated keys of the current step whose results the program has had."""
+        if self._writer.mine.is_replayed:  # a function's turn outlasts its steps
+            return []
         self._writer.mine.attempt.report_unused(self._entries())
         if not (returned := self._writer.mine.returned.copy()):
             return []

@@ -171,8 +171,7 @@ class SessionControl:
         return isinstance(self._session._blocked, DeletedBySession)
 
     def _spent_effects(self) -> list[str]:
-        keeps_all = self._is_deleted() or self._session._effects.is_replayed
-        return [] if keeps_all else self._session.effect._returned_in_step()
+        return [] if self._is_deleted() else self._session.effect._returned_in_step()
 
     def _has_notes(self) -> bool:
         is_over = self._is_deleted() or self._session.ended
