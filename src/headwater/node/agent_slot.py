@@ -31,7 +31,7 @@ from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import AgentKind
 from headwater.node.limited import PermitWaits, needs_place
 from headwater.state.ids import is_built_in
-from headwater.state.life import is_cleaning, is_failing, outcome_of, parent_of
+from headwater.state.life import cancel_reason, is_cleaning, outcome_of, parent_of
 from headwater.text import clean_text
 from headwater.waves import Staged, apart
 
@@ -111,7 +111,7 @@ class AgentSlot:
         self.failure = ""
         """Why a child has no attempts left; its next run makes this its outcome."""
         self.stepping = self.failed_in_step = False
-        """Whether its last failure is known not to be one of ``on_failure``."""
+        """Whether its last failure is known not to be one of a clean-up."""
         self.has_blocked = False
         """Whether its step has cost the node its event loop, and its state does not say so yet."""
         self.held = 0
@@ -527,13 +527,14 @@ class AgentSlot:
                 return None
             self.streak, self.error_cause = verdict.streak, fault.cause
             if not self.failure:
-                self.failed_in_step = not run.cycle.calls_on_failure
+                is_cancelled = cancel_reason(SessionControl(run.session).document) is not None
+                self.failed_in_step = not (is_cancelled or run.cycle.calls_on_failure)
             return verdict
 
     def failure_in(self, session: Session) -> str:
         """The failure that a new run makes the outcome. A clean-up has attempts of its own."""
         with self._lock:
-            if not is_failing(SessionControl(session).document):
+            if not is_cleaning(SessionControl(session).document):
                 self.failed_in_step = True
             elif self.failed_in_step:
                 self.failure, self.failed_in_step, self.streak = "", False, FailureStreak()
