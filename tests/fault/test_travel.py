@@ -2,7 +2,7 @@
 
 Each fault has a fifth of the trips, which the mocks hold in the middle of their calls. A trip's id
 is its city, so the accounts do not depend on the references that its agent draws.
-HEADWATER_TRIPS sets their number, a multiple of 20.
+HEADWATER_TRIPS sets their number, a multiple of 20, and HEADWATER_TRIPS_MS the delay.
 """
 
 import os
@@ -270,7 +270,7 @@ def deploy(agency):
 
 
 def cancel_in_bulk(agency):
-    """The held bookings have no `undo` yet. Those that took effect must be refunded too."""
+    """The held bookings have no `undo` yet. If one took effect, it must be refunded too."""
     searching, asking = (agency.trips("Lisbon", ["book insurance"]) for _ in range(2))
     before = agency.trips("Lisbon", ["book insurance", "book flight", "refund flight"])
     after = agency.trips("Lisbon", ["book insurance", *BOOKED, "refund car", *REFUNDED[2:]])
@@ -303,7 +303,7 @@ def agency(tmp_path):
         enter, suppliers = stack.enter_context, FaultySuppliers()
         relay = enter(Relay())
         kafka = enter(LocalKafka(port=relay.broker, advertised=[relay.address]))
-        relay.delay(far_s=0.03)
+        relay.delay(far_s=float(os.environ.get("HEADWATER_TRIPS_MS") or 30) / 1000)
         config = fresh_config(kafka, profile="default")
         config = replace(config, bootstrap_servers=relay.address)
         environment = enter(mock_server(suppliers.model)) | {

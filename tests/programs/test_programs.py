@@ -38,6 +38,8 @@ def test_a_function_keeps_its_accounts(first):
         pytest.param(1_101_648, id="a saga fails directly after another has completed"),
         pytest.param(1_106_792, id="a deploy inserts a call while an idempotent undo fails"),
         pytest.param(1_119_510, id="a finally block precedes recorded undo calls"),
+        pytest.param(1_200_379, id="a child is cancelled after its last attempt"),
+        pytest.param(1_202_408, id="one task gets Cancelled before another raises its refusal"),
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):

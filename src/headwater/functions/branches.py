@@ -16,8 +16,11 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _TICKS = 10
-"""So many rounds of the event loop pass a result through nested groups, locks and queues."""
+"""The rounds of the event loop that a result needs to pass nested groups, locks and queues."""
 _POLL_S, _FEWEST_POLLS = 0.01, 5
+
+DeliveryOrder = tuple[int, int]
+"""A call's end in ms, and 0 for its result. Higher numbers are the interruptions that follow it."""
 
 _put_off: set[object] = set()
 """The tasks whose cancellation waits for their next ``await``."""
@@ -26,12 +29,13 @@ _put_off: set[object] = set()
 class Branches:
     """For one run of a function. Until it ``is_parallel``, only :meth:`complete` waits."""
 
-    def __init__(self, patience_s: float) -> None:
-        self.is_parallel = False
+    def __init__(self, patience_s: float, *, is_async: bool) -> None:
+        self.is_parallel, self._is_async = False, is_async
         self.running: set[asyncio.Task[Any]] = set()
         self._busy: dict[asyncio.Future[None], bool] = {}
         self._patience_s = patience_s
-        self._results: list[tuple[int, int, asyncio.Future[None], Callable[[], int]]] = []
+        self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
+        self._last: DeliveryOrder = (0, 0)
         self._count = 0
         self._delivery: asyncio.Task[None] | None = None
         self._idle: set[object] = set()
@@ -49,16 +53,22 @@ class Branches:
         task.add_done_callback(self.running.discard)
         return await _uninterrupted(task)
 
-    async def in_order(self, ended_at: int, missing: Callable[[], int]) -> None:
+    def next_order(self) -> DeliveryOrder:
+        """The place of an interruption that happens now."""
+        self._last = self._last[0], self._last[1] + 1
+        return self._last
+
+    async def in_order(self, order: DeliveryOrder, missing: Callable[[], int]) -> None:
         """Wait for the turn of a result, and for the ``missing`` calls that began before it."""
         if self.is_parallel:
             ready, task = asyncio.get_running_loop().create_future(), asyncio.current_task()
             self._count += 1
-            heappush(self._results, (ended_at, self._count, ready, missing))
+            heappush(self._results, (order, self._count, ready, missing))
             self._delivering()
             self._idle.add(task)
             await _uninterrupted(ready)
             self._idle.discard(task)
+        self._last = max(self._last, order)
 
     async def drain(self) -> None:
         """Wait until all tasks have had the results that are known."""
@@ -82,7 +92,7 @@ class Branches:
     @contextmanager
     def busy(self, *, undoes: bool = False) -> Iterator[None]:
         """Surrounds a task's call, or all its undo calls, for :meth:`settle`."""
-        if not self.is_parallel:
+        if not self._is_async:
             yield
             return
         self._busy[ended := asyncio.get_running_loop().create_future()] = undoes

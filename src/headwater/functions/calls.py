@@ -11,10 +11,10 @@ import inspect
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import CodeType
-from typing import Any
+from typing import Any, TypedDict
 
 from headwater.agent.call_errors import causes_of, dump_error, load_error
 from headwater.agent.effect_blocks import check_arguments, running_call, stored_result
@@ -23,38 +23,51 @@ from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
 from headwater.config.convert import as_switch
 from headwater.errors import (
     ChangeRejected,
+    ChangesDropped,
     CodeMismatch,
     ConfigError,
     EffectUnknown,
+    Fenced,
     HeadwaterError,
     SessionClosed,
     Unavailable,
     describe,
 )
 from headwater.functions.journal import UNDO, VALUE
-from headwater.functions.replay import Replay, Suspension, Unwinding
+from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
     digest_of_call,
     label_of,
     name_of,
-    result_types,
+    result_annotation,
 )
 from headwater.functions.sites import CallSite
 from headwater.node.hosted import HostedAgent
 from headwater.state.draft import StateView
+from headwater.state.ids import IdLike
 from headwater.state.journal import REFUSAL, UNDONE, is_refusal
 from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
 from headwater.state.ledger_notes import StepCall
-from headwater.state.types import Types
+from headwater.state.types import Types, needs_format_3
 from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.effects")
 
-_OPTIONS = ("key", "idempotent", "raises", "check", "result_type")
+_ABOUT_THE_STEP = ChangesDropped, CodeMismatch, EffectUnknown, Fenced, SessionClosed
 _YIELD_EVERY = 31
 _MOST_REPETITIONS = 5
-"""A clean-up repeats an interrupted idempotent call so often, to learn what it has to undo."""
+"""How often a clean-up repeats an interrupted idempotent call, to learn what it has to undo."""
+
+
+class CallOptions(TypedDict, total=False):
+    """See :meth:`FunctionContext.run`."""
+
+    key: IdLike | int | None
+    idempotent: bool
+    raises: type[Exception] | tuple[type[Exception], ...]
+    check: Callable[..., object] | None
+    result_type: Any
 
 
 class UndoFailed(Exception):
@@ -71,7 +84,10 @@ class PlannedCall:
     idempotent: bool
     raises: tuple[type[Exception], ...]
     check: Callable[..., Any] | None
+    returns: Any
     types: Types
+    errors: list[Exception] = field(default_factory=list)
+    """What its own code has raised in this run, as ``ctx.hw.call`` may."""
 
     @property
     def is_undo(self) -> bool:
@@ -106,7 +122,7 @@ class TurnCalls:
         self, site: CallSite, function: Any, args: Any, keywords: dict[str, Any], prefix: str = ""
     ) -> PlannedCall:
         """Name a call. Raises :class:`ConfigError` for wrong options."""
-        options = {name: keywords.pop(name) for name in _OPTIONS if name in keywords}
+        options = {n: keywords.pop(n) for n in CallOptions.__annotations__ if n in keywords}
         raises, check = options.get("raises") or (), options.get("check")
         for each in (function, check or function):
             self._check_callable(each)
@@ -118,6 +134,7 @@ class TurnCalls:
         self._declared.update(each for each in classes if each.__module__ != "builtins")
         idempotent = as_switch(options.get("idempotent", False), "idempotent")
         stem = prefix + name_of(bound) + ("~" if idempotent else "#")
+        returns = result_annotation(bound, options.get("result_type"))
         return PlannedCall(
             name=self.name(stem, digest_of_call(bound, self._body), options.get("key")),
             site=site,
@@ -125,7 +142,8 @@ class TurnCalls:
             idempotent=idempotent,
             raises=classes,
             check=check,
-            types=result_types(self._replay.session._types, bound, options.get("result_type")),
+            returns=returns,
+            types=self._replay.session._types.including(returns),
         )
 
     def _check_callable(self, function: Any) -> None:
@@ -169,7 +187,7 @@ class TurnCalls:
             calls = journal.unreached.values() if is_refusal(found.result) else ()
             return sum(each.began_at < (found.ended_at or 0) for each in calls if each)
 
-        await replay.branches.in_order(found.ended_at or 0, missing)
+        await replay.branches.in_order((found.ended_at or 0, 0), missing)
         replay.check()
         return self._result(call, found)
 
@@ -183,11 +201,7 @@ class TurnCalls:
             if found is not None or (tries and call.check):
                 await self._complete(call, self._settle(call, found))
                 continue
-            await replay.branches.drain()
-            if tries or not is_barred():
-                await self._admit(call, tries)
-            if not tries and is_barred():
-                raise asyncio.CancelledError
+            await self._admit(call, tries, bool if tries else is_barred)
             replay.give_way()
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
@@ -200,12 +214,24 @@ class TurnCalls:
             await self._complete(call, self._make(call))
         return found
 
-    async def _admit(self, call: PlannedCall, tries: int) -> None:
-        replay = self._replay
-        if replay.is_cleaning and not (call.site.cleans_up or 0 < tries <= _MOST_REPETITIONS):
-            self.unsettled += [call.name] * bool(tries)
-            await replay.cancel()
-        await replay.admit(call.name, call.site, is_call=not call.is_undo)
+    async def _admit(self, call: PlannedCall, tries: int, is_barred: Callable[[], bool]) -> None:
+        """Returns if the call may begin."""
+        replay, name = self._replay, call.name
+        is_over = replay.is_cleaning and not (call.site.cleans_up or 0 < tries <= _MOST_REPETITIONS)
+        if not (is_over and replay.was_interrupted(name, CANCELLED)):
+            if replay.was_interrupted(name, BARRED):
+                await replay.await_interruption(name, BARRED)
+                if is_barred():  # a deploy may have changed that
+                    raise asyncio.CancelledError
+            await replay.branches.drain()
+            if not (is_over or is_barred()):
+                await replay.admit(name, call.site, is_call=not call.is_undo)
+            if is_barred():
+                await replay.await_interruption(name, BARRED)
+                raise asyncio.CancelledError
+        if is_over:
+            self.unsettled += [name] * bool(tries)
+            await replay.cancel(name)
 
     async def _complete(self, call: PlannedCall, work: Coroutine[Any, Any, None]) -> None:
         """No handler sees an error of this work, so none compensates for an outage."""
@@ -226,7 +252,11 @@ class TurnCalls:
         replay.check()
 
     def _after_error(self, call: PlannedCall, error: BaseException) -> BaseException | Suspension:
-        if isinstance(error, HeadwaterError) or not isinstance(error, Exception):
+        if not isinstance(error, Exception):
+            return error
+        if isinstance(error, HeadwaterError) and (
+            error not in call.errors or isinstance(error, _ABOUT_THE_STEP)
+        ):
             return error
         now_ms, note = self._replay.session._now_ms(), f"in a call at {call.site.where}"
         if note not in getattr(error, "__notes__", ()):  # its traceback lacks the function
@@ -327,6 +357,9 @@ class TurnCalls:
     async def _make(self, call: PlannedCall) -> None:
         replay, journal, session = self._replay, self._journal, self._replay.session
         call.check_arguments()
+        formats = session._context.recovery.formats
+        if not formats.is_open and needs_format_3(call.returns):  # or its result could be lost
+            await replay.blocking(formats.require)
         if self._may_have_expired(call):
             await replay.write(partial(self._doubt, call.name))
             return
@@ -362,11 +395,11 @@ class TurnCalls:
                 return await call.bound()
             result = await asyncio.to_thread(_call_plain, call, effect, may_await=True)
             return await result if inspect.isawaitable(result) else result
-        except call.raises as error:
+        except Exception as error:  # noqa: BLE001 - it is raised again
             return _as_refusal(call, error)
 
     def _result(self, call: PlannedCall, found: RecordedEffect) -> Any:
-        """Also the first run reads the record, so that it gets what a replay gets."""
+        """The first run reads the record too, so that it gets the same value as a replay."""
         where = f"{call.site.where}: {found.key}"
         if call.is_undo:
             return None
@@ -391,7 +424,7 @@ def _call_plain(call: PlannedCall, effect: TurnBlock | None, *, may_await: bool 
         with effect.on_thread() if effect else nullcontext():
             try:
                 result = call.bound()
-            except call.raises as error:
+            except Exception as error:  # noqa: BLE001 - it is raised again
                 result = _as_refusal(call, error)
             if not inspect.isawaitable(result):
                 if effect is not None:
@@ -410,6 +443,10 @@ def _stored(call: PlannedCall, result: Any) -> Any:
 
 
 def _as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
+    """The result that stands for a declared error. Raises any other."""
+    if not isinstance(error, call.raises):
+        call.errors.append(error)
+        raise error
     if any(isinstance(each, EffectUnknown | SessionClosed) for each in causes_of(error)):
         raise error  # even under `raises=Exception`: it is about the step
     declared = next(each for each in call.raises if isinstance(error, each))

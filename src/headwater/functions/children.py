@@ -24,8 +24,7 @@ from headwater.state.types import Stored
 from headwater.state.values import unpack
 
 _LATE = "it did not finish in time"
-_POLL_MS = 10_000
-"""How often a fork looks at the original's children, which do not report to it."""
+_SHORTEST_POLL_MS, _LONGEST_POLL_MS = 10_000, 3_600_000
 
 
 class FailedChild(Failed):
@@ -63,7 +62,7 @@ class TurnChildren:
                     "a clean-up spawns no children; use ctx.run(), if need be with ctx.hw.start"
                 )
                 replay.stop(ConfigError(f"{site.where}: {advice}"))
-            await replay.cancel()
+            await replay.cancel(name)
         await replay.admit(name, site)
         replay.check_limit(site)
         child = prefixed_id("", f"{self._session.agent_id}/{journal.turn}/{name}")
@@ -83,7 +82,7 @@ class TurnChildren:
         """See ``ctx.gather``."""
         if "over" not in (record := await self._waits.open(name, site, timeout)):
             late = self._journal.get(f"late in {name}")
-            late = late or await self._collect(site, children, record)
+            late = late or await self._collect(site, name, children, record)
             if late and cancel_rest:
                 late = await self._cancel(name, late)
             record = self._waits.close(name, late)
@@ -101,7 +100,7 @@ class TurnChildren:
         return self._journal.get(f"outcome of {child}")
 
     async def _collect(
-        self, site: CallSite, children: list[str], record: dict[str, Any]
+        self, site: CallSite, name: str, children: list[str], record: dict[str, Any]
     ) -> list[str]:
         """Wait for the outcomes. Returns the children that are too late."""
         replay, is_due = self._replay, self._waits.is_due(record)
@@ -114,10 +113,18 @@ class TurnChildren:
         own = [each for each in missing if each in coming]
         others = await self._read([each for each in missing if each not in coming])
         if (own or others) and not is_due:
-            times = [record["until"], self._session._now_ms() + _POLL_MS if others else None]
+            times = [record["until"], self._next_poll_at(name) if others else None]
             until = min(filter(None, times), default=None)
             replay.stop(Suspension(site.where, (USUAL_TOPIC,), until, reports=len(own)))
         return own + others
+
+    def _next_poll_at(self, name: str) -> int:
+        """The original's children do not report to a fork. It polls them after a tenth of the time
+        that it has waited, so that it can sleep during a long wait.
+        """
+        now_ms, note = self._session._now_ms(), f"polls in {name}"
+        self._journal.put(note, began := self._journal.get(note) or [now_ms])
+        return now_ms + min(max(_SHORTEST_POLL_MS, int(now_ms - began[0]) // 10), _LONGEST_POLL_MS)
 
     async def _cancel(self, name: str, late: list[str]) -> list[str]:
         """Returns the children that are still late: one may finish before its cancellation."""

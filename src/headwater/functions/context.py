@@ -18,6 +18,7 @@ from headwater.client import Client
 from headwater.config.convert import DurationLike, as_switch
 from headwater.config.levels import WEAK
 from headwater.errors import ConfigError, describe
+from headwater.functions.calls import CallOptions
 from headwater.functions.journal import UNDO
 from headwater.functions.replay import at_once
 from headwater.functions.sagas import SagaScope
@@ -36,16 +37,6 @@ Ts = TypeVarTuple("Ts")
 _Later = Coroutine[Any, Any, T]
 _Time = DurationLike | datetime
 _Key = IdLike | int | None
-
-
-class CallOptions(TypedDict, total=False):
-    """See :meth:`FunctionContext.run`."""
-
-    key: _Key
-    idempotent: bool
-    raises: type[Exception] | tuple[type[Exception], ...]
-    check: Callable[..., object] | None
-    result_type: Any
 
 
 class AskOptions(TypedDict, total=False):
@@ -117,20 +108,27 @@ class BaseFunctionContext:
     @property
     def messages(self) -> list[Any]:
         """A copy of ``state.messages``, which is stored when the function returns."""
-        return cast("list[Any]", self._turn.messages)
+        return cast("list[Any]", self._turn.copies.messages)
 
     @messages.setter
     def messages(self, value: list[Any]) -> None:
-        self._turn.messages = value
+        self._turn.copies.messages = value
 
     @property
     def data(self) -> dict[Any, Any]:
         """The same for ``state.data``. The keys ``interrupts`` and ``stream`` are reserved."""
-        return cast("dict[Any, Any]", self._turn.data)
+        return cast("dict[Any, Any]", self._turn.copies.data)
 
     @data.setter
     def data(self, value: dict[Any, Any]) -> None:
-        self._turn.data = value
+        self._turn.copies.data = value
+
+    def publish(self, /, **values: Any) -> None:
+        """Set keys of :attr:`data`, and store them before the next call or wait, so that other
+        processes see the turn's progress. A deploy may add or remove this line.
+        """
+        self._site()
+        self._turn.copies.publish(values)
 
     def now(self) -> datetime:
         """The time in UTC at which the turn first came to this line."""
@@ -277,8 +275,8 @@ class FunctionContext(BaseFunctionContext):
         """Show a question in ``data["interrupts"]``, and return the payload of its answer, or
         ``default`` after ``timeout``. The answer's topic is ``topic`` or the question's id.
 
-        A message that was sent before the question is refused, and so is a payload that is no
-        instance of ``answer_type``. With a ``key``, a deploy may change the question.
+        A message that was sent before the question is refused, and so is a payload that is neither an
+        ``answer_type`` nor its JSON. With a ``key``, a deploy may change the question.
         """
         return self._ask(topic, question, **options)
 

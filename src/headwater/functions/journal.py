@@ -51,7 +51,7 @@ class TurnJournal:
         """All recorded calls that it has not come to."""
         self.undoable: set[str] = set()
         """The calls that a clean-up may skip, but then has to name: a saga's idempotent calls, and
-        those that followed a restored version."""
+        the calls that followed a restored version."""
         self.last_ms = 0
         self._counts: Counter[str] = Counter()
         self._new: dict[str, dict[str, Any]] = {RECORDS: {}, NOTES: {}}

@@ -12,7 +12,7 @@ from headwater.agent.session import Session
 from headwater.errors import ConfigError, describe
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
 from headwater.functions.replay import Replay, at_once
-from headwater.functions.signatures import annotated_classes
+from headwater.functions.signatures import annotated_classes, task_annotation
 from headwater.functions.sites import clauses_of
 from headwater.functions.turn import FunctionTurn
 from headwater.node.hosted import HostedAgent, ReplayedAgent
@@ -54,9 +54,9 @@ class _FunctionAgent(ReplayedAgent):
         replay = Replay(session, None if self.slot is None else self.slot(), is_async=is_async)
         turn = FunctionTurn(replay, inspect.unwrap(body).__code__, self.hw)
         context = (AsyncFunctionContext if is_async else FunctionContext)(turn)
-        return await turn.step(
-            partial(body, context) if self.takes_task else lambda _: body(context)
-        )
+        if self.takes_task:
+            return await turn.step(lambda: body(context, turn.copies.task(task_annotation(body))))
+        return await turn.step(partial(body, context))
 
 
 class _PlainFunction(_FunctionAgent):
@@ -86,7 +86,8 @@ def function(body: Any = None, /, **options: Any) -> Any:
 
     ``options`` are the class attributes of :class:`HostedAgent`. ``deadline`` (10 minutes) and
     ``max_attempts`` count from the last recorded call, and a clean-up never runs out of attempts.
-    ``types`` also has the classes in the function's annotations.
+    ``types`` also has the classes in the function's annotations. A task that comes as JSON is
+    converted to its annotated class; if it does not fit, the step raises :class:`ConfigError`.
     """
     if unknown := sorted(options.keys() - _OPTIONS):
         raise ConfigError(f"a function has no option {unknown[0]}=; it has {sorted(_OPTIONS)}")

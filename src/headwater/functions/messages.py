@@ -6,12 +6,14 @@ import logging
 import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import fields
+from functools import partial
 from types import GenericAlias
 from typing import Any
 
 from headwater.agent.steps import Wait
-from headwater.errors import ConfigError, TooLarge
+from headwater.errors import ConfigError, TooLarge, UnsupportedValue
 from headwater.functions.branches import pass_ticks
+from headwater.functions.inputs import from_json, is_json
 from headwater.functions.replay import Replay, Suspension
 from headwater.functions.sites import CallSite
 from headwater.log.waits import INTERRUPT, QUESTION
@@ -80,7 +82,7 @@ class TurnWaits:
         record: dict[str, Any] = self._journal.reach(name) or {}
         if replay.is_cleaning and "over" not in record:
             if not replay.is_clean_up(site):
-                await replay.cancel()
+                await replay.cancel(name)
             record = self._journal.get(name) or record
         if "over" in record:
             await replay.branches.drain()
@@ -121,7 +123,7 @@ class TurnWaits:
         name = self._journal.numbered(f"receive({','.join(topics)})")
         if "over" not in (record := await self.open(name, site, timeout)):
             wait = Suspension(site.where, topics, record["until"])
-            found = await self._next(wait, record, _is_for_function)
+            found = await self._next(wait, record, _if_for_function)
             record = self.close(name, found, is_urgent=found is None)
         if (message := self._load(record["over"])) is not None and message.sender == CALLER:
             self._callers[message.id] = message.id
@@ -133,14 +135,6 @@ class TurnWaits:
         """See ``ctx.ask``."""
         self._types = self._types.including(GenericAlias(tuple, expected))
 
-        def fits(answer: StoredMessage) -> bool:
-            if isinstance(self._types.load(unpack(answer.payload)), expected):
-                return True
-            self._refuse(
-                [answer], f"the answer must be a {getattr(expected, '__name__', expected)}"
-            )
-            return False
-
         if "over" not in (record := await self.open(name, site, timeout)):
             if "id" not in record:
                 await self._replay.blocking(self._session._sync_inbox)
@@ -149,7 +143,9 @@ class TurnWaits:
                 self._journal.put(name, record, self._part)
             shown = {"id": record["id"], "topic": topic, "value": Types.any().store(value)[0]}
             wait = Suspension(site.where, (topic, record["id"]), record["until"], shown)
-            record = self.close(name, await self._next(wait, record, fits))
+            record = self.close(
+                name, await self._next(wait, record, partial(self._as_answer, expected))
+            )
             self._refuse(self._journal.unread(wait.topics), _NOT_ASKED)
             self.closed = [*self.closed, shown["id"]][-_MOST_CLOSED:]
             self._journal.set_entry(CLOSED, self.closed)
@@ -158,13 +154,29 @@ class TurnWaits:
             self._answers.append(answer.id)
         return answer
 
+    def _as_answer(self, expected: Any, message: StoredMessage) -> StoredMessage | None:
+        """The message with a payload of the expected type; None if it has to be refused."""
+        if isinstance(payload := self._types.load(unpack(message.payload)), expected):
+            return message
+        reason = f"the answer must be a {getattr(expected, '__name__', expected)}"
+        try:
+            if is_json(payload):
+                return message._replace(payload=self._types.store(from_json(payload, expected))[1])
+        except (ValueError, UnsupportedValue) as problem:
+            reason += f" ({problem})"
+        self._refuse([message], reason)
+        return None
+
     async def _next(
-        self, wait: Suspension, record: dict[str, Any], accepts: Callable[[StoredMessage], bool]
+        self,
+        wait: Suspension,
+        record: dict[str, Any],
+        accept: Callable[[StoredMessage], StoredMessage | None],
     ) -> list[Any] | None:
         """Take the message that ends a wait. Only the brokers can confirm that there is none."""
         if is_due := self.is_due(record):
             await self._replay.blocking(self._session._sync_inbox)
-        found = next(filter(accepts, self._journal.unread(wait.topics)), None)
+        found = next(filter(None, map(accept, self._journal.unread(wait.topics))), None)
         if found is None and not is_due:
             self._replay.stop(wait)
         self._journal.pass_wait()
@@ -185,7 +197,7 @@ class TurnWaits:
     def _refuse(self, answers: Iterable[StoredMessage], reason: str) -> None:
         for each in list(answers):
             text = "agent %s: an answer on %s was not used: %s"
-            log.warning(text, self._session.agent_id, Content(repr(each.topic)), reason)
+            log.warning(text, self._session.agent_id, Content(repr(each.topic)), Content(reason))
             self._journal.take(each)
             if each.sender == CALLER:
                 self._send([self._shown_id(each)], Failed(f"the answer was not used: {reason}"))
@@ -235,5 +247,5 @@ class TurnWaits:
             self._refuse((each for each in answers if each.topic not in wanted), _NOT_ASKED)
 
 
-def _is_for_function(message: StoredMessage) -> bool:
-    return message.topic != USUAL_TOPIC and not message.topic.startswith(QUESTION)
+def _if_for_function(message: StoredMessage) -> StoredMessage | None:
+    return None if message.topic == USUAL_TOPIC or message.topic.startswith(QUESTION) else message

@@ -28,6 +28,8 @@ from headwater.threads import current_caller, in_thread
 T = TypeVar("T")
 
 MOST_RECORDS = 10_000
+CANCELLED, BARRED = "cancelled", "barred"
+"""The interruptions of an operation: by `Cancelled`, and by the failure of a parallel task."""
 _MOST_NAMED = 5
 
 cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=None)
@@ -65,7 +67,7 @@ class Replay:
         self.session, self.is_async = session, is_async
         self.writer = session._ledger_writer()
         self.journal = TurnJournal(session)
-        self.branches = Branches(self.writer.wait_s)
+        self.branches = Branches(self.writer.wait_s, is_async=is_async)
         self.is_cleaning = is_cleaning(session._document)
         self.was_cancelled = False
         """Whether the function has got `Cancelled`."""
@@ -155,7 +157,30 @@ class Replay:
         """Whether a wait, child or saga belongs to the clean-up, and so gets no `Cancelled`."""
         return site.in_main and (site.in_finally or (site.in_handler and self.was_cancelled))
 
-    async def cancel(self) -> NoReturn:
+    def was_interrupted(self, name: str, how: str) -> bool:
+        """Whether an earlier run has noted this with :meth:`await_interruption`."""
+        return self.branches.is_parallel and bool(self.journal.get(self._note_of(name, how)))
+
+    async def await_interruption(
+        self, name: str, how: str, missing: Callable[[], int] = int
+    ) -> None:
+        """Before an operation raises without a record. Its place among the results of parallel
+        tasks is noted, since that decides which handlers run, and in which order.
+        """
+        if self.branches.is_parallel:
+            if (order := self.journal.get(note := self._note_of(name, how))) is None:
+                await self.branches.catch_up(missing)
+                self.check()
+                order, missing = list(self.branches.next_order()), int
+                self.journal.put(note, order)
+            await self.branches.in_order(tuple(order), missing)
+        self.check()
+
+    def _note_of(self, name: str, how: str) -> str:
+        """A retried or forked agent may be cancelled again, at another point."""
+        return f"{how} {name} {self.writer.entries().rounds.current if how == CANCELLED else 0}"
+
+    async def cancel(self, name: str) -> NoReturn:
         """Raise `Cancelled`, once parallel tasks have come to the calls that preceded it."""
         entries, unreached = self.writer.entries(), self.journal.unreached
 
@@ -163,8 +188,7 @@ class Replay:
             rounds = (entries.call_of(each).round for each in unreached.values() if each)
             return 0 if self.was_cancelled else sum(n < entries.rounds.current for n in rounds)
 
-        await self.branches.catch_up(missing)
-        self.check()
+        await self.await_interruption(name, CANCELLED, missing)
         self.was_cancelled = True
         cancelled_in.set(caller := current_caller())
         if caller is not self.main:

@@ -11,7 +11,7 @@ from typing import Any
 
 from headwater.agent.call_errors import causes_of
 from headwater.errors import ConfigError, TooLarge
-from headwater.functions.branches import is_cancelled
+from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.replay import Cancelled, Replay
 from headwater.functions.sites import CallSite, awaits_in
@@ -133,6 +133,7 @@ class TurnSagas:
             self._just_left = scope
             _follows.set(scope)
             if error is None:  # a failed `gather` leaves tasks that have yet to register an undo
+                await pass_ticks(2 * replay.is_async)
                 await replay.branches.settle()
         if replay.halt is not None:
             return
@@ -149,7 +150,7 @@ class TurnSagas:
             self.owed |= scope.undos
         scope.is_open = False
         if error is None and is_late:
-            await replay.cancel()
+            await replay.cancel(scope.name)
 
     def _hand_over(self, scope: SagaScope) -> None:
         if scope.outer is not None:

@@ -14,7 +14,6 @@ from headwater.agent.call_inputs import captured_by, digest_of
 from headwater.errors import ConfigError
 from headwater.state.ids import as_id
 from headwater.state.objects import classes_in
-from headwater.state.types import Types
 
 
 def label_of(value: object, what: str = "key") -> str:
@@ -61,13 +60,13 @@ def check_options(call: partial[Any], options: list[str]) -> None:
             )
 
 
-def result_types(known: Types, call: partial[Any], result_type: Any) -> Types:
-    """With the classes that the function returns or is given, as in ``response_format=Plan``."""
+def result_annotation(call: partial[Any], result_type: Any) -> GenericAlias:
+    """The classes that the function returns or is given, as in ``response_format=Plan``."""
     target, given = _target(call.func), (call.func, *call.args, *call.keywords.values())
     classes = tuple(each for each in given if isinstance(each, type))
     # A local function is a new object in each run, and its code is the same.
     hint = _hint(target, "return") if _is_local(target) else _return_hint(target)
-    return known.including(GenericAlias(tuple, (hint, result_type, *classes)))
+    return GenericAlias(tuple, (hint, result_type, *classes))
 
 
 def annotated_classes(body: Callable[..., Any]) -> list[type]:
@@ -75,6 +74,13 @@ def annotated_classes(body: Callable[..., Any]) -> list[type]:
     target = _target(body)
     names = [*inspect.signature(body).parameters, "return"][1:]
     return [cls for name in names for cls in classes_in(_hint(target, name))]
+
+
+@lru_cache(1024)
+def task_annotation(body: Callable[..., Any]) -> Any:
+    """The annotation of an agent's task; None unless it names a class."""
+    hints = (_hint(_target(body), name) for name in [*inspect.signature(body).parameters][1:2])
+    return next(filter(classes_in, hints), None)
 
 
 def _target(function: Any) -> Any:

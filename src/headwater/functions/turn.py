@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import cached_property, partial
+from functools import partial
 from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
@@ -20,6 +20,7 @@ from headwater.errors import ConfigError, EffectUnknown, HeadwaterError, describ
 from headwater.functions.branches import pass_ticks
 from headwater.functions.calls import TurnCalls
 from headwater.functions.children import TurnChildren
+from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import Replay, Suspension, Unwinding, at_once, cancelled_in
@@ -71,6 +72,7 @@ class FunctionTurn:
     def __init__(self, replay: Replay, code: CodeType, client: Client) -> None:
         self.replay, self._journal, self._session = replay, replay.journal, replay.session
         self.client = client
+        self.copies = TurnCopies(replay)
         self.calls = TurnCalls(replay, code)
         self.sagas = TurnSagas(replay, self.calls)
         self.waits = TurnWaits(replay)
@@ -83,17 +85,6 @@ class FunctionTurn:
         """The last exception in a ``finally`` block, and the name of the note that it is caught."""
         self._tasks: dict[object, int] = {}
         self._drafts: set[str] = set()
-
-    @cached_property
-    def messages(self) -> Any:
-        """The function's copy of ``state.messages``."""
-        return self._session._types.load(self._session._document["messages"])
-
-    @cached_property
-    def data(self) -> Any:
-        """The function's copy of ``state.data``."""
-        items = self._session._document["data"].items()
-        return self._session._types.load({k: v for k, v in items if k not in (QUESTIONS, STREAM)})
 
     # For the context.
 
@@ -180,8 +171,8 @@ class FunctionTurn:
 
     # The step.
 
-    async def step(self, call: Callable[[Any], Any]) -> timedelta | None:
-        """Run ``call(task)``, which calls the function. Returns what the step returns."""
+    async def step(self, call: Callable[[], Any]) -> timedelta | None:
+        """Run ``call``, which calls the function. Returns what the step returns."""
         replay, session = self.replay, self._session
         session._provisional = ("data", STREAM)
         # Also after a cancellation, so that a fork does not continue with undone work.
@@ -233,7 +224,7 @@ class FunctionTurn:
                 each.cancel()
             raise
 
-    async def _run(self, call: Callable[[Any], Any]) -> Any:
+    async def _run(self, call: Callable[[], Any]) -> Any:
         replay, outcome = self.replay, None
         running_call.set("")
         if replay.is_async and self._journal.get(_PARALLEL):
@@ -250,10 +241,10 @@ class FunctionTurn:
             each.close()
         return outcome
 
-    async def _outcome(self, call: Callable[[Any], Any]) -> Any:
+    async def _outcome(self, call: Callable[[], Any]) -> Any:
         replay, session = self.replay, self._session
         try:
-            result = call(session._types.load(session._document["task"]))
+            result = call()
             result = await result if replay.is_async else result
         except Unwinding:
             raise
@@ -265,8 +256,7 @@ class FunctionTurn:
                     raise
                 text = "agent %s: it cleans up as far as its function ran, which raised %s"
                 log.warning(text, session.agent_id, Content(error_text(error)))
-            for name in ("messages", "data"):
-                vars(self).pop(name, None)
+            self.copies.discard()
             return Failed(self.calls.refusal_in(error) or error)
         if isinstance(result, Wait) or inspect.isawaitable(result):
             raise ConfigError(
@@ -309,7 +299,7 @@ class FunctionTurn:
     def _end(self, outcome: Any) -> None:
         """A clean-up keeps the turn's records, so that a retry or a fork repeats no call."""
         if not is_failing(self._session._document):
-            self._store_copies()
+            self.copies.store()
         self._journal.edit(lambda _, state: state.data.pop(STREAM, None))
         if self.replay.is_cleaning:
             end = self._end_of_clean_up()
@@ -343,29 +333,3 @@ class FunctionTurn:
             set_runtime(state._recorder, UNDOES, None)  # its undo calls are made
         if outcome is not AGAIN:
             state.then(outcome)
-
-    def _store_copies(self) -> None:
-        store = self._session._types.store
-        if "messages" in vars(self):
-            self._journal.edit(partial(_put_messages, store(list(self.messages), ("messages",))[0]))
-        if "data" in vars(self):
-            if reserved := {QUESTIONS, STREAM} & self.data.keys():
-                raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
-            self._journal.edit(partial(_put_data, store(dict(self.data), ("data",))[0]))
-
-
-def _put_messages(new: list[Any], _: object, state: StateView) -> None:
-    old = state._recorder.document["messages"]
-    if pack(new[: len(old)]) != pack(old):
-        state.messages = [Stored(each) for each in new]
-    elif len(new) > len(old):
-        state.messages.extend(map(Stored, new[len(old) :]))
-
-
-def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
-    old, load_key = state._recorder.document["data"], state._recorder.types.load_key
-    for key in [each for each in old if each not in new]:
-        del state.data[load_key(key)]
-    for key, value in new.items():
-        if key not in old or pack(old[key]) != pack(value):
-            state.data[load_key(key)] = Stored(value)

@@ -11,6 +11,7 @@ undone    the last turn that made an undo call
 later     the keys of the calls that were made after the version that was restored
 detour    True once the restored function has passed a wait, and so may skip those calls
 outcome   in a fork of a function that had returned: its task and its outcome
+task      the digest of a task that came as JSON, and the object that it was converted to
 ========= ============================================================================
 
 A restore rewinds the journal, but not the ledger.
@@ -27,6 +28,7 @@ from headwater.state.runtime import NEXT, runtime_of
 JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
+TASK = "task"
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of

@@ -149,9 +149,9 @@ class Course:
         """Handlers and `finally` make their calls in any case."""
         if task.clause:
             return set()
-        if self.is_cut(task):
-            return {CANCELLED}
-        return {ABORTED} if task.is_branch and self.either() else set()
+        if task.is_branch and self.either():
+            return {ABORTED}
+        return {CANCELLED} if self.is_cut(task) else set()
 
     def call(self, call, task):
         account, site = self.account, f"{self.turn}/{call.name}"

@@ -1,0 +1,120 @@
+"""A function's copies of its task, messages and data. Each replay gets them as its turn began."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any
+
+from headwater.agent.call_inputs import digest_of
+from headwater.errors import CodeMismatch, ConfigError
+from headwater.functions.inputs import from_json, is_json
+from headwater.functions.journal import QUESTIONS, STREAM
+from headwater.functions.replay import Replay
+from headwater.state.draft import StateView
+from headwater.state.journal import NOTES, TASK
+from headwater.state.types import Stored
+from headwater.state.values import pack
+
+_BEFORE = "data before "
+"""Begins the note of a published key: a list with its value at the turn's start, if it had one."""
+
+
+class TurnCopies:
+    """The copies of one run."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._journal, self._session = replay.journal, replay.session
+        self._published: dict[str, Any] = {}
+        """For the next change, so that a replay does not show its earlier values again."""
+
+    @cached_property
+    def messages(self) -> Any:
+        """The copy of ``state.messages``."""
+        return self._session._types.load(self._session._document["messages"])
+
+    @cached_property
+    def data(self) -> Any:
+        """The copy of ``state.data``."""
+        data = dict(self._session._document["data"])
+        for name, before in self._journal.stored.get(NOTES, {}).items():
+            if (key := name.removeprefix(_BEFORE)) != name and before:
+                data[key] = before[0]
+            elif key != name:
+                data.pop(key, None)
+        return self._session._types.load({k: data[k] for k in data if k not in (QUESTIONS, STREAM)})
+
+    def task(self, annotation: Any) -> Any:
+        """JSON is converted once, since a field's default may be a new UUID or the time."""
+        types = self._session._types
+        task = types.load(self._session._document["task"])
+        if annotation is None or task is None or not is_json(task):
+            return task
+        digest, stored = self._journal.stored.get(TASK, (None, None))
+        if digest == digest_of(task):
+            with suppress(CodeMismatch):
+                return types.strict().load(stored)
+        try:
+            converted = from_json(task, annotation)
+        except ValueError as problem:
+            raise ConfigError(f"the task does not fit its annotation: {problem}") from None
+        if is_json(converted):
+            return task
+        stored = types.store(converted, ("task",))[0]
+        self._journal.set_entry(TASK, Stored([digest_of(task), stored]))
+        return types.load(stored)
+
+    def publish(self, values: dict[str, Any]) -> None:
+        """See ``ctx.publish``."""
+        stored, data = self._stored_data(values), self._session._document["data"]
+        self.data.update(values)
+        for key in stored:
+            if self._journal.get(_BEFORE + key) is None:
+                self._journal.put(_BEFORE + key, [data[key]] if key in data else [])
+        self._published |= stored
+        self._journal.edit(self._put_published)
+
+    def _put_published(self, _: object, state: StateView) -> None:
+        _update_data(self._published, state)
+        self._published = {}
+
+    def discard(self) -> None:
+        """The function has raised, so only what it has published stays."""
+        for name in ("messages", "data"):
+            vars(self).pop(name, None)
+
+    def store(self) -> None:
+        """Add the copies to the turn's last change."""
+        if "messages" in vars(self):
+            messages = self._session._types.store(list(self.messages), ("messages",))[0]
+            self._journal.edit(partial(_put_messages, messages))
+        if "data" in vars(self):
+            self._published = {}
+            self._journal.edit(partial(_put_data, self._stored_data(dict(self.data))))
+
+    def _stored_data(self, data: dict[Any, Any]) -> Any:
+        if reserved := {QUESTIONS, STREAM} & data.keys():
+            raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
+        return self._session._types.store(data, ("data",))[0]
+
+
+def _put_messages(new: list[Any], _: object, state: StateView) -> None:
+    old = state._recorder.document["messages"]
+    if pack(new[: len(old)]) != pack(old):
+        state.messages = [Stored(each) for each in new]
+    elif len(new) > len(old):
+        state.messages.extend(map(Stored, new[len(old) :]))
+
+
+def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
+    old, load_key = state._recorder.document["data"], state._recorder.types.load_key
+    for key in [each for each in old if each not in new]:
+        del state.data[load_key(key)]
+    _update_data(new, state)
+
+
+def _update_data(new: dict[str, Any], state: StateView) -> None:
+    old, load_key = state._recorder.document["data"], state._recorder.types.load_key
+    for key, value in new.items():
+        if key not in old or pack(old[key]) != pack(value):
+            state.data[load_key(key)] = Stored(value)

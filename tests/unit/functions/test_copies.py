@@ -1,0 +1,158 @@
+"""What a function gets as its task, answers and data, and what other processes see of them."""
+
+from dataclasses import dataclass, field
+from decimal import Decimal
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+
+import headwater
+from headwater import AGAIN, CallFailed, ConfigError, OutdatedService
+from headwater.testing import Harness, crash_at_every_point
+from tests.support.suppliers import SoldOut
+
+
+class Line(pydantic.BaseModel):
+    amount: Decimal
+
+
+@dataclass
+class Order:
+    lines: list[Line]
+    reference: UUID = field(default_factory=uuid4)
+
+
+ORDER = {"lines": [{"amount": "2.50"}]}
+
+
+def test_json_is_converted_once_for_all_replays_and_turns():
+    seen = []
+
+    @headwater.function
+    def order(ctx, task: Order):
+        ctx.run(seen.append, task, idempotent=True)
+        if ctx.data:
+            return task.lines[0].amount
+        ctx.run(seen.append, ctx.ask("more", answer_type=Order), idempotent=True)
+        ctx.sleep("1h")
+        ctx.data["asked"] = True
+        return AGAIN
+
+    def scenario(h):
+        seen.clear()
+        h.start("o", kind=order, task=ORDER)
+        h.send("o", ORDER, topic="more")
+        h.advance("1h")
+        assert (h.result("o"), h.state("o").task) == (Decimal("2.50"), ORDER)
+        assert len({each.reference for each in seen}) == 2
+
+    crash_at_every_point(scenario, order)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "task", "expected"),
+    [
+        (Order | Line | None, {"amount": 1}, Line(amount=1)),
+        (list[Line], [{"amount": 1}], [Line(amount=1)]),
+        (Line | dict, {"amount": 1}, {"amount": 1}),
+        (Line, None, None),
+        (int, "1", "1"),
+    ],
+)
+def test_a_task_is_converted_only_if_its_annotation_requires_a_class(annotation, task, expected):
+    @headwater.function
+    def echo(ctx, task: annotation):
+        return repr(task)
+
+    with Harness(echo) as h:
+        h.start("e", kind=echo, task=task)
+        assert h.result("e") == repr(expected)
+
+
+def test_json_that_does_not_fit_is_refused_by_its_field_and_not_quoted():
+    @headwater.function
+    def order(ctx, task: Order):
+        return ctx.ask("more", answer_type=Order).lines[0].amount
+
+    wrong = {"lines": [{"amount": "secret"}]}
+    with Harness(order, retry=True) as h:
+        h.start("bad", kind=order, task=wrong)
+        h.start("o", kind=order, task=ORDER)
+        with pytest.raises(CallFailed) as refused:
+            h.hw.call("o", wrong, topic="more")
+        for text in map(str, (h.errors[0], refused.value)):
+            assert "amount" in text and "lines[0]" in text and "secret" not in text
+        h.advance("1m")
+        assert (h.status("bad"), h.hw.call("o", ORDER, topic="more")) == ("paused", 2.5)
+
+
+@pytest.mark.parametrize("answer", ["no", 1, None, {}])
+def test_nothing_is_converted_to_an_approval(function, answer):
+    @function
+    async def order(ctx, task):
+        return await ctx.ask("approval", answer_type=bool)
+
+    with Harness(order) as h:
+        h.start("o", kind=order)
+        with pytest.raises(CallFailed, match="must be a bool"):
+            h.hw.call("o", answer, topic="approval")
+
+
+def test_published_values_show_during_the_turn_and_never_go_back(function):
+    @function
+    async def counter(ctx, task):
+        ctx.data["private"] = True
+        for _ in range(2):
+            ctx.publish(count=ctx.data.get("count", 0) + 1)
+            await ctx.receive("go")
+        return AGAIN
+
+    def scenario(h):
+        h.start("c", kind=counter)
+        assert h.state("c").data == {"count": 1}
+        for count in (2, 3, 4):
+            h.send("c", None, topic="go")
+            assert h.state("c").data["count"] == count
+        versions = range(1, h.hw.get("c").version + 1)
+        counts = [h.hw.at("c", each).state.data.get("count", 0) for each in versions]
+        assert counts == sorted(counts)
+
+    crash_at_every_point(scenario, counter)
+
+
+def test_a_published_value_precedes_the_next_call_and_outlasts_a_failure(function, shop):
+    @function
+    async def order(ctx, task):
+        await ctx.run(shop.book, "a")
+        ctx.publish(stage="booked")
+        stage = await ctx.run(lambda: ctx.hw.get("o").state.data["stage"], idempotent=True)
+        with pytest.raises(ConfigError, match="reserved"):
+            ctx.publish(stream=1)
+        try:
+            await ctx.run(shop.book, "sold out", raises=SoldOut)
+        finally:
+            ctx.publish(stage=f"was {stage}")
+
+    with Harness(order) as h:
+        h.start("o", kind=order)
+        assert (h.status("o"), h.state("o").data) == ("failed", {"stage": "was booked"})
+
+
+def test_no_call_is_made_while_an_old_service_could_not_read_its_result(function, shop):
+    def book() -> Line:
+        shop.book("a")
+        return Line(amount=1)
+
+    def refuse():
+        raise OutdatedService("a compactor reads format 2")
+
+    @function
+    async def order(ctx, task):
+        formats = headwater.current_agent()._context.recovery.formats
+        formats.is_open, formats.require = False, refuse
+        await ctx.run(book)
+
+    with Harness(order, retry=True) as h:
+        h.start("o", kind=order)
+        assert (type(h.errors[0]), shop.log) == (OutdatedService, [])
