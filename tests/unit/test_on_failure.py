@@ -102,20 +102,6 @@ def test_a_clean_up_has_its_own_attempts_and_its_failure_is_reported(max_attempt
     assert "it is down; its clean-up failed" in error and "refunds" in error
 
 
-@pytest.mark.parametrize("max_attempts", [1, 2])
-def test_a_child_that_is_cancelled_during_its_back_off_has_all_attempts_to_clean_up(max_attempts):
-    def on_cancel(self, agent):
-        calls.append(agent.agent_id)
-        raise KeyError("refunds")
-
-    calls, kind = [], booker([], raises, on_cancel=on_cancel, max_attempts=max_attempts)
-    with Harness(Parent, kind, retry=True) as harness:
-        harness.start("parent", kind=Parent)
-        harness.cancel("child")
-        harness.advance("1m")
-        assert (harness.status("child"), len(calls)) == ("cancelled", max_attempts)
-
-
 def waits_for_refund(self, agent):
     with agent.change() as state:
         state.then(Done() if state.inbox.take("refunded") else Wait("refunded"))

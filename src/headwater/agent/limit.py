@@ -8,8 +8,9 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 from headwater.agent.current import current_agent
 from headwater.agent.retry_after import LONGEST_RETRY_AFTER_S, retry_after_s
@@ -27,11 +28,34 @@ _MOST = 2**31
 _CHECK_S = 0.05
 
 
+class RecordedBlock(Protocol):
+    """A block in a function's turn. If it ``is_replayed``, it needs no permit."""
+
+    is_replayed: bool
+
+    async def begin(self) -> None:
+        """After the permit, in an async function."""
+
+    def end(self) -> None:
+        """Before the permit is returned."""
+
+
+record_block: ContextVar[Callable[[str, str], RecordedBlock | None]] = ContextVar(
+    "headwater_limits", default=lambda *_: None
+)
+"""A function sets this. It gets the name and the key of a limit whose block is about to begin."""
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class _OpenBlock:
     caller: Caller
     store: PermitStore
     ticket: Ticket
+    record: RecordedBlock | None
+
+    @property
+    def is_replayed(self) -> bool:
+        return self.record is not None and self.record.is_replayed
 
 
 class Limit:
@@ -87,18 +111,28 @@ class Limit:
         block = self._new_block(granted.set)
         block.store.check_may_block()
         with self._entering(block):
-            if block.ticket.is_waiting:
+            if block.ticket.is_waiting and not block.is_replayed:
                 granted.wait()
 
     async def __aenter__(self) -> None:
         granted = AgentWait(f"a permit of limit {self.name!r}")
         block = self._new_block(granted.set)
         with self._entering(block):
-            if block.ticket.is_waiting:
+            if block.ticket.is_waiting and not block.is_replayed:
                 await granted.wait_async()
+        if block.record is not None:
+            try:
+                await block.record.begin()
+            except BaseException:
+                self.__exit__(None, None, None)
+                raise
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         block = self._take_block()
+        if block.record is not None:
+            block.record.end()
+        if block.is_replayed:
+            return
         try:
             now_ms = block.store.now_ms()
             if error is not None and (pause_s := retry_after_s(error, now_ms, replayed=False)):
@@ -130,12 +164,17 @@ class Limit:
         else:
             context = session._context
         ticket = Ticket(self._address, self._allowance, notify, session)
-        return _OpenBlock(current_caller(), context.permits, ticket)
+        record = record_block.get()(self.name, self._address.key)
+        return _OpenBlock(current_caller(), context.permits, ticket, record)
 
     @contextmanager
     def _entering(self, block: _OpenBlock) -> Iterator[None]:
         """Ask for a permit, for which the body waits."""
         store, ticket = block.store, block.ticket
+        if block.is_replayed:
+            yield
+            self._open.append(block)
+            return
         try:
             with store.waiting(ticket):
                 store.ask(ticket)

@@ -20,7 +20,7 @@ _TICKS = 10
 _POLL_S, _FEWEST_POLLS = 0.01, 5
 
 DeliveryOrder = tuple[int, int]
-"""A call's end in ms, and 0 for its result. Higher numbers are the interruptions that follow it."""
+"""A call's end in ms, and 0 for its result. Higher numbers are the other events that follow it."""
 
 _put_off: set[object] = set()
 """The tasks whose cancellation waits for their next ``await``."""
@@ -54,7 +54,7 @@ class Branches:
         return await _uninterrupted(task)
 
     def next_order(self) -> DeliveryOrder:
-        """The place of an interruption that happens now."""
+        """The place of an event that happens now, and is no result."""
         self._last = self._last[0], self._last[1] + 1
         return self._last
 

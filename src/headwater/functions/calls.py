@@ -17,6 +17,7 @@ from types import CodeType
 from typing import Any, TypedDict
 
 from headwater.agent.call_errors import causes_of, dump_error, load_error
+from headwater.agent.call_inputs import without_inputs
 from headwater.agent.effect_blocks import check_arguments, running_call, stored_result
 from headwater.agent.retry_after import retry_after_s
 from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
@@ -34,6 +35,7 @@ from headwater.errors import (
     describe,
 )
 from headwater.functions.journal import UNDO, VALUE
+from headwater.functions.limits import require_permits
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
@@ -57,7 +59,7 @@ log = logging.getLogger("headwater.effects")
 _ABOUT_THE_STEP = ChangesDropped, CodeMismatch, EffectUnknown, Fenced, SessionClosed
 _YIELD_EVERY = 31
 _MOST_REPETITIONS = 5
-"""How often a clean-up repeats an interrupted idempotent call, to learn what it has to undo."""
+"""How often a clean-up repeats an interrupted idempotent call, before it undoes the others."""
 
 
 class CallOptions(TypedDict, total=False):
@@ -171,6 +173,13 @@ class TurnCalls:
         found = (e for e in causes_of(error) if e in self._refusals or isinstance(e, declared))
         return next(found, None)
 
+    def is_overdue(self, call: PlannedCall) -> bool:
+        """Whether a clean-up has used up its repetitions of a call, and still needs the result."""
+        if not self._replay.is_cleaning or call.site.precedes_undo is False:
+            return False
+        tries = self._journal.get(call.name) or 0
+        return tries > _MOST_REPETITIONS and self._journal.call(call.name) is None
+
     async def run(self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool) -> Any:
         """The result of a call. If it ``is_barred``, a sibling has failed, and no call begins."""
         replay, journal = self._replay, self._journal
@@ -196,20 +205,21 @@ class TurnCalls:
     ) -> RecordedEffect:
         replay, journal = self._replay, self._journal
         while (found := journal.call(call.name)) is None or not found.finished:
-            # An idempotent call has no intent. In a saga, a note says that it has begun.
+            # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = journal.get(call.name) or 0
             if found is not None or (tries and call.check):
                 await self._complete(call, self._settle(call, found))
                 continue
             await self._admit(call, tries, bool if tries else is_barred)
             replay.give_way()
+            await require_permits(replay)
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
                 if call.idempotent:
                     journal.put(f"begun {call.name}", True)
             else:
                 replay.check_limit(call.site)
-                if in_saga and call.idempotent:
+                if call.idempotent and (in_saga or call.check or call.site.precedes_undo):
                     journal.put(call.name, tries or 1)
             await self._complete(call, self._make(call))
         return found
@@ -217,17 +227,18 @@ class TurnCalls:
     async def _admit(self, call: PlannedCall, tries: int, is_barred: Callable[[], bool]) -> None:
         """Returns if the call may begin."""
         replay, name = self._replay, call.name
-        is_over = replay.is_cleaning and not (call.site.cleans_up or 0 < tries <= _MOST_REPETITIONS)
-        if not (is_over and replay.was_interrupted(name, CANCELLED)):
-            if replay.was_interrupted(name, BARRED):
-                await replay.await_interruption(name, BARRED)
+        repeats = 0 < tries <= _MOST_REPETITIONS or self.is_overdue(call)
+        is_over = replay.is_cleaning and not (call.site.cleans_up or repeats)
+        if not (is_over and replay.has_noted_order(name, CANCELLED)):
+            if replay.has_noted_order(name, BARRED):
+                await replay.in_noted_order(name, BARRED)
                 if is_barred():  # a deploy may have changed that
                     raise asyncio.CancelledError
             await replay.branches.drain()
             if not (is_over or is_barred()):
                 await replay.admit(name, call.site, is_call=not call.is_undo)
             if is_barred():
-                await replay.await_interruption(name, BARRED)
+                await replay.in_noted_order(name, BARRED)
                 raise asyncio.CancelledError
         if is_over:
             self.unsettled += [name] * bool(tries)
@@ -262,8 +273,9 @@ class TurnCalls:
         if note not in getattr(error, "__notes__", ()):  # its traceback lacks the function
             with suppress(AttributeError):
                 error.add_note(note)
-        if call.is_undo:
-            failed = UndoFailed(f"{call.name} raised {error_text(error)} ({call.site.where})")
+        if call.is_undo or self.is_overdue(call):
+            what = call.name if call.is_undo else f"{call.name}, whose undo needs its result,"
+            failed = UndoFailed(f"{what} raised {error_text(error)} ({call.site.where})")
             # An error that says when to try again would never raise an alert.
             failed.__context__ = error
             if retry_after_s(error, now_ms) is None:
@@ -345,7 +357,8 @@ class TurnCalls:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
         replay, journal = self._replay, self._journal
         replay.records += 1
-        journal.reach(name := journal.numbered(f"{VALUE}{what}~{site.branch}"))
+        replay.check_handler(name := journal.numbered(f"{VALUE}{what}~{site.branch}"), site)
+        journal.reach(name)
         if (found := journal.call(name)) is not None:
             return found.result
         if not (replay.branches.is_parallel or replay.is_cleaning):
@@ -449,6 +462,13 @@ def _as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
         raise error
     if any(isinstance(each, EffectUnknown | SessionClosed) for each in causes_of(error)):
         raise error  # even under `raises=Exception`: it is about the step
+    if call.is_undo:
+        log.warning(
+            "%s was refused at %s: %s",
+            without_inputs(call.name),
+            call.site.where,
+            Content(error_text(error)),
+        )
     declared = next(each for each in call.raises if isinstance(error, each))
     return {REFUSAL: declared.__name__, "text": error_text(error), "error": dump_error(error)}
 

@@ -23,7 +23,7 @@ from headwater.functions.journal import UNDO
 from headwater.functions.replay import at_once
 from headwater.functions.sagas import SagaScope
 from headwater.functions.signatures import label_of
-from headwater.functions.sites import CallSite, has_returned_inside
+from headwater.functions.sites import CallSite, has_returned_inside, precedes_undo
 from headwater.functions.turn import FunctionTurn
 from headwater.state.ids import IdLike
 from headwater.state.inbox import Message, as_topics
@@ -175,6 +175,8 @@ class BaseFunctionContext:
 
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
         turn, site = self._turn, self._site(3)
+        if options.get("idempotent"):
+            site = site._replace(precedes_undo=precedes_undo(sys._getframe(2)))
         return turn.start(site, partial(turn.sagas.run, turn.calls.plan(site, call, args, options)))
 
     def _sleep(self, until: _Time) -> Any:
@@ -275,8 +277,8 @@ class FunctionContext(BaseFunctionContext):
         """Show a question in ``data["interrupts"]``, and return the payload of its answer, or
         ``default`` after ``timeout``. The answer's topic is ``topic`` or the question's id.
 
-        A message that was sent before the question is refused, and so is a payload that is neither an
-        ``answer_type`` nor its JSON. With a ``key``, a deploy may change the question.
+        A message that was sent before the question is refused, and so is a payload that is neither
+        an ``answer_type`` nor its JSON. With a ``key``, a deploy may change the question.
         """
         return self._ask(topic, question, **options)
 

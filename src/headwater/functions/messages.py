@@ -79,6 +79,7 @@ class TurnWaits:
                 "asyncio.wait_for, and use children for parallel waits"
             )
         replay.records += 1
+        replay.check_handler(name, site)
         record: dict[str, Any] = self._journal.reach(name) or {}
         if replay.is_cleaning and "over" not in record:
             if not replay.is_clean_up(site):

@@ -7,12 +7,14 @@ share one implementation.
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar, copy_context
 from datetime import timedelta
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
+from headwater.agent.call_errors import causes_of
 from headwater.agent.ledger_writer import LedgerEdit
 from headwater.agent.session import Session
 from headwater.config.levels import EVENTUAL
@@ -28,8 +30,10 @@ from headwater.threads import current_caller, in_thread
 T = TypeVar("T")
 
 MOST_RECORDS = 10_000
-CANCELLED, BARRED = "cancelled", "barred"
-"""The interruptions of an operation: by `Cancelled`, and by the failure of a parallel task."""
+CANCELLED, BARRED, GRANTED = "cancelled", "barred", "granted"
+"""What continues a task besides a result: `Cancelled`, a sibling's failure, or a limit's permit."""
+PARALLEL = "parallel"
+"""The note of a turn in which other tasks than the function's own have used the context."""
 _MOST_NAMED = 5
 
 cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=None)
@@ -100,6 +104,12 @@ class Replay:
         if self._slot is not None and self._slot.awaits_step_end(self.session):
             self.stop(timedelta(0))
 
+    def note_caller(self) -> None:
+        """The turn is parallel from the first operation of another task on."""
+        if current_caller() is not self.main:
+            self.branches.is_parallel = True
+            self.journal.put(PARALLEL, True)
+
     def note_progress(self) -> None:
         """A call is recorded. One that replaces an unused call may do so in every attempt."""
         self.writer.mine.progress_s = time.monotonic()
@@ -144,6 +154,16 @@ class Replay:
             )
             self.stop(CodeMismatch(text))
 
+    def check_handler(self, name: str, site: CallSite) -> None:
+        """Waits and values are identified by their order. If `Cancelled` came at a changed call,
+        its handler must not take the record of a line that it has skipped.
+        """
+        error = sys.exception() if self.was_cancelled and name in self.journal.unreached else None
+        if error is not None and any(isinstance(each, Cancelled) for each in causes_of(error)):
+            entries, value = self.writer.entries(), self.journal.call(name)
+            if value is None or entries.call_of(value).round < entries.rounds.current:
+                self.check_reached("its clean-up", site)
+
     def check_limit(self, site: CallSite) -> None:
         """Refuse a record beyond the limit of a turn."""
         if self.records > MOST_RECORDS and not self.is_cleaning:
@@ -157,15 +177,13 @@ class Replay:
         """Whether a wait, child or saga belongs to the clean-up, and so gets no `Cancelled`."""
         return site.in_main and (site.in_finally or (site.in_handler and self.was_cancelled))
 
-    def was_interrupted(self, name: str, how: str) -> bool:
-        """Whether an earlier run has noted this with :meth:`await_interruption`."""
+    def has_noted_order(self, name: str, how: str) -> bool:
+        """Whether an earlier run has noted this with :meth:`in_noted_order`."""
         return self.branches.is_parallel and bool(self.journal.get(self._note_of(name, how)))
 
-    async def await_interruption(
-        self, name: str, how: str, missing: Callable[[], int] = int
-    ) -> None:
-        """Before an operation raises without a record. Its place among the results of parallel
-        tasks is noted, since that decides which handlers run, and in which order.
+    async def in_noted_order(self, name: str, how: str, missing: Callable[[], int] = int) -> None:
+        """Before a task continues without a result. Its place among the results of parallel tasks
+        is noted, since that decides which handlers run, and in which order.
         """
         if self.branches.is_parallel:
             if (order := self.journal.get(note := self._note_of(name, how))) is None:
@@ -188,7 +206,7 @@ class Replay:
             rounds = (entries.call_of(each).round for each in unreached.values() if each)
             return 0 if self.was_cancelled else sum(n < entries.rounds.current for n in rounds)
 
-        await self.await_interruption(name, CANCELLED, missing)
+        await self.in_noted_order(name, CANCELLED, missing)
         self.was_cancelled = True
         cancelled_in.set(caller := current_caller())
         if caller is not self.main:

@@ -21,6 +21,9 @@ from headwater.threads import current_caller
 _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
 """The room that a state keeps for each undo call, and besides."""
 
+_AHEAD = "undone ahead"
+"""The note of a clean-up that has not waited for an overdue call."""
+
 _Undos = dict[int, PlannedCall]
 """By the order of their registration."""
 
@@ -55,7 +58,9 @@ class TurnSagas:
         self._replay, self._calls = replay, calls
         self._count = 0
         self._just_left: SagaScope | None = None
-        self._proceeding = asyncio.Lock()
+        self._proceeding, self._ahead = asyncio.Lock(), asyncio.Lock()
+        self._doomed: list[SagaScope] = []
+        """The blocks that the clean-up is certain to undo."""
         self.owed: _Undos = {}
         """Of blocks that another exception has left. If no handler catches it, it is a bug, which a
         deploy can mend; so they wait until the function continues."""
@@ -92,7 +97,21 @@ class TurnSagas:
 
         _previous.set(call if scope is not None else None)
         with self._replay.branches.busy():
+            if self._calls.is_overdue(call):
+                await self._undo_ahead()
             return await self._calls.run(call, is_barred, scope is not None)
+
+    async def _undo_ahead(self) -> None:
+        """One supplier's outage must not hold up the refunds of the others."""
+        replay = self._replay
+        async with self._ahead:
+            await replay.branches.drain()
+            replay.journal.put(_AHEAD, True)
+            undos = self.owed | {n: c for each in self._doomed for n, c in each.undos.items()}
+            self._reach(undos)
+            for number in sorted(undos, reverse=True):
+                replay.check()
+                await self._calls.run(undos[number], bool, in_saga=False)
 
     def _keep_room(self, call: PlannedCall) -> None:
         session, limit = self._replay.session, self._replay.session._max_state_bytes
@@ -109,7 +128,13 @@ class TurnSagas:
             self.last = []
         is_clean_up = self._replay.is_clean_up(site)
         _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
+        if self._is_late(scope):
+            self._doomed.append(scope)
         return scope
+
+    def _is_late(self, scope: SagaScope) -> bool:
+        replay = self._replay
+        return replay.is_cleaning and not (scope.is_clean_up or replay.journal.get(scope.name))
 
     def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
         """Add an undo call. If it began before a restore or deploy, the saga must not continue."""
@@ -120,7 +145,9 @@ class TurnSagas:
             if (made := _previous.get()) and made.idempotent:  # a deploy must not hide it now
                 self._replay.journal.put(made.name, True, RECORDS)
         journal = self._replay.journal
-        if journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
+        if self._replay.is_cleaning and journal.get(_AHEAD):
+            journal.reach(call.name)
+        elif journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
             journal.undone.add(call.name)
         self._count += 1
         (scope.undos if scope.is_open else self.owed)[self._count] = call
@@ -137,7 +164,7 @@ class TurnSagas:
                 await replay.branches.settle()
         if replay.halt is not None:
             return
-        is_late = replay.is_cleaning and not (scope.is_clean_up or journal.get(scope.name))
+        is_late = self._is_late(scope)
         if error is None and not is_late:
             replay.give_way()
             journal.put(scope.name, True)

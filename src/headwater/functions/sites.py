@@ -1,4 +1,6 @@
-"""Where in its code a function uses its context. Only the source tells a ``finally`` block."""
+"""Where in its code a function uses its context. Only the source tells a ``finally`` block, and
+what would follow a call that has not returned.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +11,20 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 _LIBRARIES = ("asyncio.", "headwater.")
+_OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 
 
 class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
     ``branch`` numbers the tasks by their first use of the context; the function's own has 0.
+    :func:`precedes_undo` is looked up for idempotent calls alone.
     """
 
     where: str
     branch: int = 0
     in_handler: bool = False
     in_finally: bool = False
+    precedes_undo: bool | None = False
 
     @property
     def in_main(self) -> bool:
@@ -33,12 +38,19 @@ class CallSite(NamedTuple):
 
 
 def runs_in(frame: FrameType | None, clause: str) -> bool:
-    """Whether a user's frame, or a caller of it, is in an ``except`` or ``finally`` clause."""
+    """Whether a user's frame, or a caller of it, is in a clause such as ``finally``."""
     while frame and not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
         if _is_in(frame, clause):
             return True
         frame = frame.f_back
     return False
+
+
+def precedes_undo(frame: FrameType) -> bool | None:
+    """Whether the code may come to a ``saga.undo`` before its next call or wait, or to a ``try``
+    that makes a call after a cancellation. None without a source.
+    """
+    return runs_in(frame, "before undo") if clauses_of(frame.f_code.co_filename) else None
 
 
 def awaits_in(task: Any, clause: str) -> bool:
@@ -76,6 +88,8 @@ def clauses_of(file: str) -> dict[str, list[range]]:
     found: dict[str, list[range]] = {"except": [], "finally": [], "with": [], "exit": []}
     try:
         for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+                _add_before_undo(node.body, found.setdefault("before undo", []), is_ahead=False)
             for clause, block in _clauses_in(node):
                 found[clause] += [range(block[0].lineno, block[-1].end_lineno + 1)] if block else []
     except SyntaxError:
@@ -89,3 +103,43 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
     if isinstance(node, ast.With | ast.AsyncWith):
         return [("with", [each.context_expr, node]) for each in node.items]
     return [("exit", [node])] if isinstance(node, ast.Return | ast.Raise) else []
+
+
+def _add_before_undo(block: list[Any], lines: list[range], *, is_ahead: bool) -> bool:
+    """An undo ``is_ahead`` of the block's end. Returns whether one is ahead of its start."""
+    for node in reversed(block):
+        starts = [_add_before_undo(each, lines, is_ahead=is_ahead) for each in _branches_of(node)]
+        head = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
+        methods = _methods_in(head)
+        if (is_ahead := any(starts) or "undo" in methods) and head:
+            lines.append(range(node.lineno, max(each.end_lineno or 0 for each in head) + 1))
+        is_ahead = (is_ahead and not methods & _OPERATIONS) or _cleans_up(node)
+    return is_ahead
+
+
+def _branches_of(node: Any) -> list[list[Any]]:
+    """The blocks of which a statement runs one. An empty one leads to the next statement."""
+    if isinstance(node, ast.Try | ast.TryStar):
+        return [[*node.body, *node.orelse], *(each.body for each in node.handlers)]
+    if isinstance(node, ast.If | ast.For | ast.AsyncFor | ast.While):
+        return [node.body, node.orelse]
+    if isinstance(node, ast.With | ast.AsyncWith):
+        return [node.body]
+    if isinstance(node, ast.Return | ast.Raise):
+        return []
+    return [[], *(each.body for each in getattr(node, "cases", ()))]
+
+
+def _cleans_up(node: Any) -> bool:
+    if not isinstance(node, ast.Try | ast.TryStar):
+        return False
+    caught = (
+        (each, ast.unparse(each.type) if each.type else "Cancelled") for each in node.handlers
+    )
+    handlers = [each for each, names in caught if "Cancelled" in names or "BaseException" in names]
+    return "run" in _methods_in([*handlers, *node.finalbody])
+
+
+def _methods_in(nodes: list[Any]) -> set[str]:
+    calls = (each for node in nodes for each in ast.walk(node) if isinstance(each, ast.Call))
+    return {each.func.attr for each in calls if isinstance(each.func, ast.Attribute)}

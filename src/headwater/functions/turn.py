@@ -14,6 +14,7 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
 from headwater.agent.effect_blocks import running_call
+from headwater.agent.limit import record_block
 from headwater.agent.steps import DONE, Wait
 from headwater.client import Client
 from headwater.errors import ConfigError, EffectUnknown, HeadwaterError, describe
@@ -22,8 +23,16 @@ from headwater.functions.calls import TurnCalls
 from headwater.functions.children import TurnChildren
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import QUESTIONS, STREAM
+from headwater.functions.limits import limit_block
 from headwater.functions.messages import TurnWaits
-from headwater.functions.replay import Replay, Suspension, Unwinding, at_once, cancelled_in
+from headwater.functions.replay import (
+    PARALLEL,
+    Replay,
+    Suspension,
+    Unwinding,
+    at_once,
+    cancelled_in,
+)
 from headwater.functions.sagas import TurnSagas
 from headwater.functions.sites import CallSite, awaits_in, runs_in
 from headwater.state.draft import StateView
@@ -51,8 +60,6 @@ T = TypeVar("T")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TRIAL = timedelta(microseconds=1)
 """The halt of `FunctionTurn._let_bug_pass`."""
-_PARALLEL = "parallel"
-"""The note of a turn in which other tasks than the function's own have used the context."""
 
 
 class Again:
@@ -136,9 +143,7 @@ class FunctionTurn:
 
         async def operation() -> T:
             self._unstarted.pop(begun, None)
-            if current_caller() is not self.replay.main:
-                self.replay.branches.is_parallel = True
-                self._journal.put(_PARALLEL, True)
+            self.replay.note_caller()
             await self.sagas.proceed(site)
             return await work()
 
@@ -227,7 +232,8 @@ class FunctionTurn:
     async def _run(self, call: Callable[[], Any]) -> Any:
         replay, outcome = self.replay, None
         running_call.set("")
-        if replay.is_async and self._journal.get(_PARALLEL):
+        record_block.set(partial(limit_block, replay))
+        if replay.is_async and self._journal.get(PARALLEL):
             replay.branches.expect_parallel()
         try:
             outcome = await self._outcome(call)
@@ -273,7 +279,9 @@ class FunctionTurn:
         for each in () if has_failed else list(self._unstarted):
             self._check_awaited(each)
         await self.sagas.finish(has_failed=has_failed and not replay.was_cancelled)
-        await replay.admit("its end", self._last_site)
+        await replay.admit(
+            "its cancellation" if replay.was_cancelled else "its end", self._last_site
+        )
         await self.sagas.finish(has_failed=False)  # of the tasks that were late
         replay.check_reached("its end", self._last_site, self._journal.undone)
         own = (e for e in self._session.effect.pending() if e.step in (None, self._journal.turn))

@@ -3,6 +3,7 @@
 import asyncio
 import linecache
 import re
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cache
@@ -36,6 +37,7 @@ class FunctionAccount(Account):
     """The statement that has spawned it."""
     epoch: int = 0
     errors: int = 0
+    errors_at: Counter = field(default_factory=Counter)
     is_cancelled: bool = False
     cancelled_at: int | None = None
     """The number of answers when its cancellation returned."""
@@ -265,6 +267,7 @@ class Shop:
             )
         except ConnectionError:
             account.errors += 1
+            account.errors_at[site] += 1
             raise
         finally:
             self.functions.on_moment()

@@ -22,6 +22,7 @@ from tests.programs.language import (
     Saga,
     Try,
     Work,
+    parts_of,
 )
 
 WAYS = (CHECKED, CHECKED, CHECKED, IDEMPOTENT, IDEMPOTENT, UNCHECKED)
@@ -30,6 +31,8 @@ ACTS = {
     "cancel": 2, "kill": 1, "drain": 1, "restore": 3, "restore and undo": 1, "fork": 2,
     "fork with later effects": 1, "import": 1, "finish": 1,
 }  # fmt: skip
+OUTAGE = 11
+"""More errors than a child's attempts and its clean-up's repetitions together."""
 BARRED = {
     "child": {Gather},
     "plain": {Parallel},
@@ -67,9 +70,12 @@ class FunctionAuthor(Author):
         if deploys:
             (script if rng.random() < 0.7 else during).insert(rng.choice([0, 0, 1, 2]), "deploy")
         strikes = tuple(Act(what, rng.randrange(2 * self.count + 1)) for what in during)
-        return Case(
-            function, errors, tuple(sorted({*kills})), tuple(map(self.act, script)), strikes
-        )
+        script = tuple(map(self.act, script))
+        payments = [each.name for each in parts_of(function, Call) if each.how == IDEMPOTENT]
+        if payments and rng.random() < 0.2:
+            down = rng.sample(payments, min(len(payments), rng.choice([1, 1, 2])))
+            errors += tuple(Error(name, rng.random() < 0.7, OUTAGE) for name in down)
+        return Case(function, errors, tuple(sorted({*kills})), script, strikes)
 
     def function(self, place):
         rng, is_async = self.rng, self.rng.random() < 0.6

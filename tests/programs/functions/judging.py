@@ -100,6 +100,8 @@ class FunctionJudge(Judge):
         account = self.bank.accounts[name]
         if status == "failing" and self._has_bug_in_clean_up(name, account):
             return self._abandon(name, "has a bug in its clean-up")
+        if status == "stopped" and self.hw.status(name) != status:
+            return True  # a strike has cancelled it while another agent was attended to
         if status != "paused":
             return status != "failed" and super()._attend(name, status)
         if self.hw.locate(name).status is not RouteStatus.PAUSED:

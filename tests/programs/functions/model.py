@@ -139,8 +139,9 @@ class Course:
     def post(self, site, past):
         require(site in self.order, f"it also makes {site}")
         late = sorted(each for each in past if self.order[each] > self.order[site])
+        is_ahead = "refund_" in site and max(self.account.errors_at.values(), default=0) >= 5
         require(
-            not late or (self.may_be_cut and site in self.account.rewound),
+            not late or (self.may_be_cut and (is_ahead or site in self.account.rewound)),
             f"{site} comes after {late}",
         )
         self.before[site] = past

@@ -7,9 +7,10 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, Cancelled, RetryAfter
-from headwater.testing import Harness
+from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
+from tests.unit.test_on_failure import booker, raises
 
 
 async def take(ticks):
@@ -17,12 +18,32 @@ async def take(ticks):
         await asyncio.sleep(0)
 
 
+def impatient_parent_of(kind):
+    @headwater.function
+    def parent(ctx, task):
+        ctx.gather([ctx.spawn(kind, task)], timeout="500ms", cancel_rest=True)
+
+    return parent
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+def test_a_class_that_is_cancelled_during_its_back_off_has_all_attempts_to_clean_up(max_attempts):
+    def on_cancel(self, agent):
+        calls.append(agent.agent_id)
+        raise KeyError("refunds")
+
+    calls, kind = [], booker([], raises, on_cancel=on_cancel, max_attempts=max_attempts)
+    with Harness(parent := impatient_parent_of(kind), kind, retry=True) as h:
+        h.start("p", kind=parent)
+        h.advance("1m")
+    assert len(calls) == max_attempts
+
+
 def test_a_child_that_is_cancelled_after_its_last_attempt_is_undone(function, shop):
     trip = trip_of(function, shop, max_attempts=1)
-    with Harness(parent := parent_of(trip), trip, retry=True) as h:
+    with Harness(parent := impatient_parent_of(trip), trip, retry=True) as h:
         h.start("p", kind=parent, task=["a", "b", "bug"])
         assert shop.log == UNDONE[:2]
-        h.cancel("p")
         h.advance("1m")
     assert shop.log == UNDONE
 
@@ -133,3 +154,121 @@ def test_a_fork_polls_the_originals_children_less_and_less(function, shop):
         h.advance("25h")
         assert h.result("copy") == "booked"
         assert h.hw.get("copy").version < 200
+
+
+async def on_the_next_line(ctx, saga, book, refund):
+    receipt = await ctx.run(book, idempotent=True)
+    saga.undo(refund, receipt, idempotent=True)
+
+
+async def after_branches(ctx, saga, book, refund):
+    if book:
+        with suppress(SoldOut):
+            receipt = await ctx.run(
+                book,
+                idempotent=True,
+            )
+    else:
+        receipt = await ctx.run(print)
+    if receipt:
+        saga.undo(refund, receipt, idempotent=True)
+
+
+async def around_a_helper(ctx, saga, book, refund):
+    async def helper():
+        return await ctx.run(book, idempotent=True)
+
+    saga.undo(refund, await helper(), idempotent=True)
+
+
+async def after_parallel_calls(ctx, saga, book, refund):
+    for receipt in await asyncio.gather(*(ctx.run(book, idempotent=True) for _ in range(1))):
+        saga.undo(refund, receipt, idempotent=True)
+
+
+async def in_a_task(*given):
+    await in_group([on_the_next_line(*given)])
+
+
+async def in_a_handler(ctx, _, book, refund):
+    receipt = await ctx.run(book, idempotent=True)
+    try:
+        await ctx.sleep("1d")
+    except Cancelled:
+        await ctx.run(refund, receipt, idempotent=True)
+
+
+def without_replies(shop):
+    """An idempotent booking and its refund. The booking's reply is lost while the shop is down."""
+
+    def book():
+        _ = shop.find_booking("b") or shop.book("b")
+        if shop.is_down:
+            raise TimeoutError
+        return "b"
+
+    return book, lambda item: shop.find_refund(item) or shop.refund(item)
+
+
+@pytest.mark.parametrize(
+    "undone",
+    [
+        on_the_next_line,
+        after_branches,
+        around_a_helper,
+        after_parallel_calls,
+        in_a_task,
+        in_a_handler,
+    ],
+)
+@pytest.mark.parametrize("crashes", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_a_booking_without_a_reply_is_undone_after_a_long_outage(shop, undone, crashes):
+    @headwater.function
+    async def trip(ctx):
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "a")
+            await undone(ctx, saga, *without_replies(shop))
+
+    def scenario(h):
+        shop.log, shop.is_down = [], {"replies"}
+        h.start("t", kind=trip)
+        h.cancel("t")
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("failing", ["book a", "book b", "refund a"])
+        assert "book~" in str(h.errors[-1])
+        shop.is_down.clear()
+        h.advance("2m")
+        assert (h.status("t"), shop.log[3:]) == ("cancelled", ["refund b"])
+
+    if crashes:
+        crash_at_every_point(scenario, trip, retry=True)
+    with Harness(trip, retry=True) as h:
+        scenario(h)
+
+
+def test_a_handler_refunds_a_booking_without_a_reply(function, shop):
+    @function
+    async def trip(ctx, task):
+        await in_a_handler(ctx, None, *without_replies(shop))
+
+    shop.is_down = {"replies"}
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        shop.is_down.clear()
+        h.cancel("t")
+        assert (h.status("t"), shop.log) == ("cancelled", ["book b", "refund b"])
+
+
+def test_a_model_that_stays_down_before_a_booking_does_not_keep_its_agent_from_ending(shop):
+    @headwater.function
+    def trip(ctx):
+        with ctx.saga() as saga:
+            plan = ctx.run(raises, "a prompt", idempotent=True)
+            ctx.run(shop.book, plan)
+            saga.undo(shop.refund, plan)
+
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        h.advance("1m")
+        assert h.status("t") == "cancelled"

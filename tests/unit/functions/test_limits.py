@@ -1,0 +1,66 @@
+import asyncio
+
+import headwater
+from headwater import Limit
+from headwater.testing import Harness
+
+LIMIT = Limit("bank", rate="1/min")
+
+
+def minutes_since(began):
+    return round((headwater.current_agent().now() - began).total_seconds() / 60)
+
+
+def test_a_replay_takes_no_permit_for_its_recorded_calls():
+    @headwater.function
+    def pay(ctx):
+        began, minutes = ctx.now(), []
+        for _ in range(4):
+            with LIMIT:
+                minutes.append(ctx.run(minutes_since, began))
+            ctx.sleep("1s")
+        return minutes
+
+    with Harness(pay) as h:
+        h.start("p", kind=pay)
+        assert h.hw.result("p") == [0, 1, 2, 3]
+
+
+def test_replayed_blocks_still_exclude_each_other():
+    lock = Limit("account", concurrency=1, rate="1/min")
+
+    @headwater.function
+    async def pay(ctx):
+        began, account = ctx.now(), {"balance": 0}
+
+        async def add(amount):
+            async with lock:
+                account["balance"] = await ctx.run(sum, [account["balance"], amount])
+
+        await asyncio.gather(*map(add, (1, 2, 3)))
+        await ctx.sleep("1s")
+        return [account["balance"], await ctx.run(minutes_since, began)]
+
+    with Harness(pay) as h:
+        h.start("p", kind=pay)
+        assert h.hw.result("p") == [6, 2]
+
+
+def test_a_call_that_a_deploy_adds_to_an_ended_block_waits_for_a_permit():
+    def version(is_new):
+        @headwater.function
+        def pay(ctx):
+            began = ctx.now()
+            with LIMIT:
+                ctx.run(str, 1)
+                if is_new:
+                    return ctx.run(minutes_since, began)
+            ctx.publish(stage="paid")
+            return ctx.run(int, "a bug", idempotent=True)
+
+        return pay
+
+    with Harness(old := version(is_new=False), retry=True) as h:
+        h.start("p", kind=old)
+        h.deploy(version(is_new=True))
+        assert h.hw.result("p") == 1
