@@ -41,6 +41,7 @@ def test_a_function_keeps_its_accounts(first):
         pytest.param(1_200_379, id="a child is cancelled after its last attempt"),
         pytest.param(1_202_408, id="one task gets Cancelled before another raises its refusal"),
         pytest.param(1_312_495, id="a handler comes to the number of a skipped wait"),
+        pytest.param(1_402_433, id="a parent cancels its child during the child's back-off"),
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from headwater.agent.session import Session
+from headwater.errors import Unavailable
 from headwater.fleet.formats import LIVES_FORMAT
 from headwater.fleet.records import AgentReport, Command, KindReport, ProcessRole, Route
 from headwater.log.causes import QUEUED, is_cause
@@ -56,7 +57,7 @@ class MemoryNode(AgentHost):
         lease: Any = process
         sender: Any = MemorySender(process)
         unused: Any = None
-        tasks = stand_in(submit=self.tasks.append, run_all=_run_all)
+        tasks = stand_in(submit=self._submit, run_all=_run_all)
         client = MemoryClient(process, ProcessRole.NODE)
         super().__init__(client, kinds, Outbox(sender, lease), unused, tasks, self._own_wiring())
         self.now_ms = self.life.context.now_ms
@@ -77,6 +78,17 @@ class MemoryNode(AgentHost):
             memory_used=float, preceded_crash=unused, read_holds=unused, on_stolen=lambda *_: None,
             wake=unused, end=unused,
         )  # fmt: skip
+
+    def _submit(self, task: Callable[[], object]) -> None:
+        """A node's pool retries a task, such as the release of an agent that it has just lost."""
+
+        def run() -> None:
+            try:
+                task()
+            except Unavailable:
+                task()
+
+        self.tasks.append(run)
 
     def _own_wiring(self) -> HostWiring:
         """The only node has no lease to lose, no load to shed, and no heartbeats or replicas."""

@@ -191,6 +191,10 @@ class Shop:
             account.may_pause = not (is_exact and account.posting(self.site(changed.second.name)))
         elif changed.diverges:
             account.may_pause, account.may_replan = True, changed.feeds and not is_exact
+            # After a sibling's refusal, the function comes to its wait without this task.
+            is_beside = self._is_in_branch(changed) and not all(a.receipt for a in account.answers)
+            if is_beside and changed.how in (IDEMPOTENT, QUERY):
+                is_exact, account.may_replan = False, changed.feeds
             account.must_pause = is_exact and bool(
                 account.last(self.site(changed.name))
                 or (changed.change == "insert" and not self._is_in_branch(changed))
