@@ -162,12 +162,13 @@ CHECKED, UNCHECKED = "checked", "unchecked"
 
 @part
 class Function(Part):
-    """Each of its turns runs `body`."""
+    """Each of its turns runs `body`. Outside of handlers, its calls share a limit's `permits`."""
 
     body: tuple
     is_async: bool = False
     turns: int = 1
     max_attempts: int | None = None
+    permits: int = 0
 
 
 @part

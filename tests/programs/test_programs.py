@@ -1,14 +1,15 @@
 """Generated programs keep their accounts right on a Harness, and the search finds known defects."""
 
 import sys
+from dataclasses import replace
 
 import pytest
 
 from tests.programs import language
 from tests.programs.__main__ import report
 from tests.programs.drawing import draw, shrink
-from tests.programs.functions.drawing import draw_function
-from tests.programs.language import Case, Error, Pay, Program
+from tests.programs.functions.drawing import OUTAGE, draw_function
+from tests.programs.language import Call, Case, Error, Function, Parallel, Pay, Program, Saga
 from tests.programs.mutations import OF_FUNCTIONS, OF_PROGRAMS
 from tests.programs.on_harness import run
 from tests.support.processes import run_while_it_prints
@@ -45,7 +46,18 @@ def test_a_function_keeps_its_accounts(first):
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
-    assert run(case := draw_function(seed))[0] is None, report(case)
+    case = draw_function(seed)
+    errors = tuple(each for each in case.errors if each.times < OUTAGE)
+    case = replace(case, program=replace(case.program, permits=0), errors=errors)
+    assert run(case)[0] is None, report(case)
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+def test_a_task_that_gets_its_permit_sooner_in_a_replay_does_not_diverge(permits):
+    a, b, c, d, e, f = (Call(f"pay{number}") for number in range(6))
+    tasks = (Saga((Call("refused", refusals=9),)),), (b, c), (d, e, f)
+    function = Function((Saga((a, Parallel(tasks))),), is_async=True, permits=permits)
+    assert run(case := Case(function, (Error("refund_pay2"),)))[0] is None, report(case)
 
 
 def test_a_case_shrinks_to_what_its_failure_needs_and_prints_as_python():

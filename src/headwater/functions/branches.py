@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
@@ -26,13 +27,25 @@ _put_off: set[object] = set()
 """The tasks whose cancellation waits for their next ``await``."""
 
 
+@dataclass(slots=True)
+class _BusyTask:
+    undoes: bool
+    changed: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    missing: Callable[[], int] = int
+    """The records that it waits for, which other tasks have to come to."""
+
+    def wait_for(self, missing: Callable[[], int]) -> None:
+        self.changed.set_result(None)
+        self.changed, self.missing = asyncio.Future(), missing
+
+
 class Branches:
     """For one run of a function. Until it ``is_parallel``, only :meth:`complete` waits."""
 
     def __init__(self, patience_s: float, *, is_async: bool) -> None:
         self.is_parallel, self._is_async = False, is_async
         self.running: set[asyncio.Task[Any]] = set()
-        self._busy: dict[asyncio.Future[None], bool] = {}
+        self._busy: dict[object, _BusyTask] = {}
         self._patience_s = patience_s
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
         self._last: DeliveryOrder = (0, 0)
@@ -81,7 +94,10 @@ class Branches:
         if self.is_parallel and missing():
             waiting = asyncio.create_task(self._await_at_gate(missing))
             self._idle |= (tasks := {waiting, asyncio.current_task()})
+            busy = self._busy.get(asyncio.current_task()) or _BusyTask(undoes=False)
+            busy.wait_for(missing)
             await _uninterrupted(waiting)
+            busy.missing = int
             self._idle -= tasks
             await self.drain()
 
@@ -95,18 +111,20 @@ class Branches:
         if not self._is_async:
             yield
             return
-        self._busy[ended := asyncio.get_running_loop().create_future()] = undoes
+        self._busy[task := asyncio.current_task()] = _BusyTask(undoes)
         try:
             yield
         finally:
-            del self._busy[ended]
-            ended.set_result(None)
+            self._busy.pop(task).changed.set_result(None)
 
     async def settle(self, *, undos: bool = True) -> None:
-        """Wait until no call runs, and no task is about to make one."""
+        """Wait until no call runs, and no task is about to make one. A task that waits for
+        records does not count, since the caller may be the one to come to them.
+        """
         while self.is_parallel:
             await self.drain()
-            if not (busy := [each for each, undoes in self._busy.items() if undos or not undoes]):
+            tasks = (each for each in self._busy.values() if undos or not each.undoes)
+            if not (busy := [each.changed for each in tasks if not each.missing()]):
                 return
             for each in busy:
                 await _uninterrupted(each)
@@ -114,7 +132,13 @@ class Branches:
     def _delivering(self) -> asyncio.Task[None]:
         if self._delivery is None or self._delivery.done():
             self._delivery = asyncio.create_task(self._deliver())
+            self._delivery.add_done_callback(self._end_delivery)
         return self._delivery
+
+    def _end_delivery(self, delivery: asyncio.Task[None]) -> None:
+        """An event loop that ends cancels all its tasks, and waits for them."""
+        while delivery.cancelled() and self._results:
+            self._results.pop()[2].cancel()
 
     async def _deliver(self) -> None:
         await pass_ticks()

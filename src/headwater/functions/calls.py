@@ -236,7 +236,7 @@ class TurnCalls:
                     raise asyncio.CancelledError
             await replay.branches.drain()
             if not (is_over or is_barred()):
-                await replay.admit(name, call.site, is_call=not call.is_undo)
+                await replay.admit(name, call.site, is_call=not call.is_undo, is_barred=is_barred)
             if is_barred():
                 await replay.in_noted_order(name, BARRED)
                 raise asyncio.CancelledError

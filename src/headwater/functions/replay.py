@@ -131,16 +131,25 @@ class Replay:
         )
         return journal.last_ms
 
-    async def admit(self, what: str, site: CallSite, *, is_call: bool = False) -> None:
-        """The gate before anything that has no record."""
+    async def admit(
+        self,
+        what: str,
+        site: CallSite,
+        *,
+        is_call: bool = False,
+        is_barred: Callable[[], bool] = bool,
+    ) -> None:
+        """The gate before anything that has no record. A call that ``is_barred`` will not begin."""
         journal = self.journal
         more = (journal.optional, journal.undone) if is_call and not self.is_cleaning else ()
 
         def missing() -> int:
-            return sum(map(len, (journal.unreached, *more))) if self.halt is None else 0
+            is_moot = self.halt is not None or is_barred()
+            return 0 if is_moot else sum(map(len, (journal.unreached, *more)))
 
         await self.branches.catch_up(missing)
-        self.check_reached(what, site, *more)
+        if not is_barred():
+            self.check_reached(what, site, *more)
 
     def check_reached(self, what: str, site: CallSite, *more: set[str]) -> None:
         """Stop a function that has skipped a record, or any of ``more``."""

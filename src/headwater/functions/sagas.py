@@ -23,6 +23,8 @@ _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
 
 _AHEAD = "undone ahead"
 """The note of a clean-up that has not waited for an overdue call."""
+_STRAY = "stray "
+"""Begins the note of a block whose task outlives the turn, as while it waits for a permit."""
 
 _Undos = dict[int, PlannedCall]
 """By the order of their registration."""
@@ -59,8 +61,7 @@ class TurnSagas:
         self._count = 0
         self._just_left: SagaScope | None = None
         self._proceeding, self._ahead = asyncio.Lock(), asyncio.Lock()
-        self._doomed: list[SagaScope] = []
-        """The blocks that the clean-up is certain to undo."""
+        self._open: dict[str, SagaScope] = {}
         self.owed: _Undos = {}
         """Of blocks that another exception has left. If no handler catches it, it is a bug, which a
         deploy can mend; so they wait until the function continues."""
@@ -107,7 +108,8 @@ class TurnSagas:
         async with self._ahead:
             await replay.branches.drain()
             replay.journal.put(_AHEAD, True)
-            undos = self.owed | {n: c for each in self._doomed for n, c in each.undos.items()}
+            doomed = filter(self._is_late, self._open.values())
+            undos = self.owed | {n: call for each in doomed for n, call in each.undos.items()}
             self._reach(undos)
             for number in sorted(undos, reverse=True):
                 replay.check()
@@ -128,8 +130,8 @@ class TurnSagas:
             self.last = []
         is_clean_up = self._replay.is_clean_up(site)
         _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
-        if self._is_late(scope):
-            self._doomed.append(scope)
+        scope.has_failed = bool(self._replay.journal.get(_STRAY + name))
+        self._open[name] = scope
         return scope
 
     def _is_late(self, scope: SagaScope) -> bool:
@@ -138,6 +140,8 @@ class TurnSagas:
 
     def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
         """Add an undo call. If it began before a restore or deploy, the saga must not continue."""
+        while scope and not (scope.is_open or scope.has_failed or call.site.in_main):
+            scope = scope.outer  # a task has outlived its block
         if scope is None or not (scope.is_open or scope.has_failed):
             raise ConfigError("saga.undo() belongs inside the block of `with ctx.saga() as saga`")
         if not self._replay.is_cleaning:
@@ -176,6 +180,7 @@ class TurnSagas:
             self._reach(scope.undos)
             self.owed |= scope.undos
         scope.is_open = False
+        self._open.pop(scope.name, None)
         if error is None and is_late:
             await replay.cancel(scope.name)
 
@@ -196,6 +201,14 @@ class TurnSagas:
             if has_failed and scope.has_returned():
                 self.owed |= scope.undos
         await self._undo(self.owed)
+        while self._open and self._replay.halt is None:
+            for name, scope in self._open.items():
+                self._replay.journal.put(_STRAY + name, True)
+                scope.has_failed, scope.is_open = True, False
+                self.owed |= scope.undos
+                scope.undos.clear()
+            self._open.clear()
+            await self._undo(self.owed)
 
     def _reach(self, undos: _Undos) -> None:
         """These are certain to follow, so a new call before them is no divergence."""

@@ -315,6 +315,9 @@ class FunctionTurn:
             return
         if isinstance(outcome, Done):  # here, so that its error does not count against a message
             outcome = Done(Stored(self._session._types.store(outcome.value, ("result",))[0]))
+        if LATER in self._journal.stored and (skipped := sorted(self._journal.undoable)):
+            text = "agent %s: after its restore, its turn has neither used nor undone %s"
+            log.warning(text, self._session.agent_id, Content(", ".join(skipped)))
         self.children.take_reports(keep=False)
         result = outcome.value if isinstance(outcome, Done) else outcome
         self.waits.end(result, continues=outcome is AGAIN)

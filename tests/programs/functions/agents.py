@@ -124,7 +124,9 @@ class Functions:
             text = source_of(function, is_new=is_new)
             file = f"generated{hash(text)}.py"
             linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
-            names = {name: getattr(headwater, name) for name in ("AGAIN", "Cancelled", "Failed")}
+            names = {
+                name: getattr(headwater, name) for name in ("AGAIN", "Cancelled", "Failed", "Limit")
+            }
             names |= {each.__name__: each for each in (Refused, Rejected, group, asyncio.gather)}
             names["DAY"] = timedelta(seconds=self.stage.day_s)
             exec(compile(text, file, "exec"), names)

@@ -75,6 +75,7 @@ class FunctionAuthor(Author):
         if payments and rng.random() < 0.2:
             down = rng.sample(payments, min(len(payments), rng.choice([1, 1, 2])))
             errors += tuple(Error(name, rng.random() < 0.7, OUTAGE) for name in down)
+        function = replace(function, permits=rng.choice([0, 0, 0, 0, 0, 0, 1, 2]))
         return Case(function, errors, tuple(sorted({*kills})), script, strikes)
 
     def function(self, place):

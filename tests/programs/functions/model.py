@@ -179,7 +179,8 @@ class Course:
         is_changed = self.is_deployed and call.change
         if not (is_changed in ("insert", "since") and self.turn in account.changed_turns):
             task.past = task.past | {site}
-        loses_undo = is_changed == "remove" and call.how == IDEMPOTENT and self.either()
+        may_skip = call.how == IDEMPOTENT or site in account.rewound
+        loses_undo = is_changed == "remove" and may_skip and self.either()
         if task.saga is not None and task.clause != "finally" and not loses_undo:
             task.saga.append(site)
         return set()

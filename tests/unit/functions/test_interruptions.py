@@ -1,12 +1,13 @@
 """Cancellations and failures that meet each other, or meet parallel tasks."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
 import headwater
 from headwater import AgentNotFound, Cancelled, RetryAfter
+from headwater.functions.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
@@ -91,6 +92,21 @@ def test_a_replay_interrupts_a_task_between_the_same_results(shop, by):
             h.cancel("t")
         h.advance("2h")
     assert orders == [["interrupted", "slow"]] * 2
+
+
+def test_an_event_loop_can_end_while_a_task_waits_for_its_result():
+    async def main():
+        branches = Branches(1.0, is_async=True)
+        branches.is_parallel = True
+        waiting = asyncio.create_task(branches.in_order((1, 0), int))
+        await take(2)
+        for each in asyncio.all_tasks() - {asyncio.current_task()}:
+            each.cancel()
+        await take(10)
+        return waiting.cancelled()
+
+    with closing(asyncio.new_event_loop()) as loop:
+        assert loop.run_until_complete(main())
 
 
 def test_a_saga_waits_for_a_task_that_has_not_begun(shop):

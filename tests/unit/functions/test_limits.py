@@ -2,7 +2,8 @@ import asyncio
 
 import headwater
 from headwater import Limit
-from headwater.testing import Harness
+from headwater.testing import Harness, crash_at_every_point
+from tests.support.suppliers import SoldOut
 
 LIMIT = Limit("bank", rate="1/min")
 
@@ -64,3 +65,23 @@ def test_a_call_that_a_deploy_adds_to_an_ended_block_waits_for_a_permit():
         h.start("p", kind=old)
         h.deploy(version(is_new=True))
         assert h.hw.result("p") == 1
+
+
+def test_a_saga_is_undone_if_its_turn_ends_while_it_waits_for_a_permit(shop):
+    @headwater.function
+    async def trip(ctx):
+        async def book_both():
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "a")
+                await asyncio.sleep(60)  # as if another agent had the permit
+                await shop.reserve(ctx, saga, "b")
+
+        refused = ctx.run(shop.book, "sold out", raises=SoldOut, check=shop.find_booking)
+        await asyncio.gather(book_both(), refused)
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
+
+    crash_at_every_point(scenario, trip)
