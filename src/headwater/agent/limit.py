@@ -33,6 +33,9 @@ class RecordedBlock(Protocol):
 
     is_replayed: bool
 
+    def end_wait(self) -> None:
+        """After the wait for a permit, however it has ended."""
+
     async def begin(self) -> None:
         """After the permit, in an async function."""
 
@@ -189,6 +192,9 @@ class Limit:
             with suppress(ValueError):
                 self._open.remove(block)
             raise
+        finally:
+            if block.record is not None:
+                block.record.end_wait()
 
     def _take_block(self) -> _OpenBlock:
         """The caller's innermost block. A generator may be closed by another task or thread than

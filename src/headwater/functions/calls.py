@@ -34,7 +34,7 @@ from headwater.errors import (
     Unavailable,
     describe,
 )
-from headwater.functions.journal import UNDO, VALUE
+from headwater.functions.journal import BOOKS, UNDO, VALUE
 from headwater.functions.limits import require_permits
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
@@ -60,6 +60,8 @@ _ABOUT_THE_STEP = ChangesDropped, CodeMismatch, EffectUnknown, Fenced, SessionCl
 _YIELD_EVERY = 31
 _MOST_REPETITIONS = 5
 """How often a clean-up repeats an interrupted idempotent call, before it undoes the others."""
+_MOST_OVERDUE = 1440
+"""A day of attempts. A supplier may forget an idempotency key then, and charge a second time."""
 
 
 class CallOptions(TypedDict, total=False):
@@ -175,10 +177,10 @@ class TurnCalls:
 
     def is_overdue(self, call: PlannedCall) -> bool:
         """Whether a clean-up has used up its repetitions of a call, and still needs the result."""
-        if not self._replay.is_cleaning or call.site.precedes_undo is False:
+        if not self._replay.is_cleaning or not call.site.precedes_undo:
             return False
         tries = self._journal.get(call.name) or 0
-        return tries > _MOST_REPETITIONS and self._journal.call(call.name) is None
+        return _MOST_REPETITIONS < tries <= _MOST_OVERDUE and self._journal.call(call.name) is None
 
     async def run(self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool) -> Any:
         """The result of a call. If it ``is_barred``, a sibling has failed, and no call begins."""
@@ -193,8 +195,8 @@ class TurnCalls:
         replay.writer.attempt().use(found.key)
 
         def missing() -> int:  # a refusal may cancel the tasks that have yet to come to these
-            calls = journal.unreached.values() if is_refusal(found.result) else ()
-            return sum(each.began_at < (found.ended_at or 0) for each in calls if each)
+            starts = journal.unreached_starts() if is_refusal(found.result) else ()
+            return sum(began_at < (found.ended_at or 0) for began_at in starts)
 
         await replay.branches.in_order((found.ended_at or 0, 0), missing)
         replay.check()
@@ -219,10 +221,17 @@ class TurnCalls:
                     journal.put(f"begun {call.name}", True)
             else:
                 replay.check_limit(call.site)
-                if call.idempotent and (in_saga or call.check or call.site.precedes_undo):
-                    journal.put(call.name, tries or 1)
+                if call.idempotent and not (tries and replay.is_cleaning):
+                    self._note_start(call, in_saga)
             await self._complete(call, self._make(call))
         return found
+
+    def _note_start(self, call: PlannedCall, in_saga: bool) -> None:
+        if in_saga or call.check or call.site.precedes_undo or call.site.precedes_handler:
+            self._journal.put(call.name, 1)
+        if in_saga and call.site.precedes_undo and not self._replay.is_cleaning:
+            note = BOOKS + call.name
+            self._journal.put(note, self._journal.get(note) or [self._replay.stamp()])
 
     async def _admit(self, call: PlannedCall, tries: int, is_barred: Callable[[], bool]) -> None:
         """Returns if the call may begin."""

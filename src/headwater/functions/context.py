@@ -23,7 +23,13 @@ from headwater.functions.journal import UNDO
 from headwater.functions.replay import at_once
 from headwater.functions.sagas import SagaScope
 from headwater.functions.signatures import label_of
-from headwater.functions.sites import CallSite, has_returned_inside, precedes_undo
+from headwater.functions.sites import (
+    HANDLER_AHEAD,
+    UNDO_AHEAD,
+    CallSite,
+    has_returned_inside,
+    runs_in,
+)
 from headwater.functions.turn import FunctionTurn
 from headwater.state.ids import IdLike
 from headwater.state.inbox import Message, as_topics
@@ -176,7 +182,10 @@ class BaseFunctionContext:
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
         turn, site = self._turn, self._site(3)
         if options.get("idempotent"):
-            site = site._replace(precedes_undo=precedes_undo(sys._getframe(2)))
+            precedes = partial(runs_in, sys._getframe(2))
+            site = site._replace(
+                precedes_undo=precedes(UNDO_AHEAD), precedes_handler=precedes(HANDLER_AHEAD)
+            )
         return turn.start(site, partial(turn.sagas.run, turn.calls.plan(site, call, args, options)))
 
     def _sleep(self, until: _Time) -> Any:

@@ -51,6 +51,8 @@ class TurnCopies:
         if annotation is None or task is None or not is_json(task):
             return task
         digest, stored = self._journal.stored.get(TASK, (None, None))
+        if digest is None and (self._journal.unreached or self._journal.spare):
+            return task  # the turn began with it as it is
         if digest == digest_of(task):
             with suppress(CodeMismatch):
                 return types.strict().load(stored)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from types import UnionType
 from typing import Any, Union, get_args, get_origin
 
@@ -20,18 +21,31 @@ def is_json(value: Any) -> bool:
 
 
 def from_json(value: Any, annotation: Any) -> Any:
-    """The value as the first type of a union or tuple that it fits, builtins before classes. Raises
-    a ValueError that says why it fits none.
+    """The value as that type of a union or tuple which drops the fewest of its keys, builtins
+    before classes. Raises a ValueError that says why it fits none.
     """
     if get_origin(annotation) in (Union, UnionType):
         annotation = get_args(annotation)
-    choices, problems = annotation if isinstance(annotation, tuple) else (annotation,), []
+    choices, fitting, problems = annotation if type(annotation) is tuple else (annotation,), [], []
     for each in sorted(choices, key=lambda each: bool(classes_in(each))):
         try:
-            return msgspec.convert(value, each, dec_hook=_as_model, str_keys=True)
+            fitting.append(_convert(value, each))
         except Exception as error:  # noqa: BLE001 - validators are the application's code
             problems.append(str(error))
-    raise ValueError("; ".join(problems))
+    if not fitting:
+        raise ValueError("; ".join(problems))
+    keys = value if type(value) is dict and type(fitting[0]) is not dict else ()
+    return min(fitting, key=lambda each: sum(not hasattr(each, key) for key in keys))
+
+
+def _convert(value: Any, annotation: Any) -> Any:
+    """Lists and maps are taken apart here, since msgspec refuses most unions of classes."""
+    origin, parts = get_origin(annotation), get_args(annotation)
+    if parts and type(value) is list and origin in (list, Sequence):
+        return [from_json(each, parts[0]) for each in value]
+    if parts[:1] == (str,) and type(value) is dict and origin in (dict, Mapping):
+        return {key: from_json(each, parts[1]) for key, each in value.items()}
+    return msgspec.convert(value, annotation, dec_hook=_as_model, str_keys=True)
 
 
 def _as_model(cls: Any, value: Any) -> Any:

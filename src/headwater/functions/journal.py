@@ -33,6 +33,8 @@ QUESTIONS, STREAM = "interrupts", "stream"
 """The keys in ``state.data`` that a function shares with hosted graphs."""
 UNDO, VALUE = "undo:", "ctx."
 """Begin the names of an undo call, and of a value such as ``ctx.now()``."""
+BOOKS = "books "
+"""Begins the note with the start of a saga's idempotent call, which an undo follows."""
 
 
 class TurnJournal:
@@ -52,6 +54,8 @@ class TurnJournal:
         self.undoable: set[str] = set()
         """The calls that a clean-up may skip, but then has to name: a saga's idempotent calls, and
         the calls that followed a restored version."""
+        self.unanswered: dict[str, int] = {}
+        """The starts of the unreached calls that have only a `BOOKS` note."""
         self.last_ms = 0
         self._counts: Counter[str] = Counter()
         self._new: dict[str, dict[str, Any]] = {RECORDS: {}, NOTES: {}}
@@ -72,6 +76,12 @@ class TurnJournal:
         self.unreached = dict.fromkeys(self.stored.get(RECORDS, ()))
         notes = self.stored.get(NOTES, {}).items()
         self.undoable = {name for name, tries in notes if type(tries) is int and tries}
+        self.unanswered = {
+            name: began[0]
+            for name in self.undoable
+            if (began := self.get(BOOKS + name)) and self.call(name) is None
+        }
+        self.unreached |= dict.fromkeys(self.unanswered)
         for effect in (each for each in entries.keyless() if each.step == self.turn):
             name, is_nested, _ = effect.name.partition("/")
             self.last_ms = max(self.last_ms, effect.ended_at or effect.began_at)
@@ -90,6 +100,10 @@ class TurnJournal:
             else:
                 self.unreached[name] = effect
 
+    def unreached_starts(self) -> list[int]:
+        """When each of the unreached calls began."""
+        return [*(e.began_at for e in self.unreached.values() if e), *self.unanswered.values()]
+
     def numbered(self, name: str) -> str:
         """A name with the count of its uses in this run."""
         self._counts[name] += 1
@@ -98,6 +112,7 @@ class TurnJournal:
     def reach(self, name: str) -> Any:
         """The run has come to a name. Returns its record, if it is a wait or a child."""
         self.unreached.pop(name, None)
+        self.unanswered.pop(name, None)
         for each in (self.optional, self.undone, self.spare, self.undoable):
             each.discard(name)
         return self.get(name, RECORDS)

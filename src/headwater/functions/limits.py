@@ -9,7 +9,7 @@ from datetime import timedelta
 from headwater.agent.call_inputs import digest_of
 from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
-from headwater.functions.replay import GRANTED, Replay
+from headwater.functions.replay import GRANTED, PARALLEL, Replay
 from headwater.threads import current_caller
 
 _without_permit: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
@@ -17,14 +17,21 @@ _without_permit: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_bloc
 
 
 class LimitBlock:
-    """Its note says that it has ended, with all its calls recorded."""
+    """Its note is True once it has ended, and False if it needs a permit after all."""
 
     def __init__(self, replay: Replay, name: str) -> None:
         self._replay, self._records = replay, replay.records
         self.name, self.is_open = name, True
-        self.is_replayed = bool(replay.journal.get(name))
+        awaits_cancelled = replay.is_cleaning and not replay.was_cancelled
+        self.is_replayed = awaits_cancelled if (note := replay.journal.get(name)) is None else note
         if self.is_replayed:
             _without_permit.set((*_open_blocks(), self))
+        elif replay.has_noted_order(name, GRANTED):
+            replay.branches.queued.add(self)
+
+    def end_wait(self) -> None:
+        """The task has its permit, or was interrupted."""
+        self._replay.branches.queued.discard(self)
 
     async def begin(self) -> None:
         """Parallel tasks enter their blocks in the order in which they first got their permits."""
@@ -34,7 +41,7 @@ class LimitBlock:
         """The task has left the block."""
         replay, self.is_open = self._replay, False
         if replay.halt is None and replay.records > self._records:
-            replay.journal.put(self.name, True, is_urgent=False)
+            replay.journal.put(self.name, True)
 
 
 def limit_block(replay: Replay, *limit: str) -> LimitBlock | None:
@@ -45,11 +52,13 @@ def limit_block(replay: Replay, *limit: str) -> LimitBlock | None:
     if not (caller is replay.main or (replay.is_async and isinstance(caller, asyncio.Task))):
         return None
     replay.note_caller()
+    if replay.journal.get(PARALLEL) is True:
+        return None
     return LimitBlock(replay, replay.journal.numbered(f"limit {digest_of(*limit)}"))
 
 
 async def require_permits(replay: Replay) -> None:
-    """Before a new call, which a deploy may have put into a block that had ended."""
+    """Before a new call in a block without a permit, as after a deploy or in a clean-up."""
     if blocks := _open_blocks():
         for each in blocks:
             replay.journal.put(each.name, False)

@@ -7,6 +7,7 @@ share one implementation.
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 import time
 from collections.abc import Callable, Coroutine
@@ -33,7 +34,8 @@ MOST_RECORDS = 10_000
 CANCELLED, BARRED, GRANTED = "cancelled", "barred", "granted"
 """What continues a task besides a result: `Cancelled`, a sibling's failure, or a limit's permit."""
 PARALLEL = "parallel"
-"""The note of a turn in which other tasks than the function's own have used the context."""
+"""The note of a turn in which other tasks than the function's own have used the context. It is
+`GRANTED` if their permits have a noted order, and True in a turn that began without one."""
 _MOST_NAMED = 5
 
 cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=None)
@@ -108,7 +110,7 @@ class Replay:
         """The turn is parallel from the first operation of another task on."""
         if current_caller() is not self.main:
             self.branches.is_parallel = True
-            self.journal.put(PARALLEL, True)
+            self.journal.put(PARALLEL, self.journal.get(PARALLEL) or GRANTED)
 
     def note_progress(self) -> None:
         """A call is recorded. One that replaces an unused call may do so in every attempt."""
@@ -156,6 +158,8 @@ class Replay:
         self.check()
         if skipped := sorted(set(self.journal.unreached).union(*more)):
             names = ", ".join(skipped[:_MOST_NAMED]) + ", ..." * (len(skipped) > _MOST_NAMED)
+            if _stem(what) != what and _stem(what) in map(_stem, skipped):
+                names += " (the arguments differ, or the fields of their classes)"
             text = (
                 f"the function has diverged at {site.where}: it came to {what}, and skipped the "
                 f"recorded {names}. Roll back the deploy, and use ctx.since() or key=. Without a "
@@ -213,7 +217,9 @@ class Replay:
 
         def missing() -> int:
             rounds = (entries.call_of(each).round for each in unreached.values() if each)
-            return 0 if self.was_cancelled else sum(n < entries.rounds.current for n in rounds)
+            if self.was_cancelled:
+                return 0
+            return sum(n < entries.rounds.current for n in rounds) + len(self.journal.unanswered)
 
         await self.in_noted_order(name, CANCELLED, missing)
         self.was_cancelled = True
@@ -236,6 +242,10 @@ class Replay:
             return await in_thread(call) if self.is_async else call()
         except Exception as error:  # noqa: BLE001 - the step raises it
             self.stop(error)
+
+
+def _stem(name: str) -> str:
+    return re.sub(r"[0-9a-f]{8}\.\d+$", "", name)
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:

@@ -7,9 +7,11 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from headwater.agent.call_errors import causes_of
+from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
@@ -23,8 +25,6 @@ _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
 
 _AHEAD = "undone ahead"
 """The note of a clean-up that has not waited for an overdue call."""
-_STRAY = "stray "
-"""Begins the note of a block whose task outlives the turn, as while it waits for a permit."""
 
 _Undos = dict[int, PlannedCall]
 """By the order of their registration."""
@@ -45,6 +45,13 @@ class SagaScope:
     def is_aborted(self) -> bool:
         """Whether it has failed, or a block around it."""
         return self.has_failed or (self.outer is not None and self.outer.is_aborted())
+
+
+def _undecided(scope: SagaScope | None) -> SagaScope | None:
+    """The nearest block that has not completed. A task may outlive the one that started it."""
+    while scope is not None and not (scope.is_open or scope.has_failed):
+        scope = scope.outer
+    return scope
 
 
 _scope: ContextVar[SagaScope | None] = ContextVar("headwater_saga", default=None)
@@ -99,19 +106,25 @@ class TurnSagas:
         _previous.set(call if scope is not None else None)
         with self._replay.branches.busy():
             if self._calls.is_overdue(call):
-                await self._undo_ahead()
+                await self._undo_ahead(call)
             return await self._calls.run(call, is_barred, scope is not None)
 
-    async def _undo_ahead(self) -> None:
-        """One supplier's outage must not hold up the refunds of the others."""
-        replay = self._replay
+    async def _undo_ahead(self, overdue: PlannedCall) -> None:
+        """One supplier's outage must not hold up the refunds of the others. They precede only every
+        second attempt at the call, since one of them may fail until that call is undone.
+        """
+        replay, journal = self._replay, self._replay.journal
+        journal.reach(overdue.name)
         async with self._ahead:
             await replay.branches.drain()
-            replay.journal.put(_AHEAD, True)
+            replay.check()
+            journal.put(_AHEAD, True)
+            journal.put(overdue.name, (tries := journal.get(overdue.name)) + 1)
+            await replay.blocking(partial(replay.writer.write, journal.write, EVENTUAL))
             doomed = filter(self._is_late, self._open.values())
             undos = self.owed | {n: call for each in doomed for n, call in each.undos.items()}
             self._reach(undos)
-            for number in sorted(undos, reverse=True):
+            for number in () if tries % 2 else sorted(undos, reverse=True):
                 replay.check()
                 await self._calls.run(undos[number], bool, in_saga=False)
 
@@ -130,7 +143,6 @@ class TurnSagas:
             self.last = []
         is_clean_up = self._replay.is_clean_up(site)
         _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
-        scope.has_failed = bool(self._replay.journal.get(_STRAY + name))
         self._open[name] = scope
         return scope
 
@@ -140,8 +152,7 @@ class TurnSagas:
 
     def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
         """Add an undo call. If it began before a restore or deploy, the saga must not continue."""
-        while scope and not (scope.is_open or scope.has_failed or call.site.in_main):
-            scope = scope.outer  # a task has outlived its block
+        scope = scope if call.site.in_main else _undecided(scope)
         if scope is None or not (scope.is_open or scope.has_failed):
             raise ConfigError("saga.undo() belongs inside the block of `with ctx.saga() as saga`")
         if not self._replay.is_cleaning:
@@ -185,9 +196,9 @@ class TurnSagas:
             await replay.cancel(scope.name)
 
     def _hand_over(self, scope: SagaScope) -> None:
-        if scope.outer is not None:
-            (scope.outer.undos if scope.outer.is_open else self.owed).update(scope.undos)
-        elif current_caller() is self._replay.main:
+        if (outer := _undecided(scope.outer)) is not None:
+            (outer.undos if outer.is_open else self.owed).update(scope.undos)
+        elif scope.outer is None and current_caller() is self._replay.main:
             self.last.append(scope)
 
     def ends_turn(self, error: BaseException) -> bool:
@@ -202,13 +213,20 @@ class TurnSagas:
                 self.owed |= scope.undos
         await self._undo(self.owed)
         while self._open and self._replay.halt is None:
-            for name, scope in self._open.items():
-                self._replay.journal.put(_STRAY + name, True)
-                scope.has_failed, scope.is_open = True, False
-                self.owed |= scope.undos
-                scope.undos.clear()
-            self._open.clear()
+            self._end_open_blocks()
             await self._undo(self.owed)
+
+    def _end_open_blocks(self) -> None:
+        """Their tasks outlive the turn, as while they wait for a permit."""
+        while self._open:
+            name, scope = self._open.popitem()
+            if not self._replay.journal.get(name):  # else an earlier run has completed it
+                scope.has_failed = True
+                self.owed |= scope.undos
+            elif scope.outer is not None:
+                self._hand_over(scope)
+            scope.is_open = False
+            scope.undos.clear()
 
     def _reach(self, undos: _Undos) -> None:
         """These are certain to follow, so a new call before them is no divergence."""

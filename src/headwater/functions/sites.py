@@ -6,10 +6,14 @@ from __future__ import annotations
 
 import ast
 import linecache
+import re
 from functools import cache
 from types import FrameType
 from typing import Any, NamedTuple
 
+UNDO_AHEAD, HANDLER_AHEAD = "an undo", "a handler"
+"""For `runs_in`: the lines before a clean-up that undoes them, and before one that may."""
+_CONTEXTS = frozenset({"ctx", "context"})
 _LIBRARIES = ("asyncio.", "headwater.")
 _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 
@@ -17,14 +21,15 @@ _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
     ``branch`` numbers the tasks by their first use of the context; the function's own has 0.
-    :func:`precedes_undo` is looked up for idempotent calls alone.
+    What it precedes is looked up for idempotent calls alone.
     """
 
     where: str
     branch: int = 0
     in_handler: bool = False
     in_finally: bool = False
-    precedes_undo: bool | None = False
+    precedes_undo: bool = False
+    precedes_handler: bool = False
 
     @property
     def in_main(self) -> bool:
@@ -44,13 +49,6 @@ def runs_in(frame: FrameType | None, clause: str) -> bool:
             return True
         frame = frame.f_back
     return False
-
-
-def precedes_undo(frame: FrameType) -> bool | None:
-    """Whether the code may come to a ``saga.undo`` before its next call or wait, or to a ``try``
-    that makes a call after a cancellation. None without a source.
-    """
-    return runs_in(frame, "before undo") if clauses_of(frame.f_code.co_filename) else None
 
 
 def awaits_in(task: Any, clause: str) -> bool:
@@ -89,7 +87,7 @@ def clauses_of(file: str) -> dict[str, list[range]]:
     try:
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                _add_before_undo(node.body, found.setdefault("before undo", []), is_ahead=False)
+                _look_ahead(node.body, set(), found)
             for clause, block in _clauses_in(node):
                 found[clause] += [range(block[0].lineno, block[-1].end_lineno + 1)] if block else []
     except SyntaxError:
@@ -105,16 +103,28 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
     return [("exit", [node])] if isinstance(node, ast.Return | ast.Raise) else []
 
 
-def _add_before_undo(block: list[Any], lines: list[range], *, is_ahead: bool) -> bool:
-    """An undo ``is_ahead`` of the block's end. Returns whether one is ahead of its start."""
+def _look_ahead(block: list[Any], ahead: set[str], found: dict[str, list[range]]) -> set[str]:
+    """Add the lines that come to a clean-up before another call or wait. ``ahead`` describes what
+    follows the block: `UNDO_AHEAD`, or `HANDLER_AHEAD` with the variables that the handler uses.
+    Returns the same for the block's start.
+    """
     for node in reversed(block):
-        starts = [_add_before_undo(each, lines, is_ahead=is_ahead) for each in _branches_of(node)]
+        ahead = set().union(*(_look_ahead(each, ahead, found) for each in _branches_of(node)))
         head = [each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr)]
-        methods = _methods_in(head)
-        if (is_ahead := any(starts) or "undo" in methods) and head:
-            lines.append(range(node.lineno, max(each.end_lineno or 0 for each in head) + 1))
-        is_ahead = (is_ahead and not methods & _OPERATIONS) or _cleans_up(node)
-    return is_ahead
+        calls = _all(ast.Call, head)
+        if "undo" in map(_method_of, calls):
+            ahead.add(UNDO_AHEAD)
+        if ahead and calls:
+            lines = range(node.lineno, max(each.end_lineno or 0 for each in head) + 1)
+            results = {e.id for e in _all(ast.Name, head) if isinstance(e.ctx, ast.Store)}
+            is_for_effect = isinstance(node, ast.Expr) and _method_of(calls[0]) == "run"
+            is_undone = is_for_effect or ahead & {UNDO_AHEAD, *results}
+            found.setdefault(UNDO_AHEAD if is_undone else HANDLER_AHEAD, []).append(lines)
+        if any(map(_is_operation, calls)):
+            ahead = set()
+        if any(map(_is_operation, _all(ast.Call, clean_up := _clean_up_of(node)))):
+            ahead |= {HANDLER_AHEAD, *(each.id for each in _all(ast.Name, clean_up))}
+    return ahead
 
 
 def _branches_of(node: Any) -> list[list[Any]]:
@@ -130,16 +140,25 @@ def _branches_of(node: Any) -> list[list[Any]]:
     return [[], *(each.body for each in getattr(node, "cases", ()))]
 
 
-def _cleans_up(node: Any) -> bool:
-    if not isinstance(node, ast.Try | ast.TryStar):
-        return False
-    caught = (
-        (each, ast.unparse(each.type) if each.type else "Cancelled") for each in node.handlers
-    )
-    handlers = [each for each, names in caught if "Cancelled" in names or "BaseException" in names]
-    return "run" in _methods_in([*handlers, *node.finalbody])
+def _clean_up_of(node: Any) -> list[Any]:
+    """The clauses of a ``try`` that run after a cancellation."""
+    handlers = [
+        each
+        for each in getattr(node, "handlers", ())
+        if each.type is None or re.search("Cancelled|BaseException", ast.unparse(each.type))
+    ]
+    return [*handlers, *getattr(node, "finalbody", ())]
 
 
-def _methods_in(nodes: list[Any]) -> set[str]:
-    calls = (each for node in nodes for each in ast.walk(node) if isinstance(each, ast.Call))
-    return {each.func.attr for each in calls if isinstance(each.func, ast.Attribute)}
+def _is_operation(call: ast.Call) -> bool:
+    """Whether it makes a call or waits, as a helper that gets the context probably does."""
+    method, given = _method_of(call), (getattr(each, "id", "") for each in call.args)
+    return method in _OPERATIONS or (method != "undo" and not _CONTEXTS.isdisjoint(given))
+
+
+def _method_of(call: ast.Call) -> str:
+    return getattr(call.func, "attr", "")
+
+
+def _all(cls: type[ast.AST], nodes: list[Any]) -> list[Any]:
+    return [each for node in nodes for each in ast.walk(node) if isinstance(each, cls)]

@@ -24,6 +24,7 @@ from typing import Any
 
 from headwater.state.model import Document
 from headwater.state.runtime import NEXT, runtime_of
+from headwater.state.values import copy_value
 
 JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
@@ -67,6 +68,16 @@ def note_rewound(document: Document, later: Iterable[str], undone: int = -1) -> 
         journal.pop(DETOUR, None)
     if undone > journal.get(UNDONE, -1):
         journal[UNDONE] = undone
+
+
+def keep_task(document: Document, later: Any, depth: int = 3) -> None:
+    """The later calls had the converted task as an argument, so a rewound function needs the same.
+    ``later`` is that entry, or the map that contains it at this ``depth`` of a document.
+    """
+    for name in (_FIELD, JOURNAL, TASK)[depth:]:
+        later = later and later.get(name)
+    if later:
+        document[_FIELD].setdefault(JOURNAL, {}).setdefault(TASK, copy_value(later))
 
 
 def keep_outcome(document: Document) -> None:

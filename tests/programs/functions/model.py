@@ -160,7 +160,8 @@ class Course:
             return set()
         self.proceed(task)
         answer = account.last(site)
-        if raised := self.interruption(task):
+        is_recorded = task.is_cut and site in account.rewound and self.either()
+        if not is_recorded and (raised := self.interruption(task)):
             if site in self.order.keys() - self.ahead:  # only a saga has to learn its outcome
                 require(call.how == IDEMPOTENT and task.saga is None, f"it does not make {site}")
                 self.post(site, task.past)

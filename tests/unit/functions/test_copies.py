@@ -17,6 +17,10 @@ class Line(pydantic.BaseModel):
     amount: Decimal
 
 
+class TaxedLine(Line):
+    tax: int
+
+
 @dataclass
 class Order:
     lines: list[Line]
@@ -56,6 +60,8 @@ def test_json_is_converted_once_for_all_replays_and_turns():
         (Order | Line | None, {"amount": 1}, Line(amount=1)),
         (list[Line], [{"amount": 1}], [Line(amount=1)]),
         (Line | dict, {"amount": 1}, {"amount": 1}),
+        (list[str | Line], ["a", {"amount": 1}], ["a", Line(amount=1)]),
+        (Line | TaxedLine, {"amount": 1, "tax": 2}, TaxedLine(amount=1, tax=2)),
         (Line, None, None),
         (int, "1", "1"),
     ],
@@ -68,6 +74,38 @@ def test_a_task_is_converted_only_if_its_annotation_requires_a_class(annotation,
     with Harness(echo) as h:
         h.start("e", kind=echo, task=task)
         assert h.result("e") == repr(expected)
+
+
+def test_a_restore_and_a_fork_keep_the_task_that_their_later_calls_had(shop):
+    @headwater.function
+    def order(ctx, task: Order):
+        ctx.run(shop.book, task.reference, idempotent=True)
+        ctx.sleep("1h")
+
+    with Harness(order) as h:
+        h.start("o", kind=order, task=ORDER)
+        h.stop("o")
+        h.hw.fork("o", 1, "copy", later_effects=True)
+        h.hw.restore("o", 1)
+        for name in ("o", "copy"):
+            h.start(name, kind=order)
+            assert (h.status(name), len(set(shop.log))) == ("waiting", 1)
+
+
+def test_a_turn_that_began_with_json_keeps_it(shop):
+    def version(annotation):
+        @headwater.function
+        def order(ctx, task: annotation):
+            ctx.run(shop.book, task)
+            ctx.sleep("1h")
+
+        return order
+
+    with Harness(old := version(dict)) as h:
+        h.start("o", kind=old, task=ORDER)
+        h.deploy(version(Order))
+        h.advance("1h")
+        assert (h.status("o"), len(shop.log)) == ("done", 1)
 
 
 def test_json_that_does_not_fit_is_refused_by_its_field_and_not_quoted():

@@ -275,16 +275,113 @@ def test_a_handler_refunds_a_booking_without_a_reply(function, shop):
         assert (h.status("t"), shop.log) == ("cancelled", ["book b", "refund b"])
 
 
-def test_a_model_that_stays_down_before_a_booking_does_not_keep_its_agent_from_ending(shop):
+def before_a_booking(ctx, shop):
+    with ctx.saga() as saga:
+        plan = ctx.run(raises, "a prompt", idempotent=True)
+        ctx.run(shop.book, plan)
+        saga.undo(shop.refund, plan)
+
+
+def before_a_helper(ctx, shop):
+    with ctx.saga() as saga:
+        plan = ctx.run(raises, "a prompt", idempotent=True)
+        before_a_booking(ctx, shop)
+        saga.undo(shop.refund, plan)
+
+
+def before_a_clean_up(ctx, shop):
+    plan = ctx.run(raises, "a prompt", idempotent=True)
+    try:
+        ctx.ask("approval", plan)
+    finally:
+        ctx.run(shop.refund, "lock")
+
+
+def before_its_undo(ctx, shop):
+    with ctx.saga() as saga:
+        saga.undo(shop.refund, ctx.run(raises, "a booking", idempotent=True))
+
+
+@pytest.mark.parametrize(
+    ("body", "within"),
+    [
+        (before_a_booking, "1m"),
+        (before_a_helper, "1m"),
+        (before_a_clean_up, "1m"),
+        pytest.param(before_its_undo, "25h", marks=pytest.mark.long),
+    ],
+)
+def test_a_call_that_never_returns_does_not_keep_its_agent_from_ending(shop, body, within):
     @headwater.function
     def trip(ctx):
-        with ctx.saga() as saga:
-            plan = ctx.run(raises, "a prompt", idempotent=True)
-            ctx.run(shop.book, plan)
-            saga.undo(shop.refund, plan)
+        body(ctx, shop)
 
     with Harness(trip, retry=True) as h:
         h.start("t", kind=trip)
         h.cancel("t")
-        h.advance("1m")
+        h.advance(within)
         assert h.status("t") == "cancelled"
+        with pytest.raises(headwater.AgentCancelled, match="not known whether raises~"):
+            h.result("t")
+
+
+def test_an_undo_that_depends_on_an_unanswered_call_does_not_block_it(function, shop):
+    def refund_last():
+        assert "refund b" in shop.log
+        shop.refund("a")
+
+    @function
+    async def trip(ctx, task):
+        async with ctx.saga() as saga:
+            await ctx.run(shop.book, "a")
+            saga.undo(refund_last, idempotent=True)
+            await on_the_next_line(ctx, saga, *without_replies(shop))
+
+    shop.is_down = {"replies"}
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        h.advance("5m")
+        shop.is_down.clear()
+        h.advance("5m")
+        assert (h.status("t"), shop.log) == ("cancelled", UNDONE)
+
+
+def test_a_deploy_cannot_replace_a_booking_whose_reply_was_lost(shop):
+    def book(item):
+        shop.book(item)
+        raise TimeoutError
+
+    def version(item):
+        @headwater.function
+        def trip(ctx):
+            with ctx.saga() as saga:
+                ctx.run(book, item, idempotent=True)
+                saga.undo(shop.refund, item)
+
+        return trip
+
+    with Harness(old := version("a"), retry=True) as h:
+        h.start("t", kind=old)
+        h.deploy(version("b"))
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("paused", ["book a"])
+        assert "the arguments differ" in str(h.errors[-1])
+
+
+def test_a_replay_that_ends_before_a_task_does_not_undo_its_completed_saga(shop):
+    @headwater.function
+    async def trip(ctx):
+        async def book(delay_s):
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "a")
+                await asyncio.sleep(delay_s)
+
+        tasks.append(asyncio.create_task(book(60 if tasks else 0)))
+        await ctx.sleep("1h")
+
+    tasks = []
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        h.advance("1h")
+        assert (h.status("t"), shop.log) == ("done", ["book a"])

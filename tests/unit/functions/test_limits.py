@@ -1,4 +1,5 @@
 import asyncio
+from contextlib import ExitStack
 
 import headwater
 from headwater import Limit
@@ -85,3 +86,70 @@ def test_a_saga_is_undone_if_its_turn_ends_while_it_waits_for_a_permit(shop):
         assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
 
     crash_at_every_point(scenario, trip)
+
+
+def test_a_retry_takes_no_permit_for_its_idempotent_calls():
+    errors = [TimeoutError]
+
+    def ask_model(began, number):
+        if number == 3 and errors:
+            raise errors.pop()
+        return minutes_since(began)
+
+    @headwater.function
+    def loop(ctx):
+        began = ctx.now()
+        for number in range(4):
+            with LIMIT:
+                minutes = ctx.run(ask_model, began, number, idempotent=True)
+        return minutes
+
+    with Harness(loop, retry=True) as h:
+        h.start("p", kind=loop)
+        assert h.hw.result("p") == 4
+
+
+def test_a_clean_up_takes_permits_only_for_its_calls():
+    minutes = []
+
+    @headwater.function
+    def pay(ctx):
+        began = ctx.now()
+        try:
+            with LIMIT:
+                ctx.sleep("1d")
+        except headwater.Cancelled:
+            minutes.append(ctx.run(minutes_since, began))
+            with LIMIT:
+                minutes.append(ctx.run(minutes_since, began))
+
+    with Harness(pay) as h:
+        h.start("p", kind=pay)
+        h.cancel("p")
+    assert minutes == [0, 1]
+
+
+def test_a_replay_that_waits_long_for_a_permit_has_not_diverged(shop):
+    lock, others = Limit("shop", concurrency=1), ExitStack()
+
+    @headwater.function
+    async def trip(ctx):
+        async def pay():
+            async with lock:
+                await ctx.run(shop.book, "a", check=shop.find_booking)
+
+        async def search():
+            while shop.is_down:
+                await ctx.run(asyncio.sleep, 0.001, idempotent=True)
+            asyncio.get_running_loop().call_later(0.3, others.close)
+            await ctx.run(shop.book, "b")
+
+        await asyncio.gather(pay(), search())
+
+    shop.is_down = {"book a"}
+    with Harness(trip, retry=True, effects_wait="10ms") as h:
+        h.start("t", kind=trip)
+        shop.is_down.clear()
+        others.enter_context(lock.using(h.hw))
+        h.advance("1s")
+        assert (h.status("t"), [type(each) for each in h.errors]) == ("done", [ConnectionError])
