@@ -43,12 +43,20 @@ def test_a_function_keeps_its_accounts(first):
         pytest.param(1_202_408, id="one task gets Cancelled before another raises its refusal"),
         pytest.param(1_312_495, id="a handler comes to the number of a skipped wait"),
         pytest.param(1_402_433, id="a parent cancels its child during the child's back-off"),
+        pytest.param(1_714_291, id="a handler draws a value after a restore"),
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
     case = draw_function(seed)
     errors = tuple(each for each in case.errors if each.times < OUTAGE)
     case = replace(case, program=replace(case.program, permits=0), errors=errors)
+    assert run(case)[0] is None, report(case)
+
+
+def test_a_task_group_does_not_interrupt_an_overdue_booking():
+    tasks = (Call("pay1", how="idempotent"),), (Call("pay2", refusals=1),)
+    function = Function((Saga((Parallel(tasks, by="group"),)),), is_async=True)
+    case = Case(function, (Error("pay1", True, OUTAGE),), script=(language.Act("cancel"),))
     assert run(case)[0] is None, report(case)
 
 

@@ -40,8 +40,10 @@ from headwater.fleet.records import (
     RecoveryResult,
     RouteStatus,
 )
+from headwater.node.agent_slot import back_off_s
 from headwater.node.hosted import kind_of
 from tests.programs.drawing import draw
+from tests.programs.functions.drawing import OUTAGE
 from tests.programs.judging import CLEAN_UP, KEEP_DAYS, Judge
 from tests.programs.language import IDEMPOTENT, QUERY
 from tests.simulation import family, fleet, kernel, services
@@ -224,6 +226,8 @@ class NodeStage:
     def __init__(self, world, case):
         self.world, self.sim = world, world.sim
         self._has_desk = "Consult(" in repr(case)
+        has_outage = any(each.times >= OUTAGE for each in case.errors)
+        self._patience_s = PATIENCE_S + back_off_s(OUTAGE) * has_outage
         self._kills, self._calls = case.kills, count()
         self._replies: dict[str, str] = {}
         self._escalations: list[Escalation] = []
@@ -252,9 +256,10 @@ class NodeStage:
 
     def let_run(self):
         """Longer while nothing happens, so that the judge's rounds outlast a recovery."""
-        if (idle_s := self.sim.now - self.active_s) > PATIENCE_S:
+        if (idle_s := self.sim.now - self.active_s) > self._patience_s:
             raise BrokenPromise(f"nothing has happened for {idle_s:.0f} s")
-        self.pass_time(min(1.0, self.sim.rng.uniform(0.05, 0.4) + idle_s / 10))
+        longest_s = 1.0 if self._patience_s == PATIENCE_S else 10.0
+        self.pass_time(min(longest_s, self.sim.rng.uniform(0.05, 0.4) + idle_s * longest_s / 10))
 
     # The operator.
 

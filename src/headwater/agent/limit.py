@@ -28,25 +28,23 @@ _MOST = 2**31
 _CHECK_S = 0.05
 
 
-class RecordedBlock(Protocol):
-    """A block in a function's turn. If it ``is_replayed``, it needs no permit."""
+class BlockOfTurn(Protocol):
+    """A block in a function's turn, which decides itself when to take its permit."""
 
-    is_replayed: bool
+    def enter(self) -> None:
+        """For ``with``."""
 
-    def end_wait(self) -> None:
-        """After the wait for a permit, however it has ended."""
+    async def enter_async(self) -> None:
+        """For ``async with``."""
 
-    async def begin(self) -> None:
-        """After the permit, in an async function."""
-
-    def end(self) -> None:
-        """Before the permit is returned."""
+    def leave(self, error: BaseException | None) -> None:
+        """For the end of both."""
 
 
-record_block: ContextVar[Callable[[str, str], RecordedBlock | None]] = ContextVar(
-    "headwater_limits", default=lambda *_: None
+block_of_turn: ContextVar[Callable[[Limit], BlockOfTurn | None]] = ContextVar(
+    "headwater_limits", default=lambda _: None
 )
-"""A function sets this. It gets the name and the key of a limit whose block is about to begin."""
+"""Each run of a function sets this."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -54,11 +52,7 @@ class _OpenBlock:
     caller: Caller
     store: PermitStore
     ticket: Ticket
-    record: RecordedBlock | None
-
-    @property
-    def is_replayed(self) -> bool:
-        return self.record is not None and self.record.is_replayed
+    of_turn: BlockOfTurn | None
 
 
 class Limit:
@@ -83,6 +77,7 @@ class Limit:
         self._allowance = Allowance(most) if rate is None else Allowance(most, *_as_rate(rate))
         self._address = limit_address(self.name)
         self._client: Any = None
+        self._is_direct = False
         self._open: list[_OpenBlock] = []
 
     def key(self, key: IdLike | int) -> Self:
@@ -104,6 +99,12 @@ class Limit:
         made._client = client
         return made
 
+    def _direct(self) -> Self:
+        """A copy that takes its permit at once, also in a function."""
+        made = self._copy()
+        made._is_direct = True
+        return made
+
     def _copy(self) -> Self:
         made = copy.copy(self)
         made._open = []
@@ -113,28 +114,29 @@ class Limit:
         granted = AgentWait(f"a permit of limit {self.name!r}")
         block = self._new_block(granted.set)
         block.store.check_may_block()
+        if block.of_turn is not None:
+            block.of_turn.enter()
+            self._open.append(block)
+            return
         with self._entering(block):
-            if block.ticket.is_waiting and not block.is_replayed:
+            if block.ticket.is_waiting:
                 granted.wait()
 
     async def __aenter__(self) -> None:
         granted = AgentWait(f"a permit of limit {self.name!r}")
         block = self._new_block(granted.set)
+        if block.of_turn is not None:
+            await block.of_turn.enter_async()
+            self._open.append(block)
+            return
         with self._entering(block):
-            if block.ticket.is_waiting and not block.is_replayed:
+            if block.ticket.is_waiting:
                 await granted.wait_async()
-        if block.record is not None:
-            try:
-                await block.record.begin()
-            except BaseException:
-                self.__exit__(None, None, None)
-                raise
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         block = self._take_block()
-        if block.record is not None:
-            block.record.end()
-        if block.is_replayed:
+        if block.of_turn is not None:
+            block.of_turn.leave(error)
             return
         try:
             now_ms = block.store.now_ms()
@@ -167,17 +169,13 @@ class Limit:
         else:
             context = session._context
         ticket = Ticket(self._address, self._allowance, notify, session)
-        record = record_block.get()(self.name, self._address.key)
-        return _OpenBlock(current_caller(), context.permits, ticket, record)
+        of_turn = None if self._is_direct else block_of_turn.get()(self)
+        return _OpenBlock(current_caller(), context.permits, ticket, of_turn)
 
     @contextmanager
     def _entering(self, block: _OpenBlock) -> Iterator[None]:
         """Ask for a permit, for which the body waits."""
         store, ticket = block.store, block.ticket
-        if block.is_replayed:
-            yield
-            self._open.append(block)
-            return
         try:
             with store.waiting(ticket):
                 store.ask(ticket)
@@ -192,9 +190,6 @@ class Limit:
             with suppress(ValueError):
                 self._open.remove(block)
             raise
-        finally:
-            if block.record is not None:
-                block.record.end_wait()
 
     def _take_block(self) -> _OpenBlock:
         """The caller's innermost block. A generator may be closed by another task or thread than

@@ -45,8 +45,6 @@ class Branches:
     def __init__(self, patience_s: float, *, is_async: bool) -> None:
         self.is_parallel, self._is_async = False, is_async
         self.running: set[asyncio.Task[Any]] = set()
-        self.queued: set[object] = set()
-        """The blocks of limits that an earlier run had entered, and that wait for a permit again."""
         self._busy: dict[object, _BusyTask] = {}
         self._patience_s = patience_s
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
@@ -64,6 +62,8 @@ class Branches:
 
     async def complete(self, work: Coroutine[Any, Any, T]) -> T:
         """Await a call. A failed sibling does not interrupt it."""
+        if not self._is_async:
+            return await work
         self.running.add(task := asyncio.create_task(work))
         task.add_done_callback(self.running.discard)
         return await _uninterrupted(task)
@@ -153,7 +153,7 @@ class Branches:
         """A task may wait for something else before its call, such as a permit."""
         before, polls, deadline_s = 0, 0, 0.0
         while left := missing():
-            if left != before or self.queued:
+            if left != before:
                 before, polls, deadline_s = left, 0, time.monotonic() + self._patience_s
             others = asyncio.all_tasks() - self._idle - {asyncio.current_task()}
             if polls >= _FEWEST_POLLS and (not others or time.monotonic() > deadline_s):

@@ -35,7 +35,7 @@ from headwater.errors import (
     describe,
 )
 from headwater.functions.journal import BOOKS, UNDO, VALUE
-from headwater.functions.limits import require_permits
+from headwater.functions.limits import open_blocks
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
@@ -48,7 +48,7 @@ from headwater.functions.sites import CallSite
 from headwater.node.hosted import HostedAgent
 from headwater.state.draft import StateView
 from headwater.state.ids import IdLike
-from headwater.state.journal import REFUSAL, UNDONE, is_refusal
+from headwater.state.journal import LATER, REFUSAL, UNDONE, is_refusal
 from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
 from headwater.state.ledger_notes import StepCall
 from headwater.state.types import Types, needs_format_3
@@ -214,7 +214,9 @@ class TurnCalls:
                 continue
             await self._admit(call, tries, bool if tries else is_barred)
             replay.give_way()
-            await require_permits(replay)
+            if (blocks := open_blocks()) and not blocks[-1].has_permit:
+                await self._complete(call, blocks[-1].take_permit())
+                continue
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
                 if call.idempotent:
@@ -266,9 +268,11 @@ class TurnCalls:
                 if isinstance(error, Exception) and not isinstance(error, EffectUnknown):
                     ended_at, key = replay.writer.local.now_ms(), self._journal.key(call.name)
                     self.errors.append([key, began_at, ended_at, error_text(error)])
+                for block in open_blocks():
+                    block.error = error
                 replay.note_halt(self._after_error(call, error))
 
-        await (replay.branches.complete(guarded()) if replay.is_async else guarded())
+        await replay.branches.complete(guarded())
         replay.check()
 
     def _after_error(self, call: PlannedCall, error: BaseException) -> BaseException | Suspension:
@@ -314,6 +318,8 @@ class TurnCalls:
             raise EffectUnknown(
                 f"{error}; check= at {call.site.where} can decide it", error.effects
             )
+        if blocks := open_blocks():
+            await blocks[-1].take_permit()
         check = partial(call.check, *call.bound.args, **call.bound.keywords)
         result = await self._invoke(replace(call, bound=check, raises=()), None)
         if result is False or (type(result) is list and not result):
@@ -366,7 +372,10 @@ class TurnCalls:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
         replay, journal = self._replay, self._journal
         replay.records += 1
-        replay.check_handler(name := journal.numbered(f"{VALUE}{what}~{site.branch}"), site)
+        # After a restore, the next numbers belong to the lines that `Cancelled` has skipped.
+        is_apart = LATER in journal.stored and replay.handles_cancelled() and not site.in_finally
+        name = journal.numbered(f"{VALUE}{what}~{site.branch}" + "c" * is_apart)
+        replay.check_handler(name, site)
         journal.reach(name)
         if (found := journal.call(name)) is not None:
             return found.result

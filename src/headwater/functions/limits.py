@@ -1,70 +1,115 @@
-"""The blocks of a ``Limit`` in a function. A replay takes no permit for a block that has ended."""
+"""A ``Limit`` in a function. A replayed block takes its permit at its first new call."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from contextvars import ContextVar
-from datetime import timedelta
 
 from headwater.agent.call_inputs import digest_of
 from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
-from headwater.functions.replay import GRANTED, PARALLEL, Replay
+from headwater.agent.limit import Limit
+from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
 from headwater.threads import current_caller
 
-_without_permit: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
-"""The replayed blocks in which this task runs, or was started."""
+_blocks: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
+
+
+class TurnLimits:
+    """The limits of one run."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay = replay
+        self._without_permit: defaultdict[str, dict[str, LimitBlock]] = defaultdict(dict)
+
+    def block_of(self, limit: Limit) -> LimitBlock | None:
+        """The next block of a limit; None within a call, and in other code than the function's."""
+        replay, caller = self._replay, current_caller()
+        if running_call.get() or current_agent() is not replay.session:
+            return None
+        if not (caller is replay.main or (replay.is_async and isinstance(caller, asyncio.Task))):
+            return None
+        replay.note_caller()
+        if replay.journal.get(PARALLEL) is True:
+            return None
+        stem = f"limit {digest_of(limit.name, limit._address.key)}"
+        return LimitBlock(replay, limit, replay.journal.numbered(stem), self._without_permit[stem])
 
 
 class LimitBlock:
-    """Its note is True once it has ended, and False if it needs a permit after all."""
+    """``without_permit`` has the open blocks of the same limit that lack their permits."""
 
-    def __init__(self, replay: Replay, name: str) -> None:
-        self._replay, self._records = replay, replay.records
-        self.name, self.is_open = name, True
-        awaits_cancelled = replay.is_cleaning and not replay.was_cancelled
-        self.is_replayed = awaits_cancelled if (note := replay.journal.get(name)) is None else note
-        if self.is_replayed:
-            _without_permit.set((*_open_blocks(), self))
-        elif replay.has_noted_order(name, GRANTED):
-            replay.branches.queued.add(self)
+    def __init__(
+        self, replay: Replay, limit: Limit, name: str, without_permit: dict[str, LimitBlock]
+    ) -> None:
+        self._replay, self._limit, self._name = replay, limit._direct(), name
+        self._without_permit, self._outer = without_permit, open_blocks()
+        self._asking = asyncio.Lock()
+        self.is_open, self.has_permit = True, False
+        self.error: BaseException | None = None
+        """What a call in it has raised. That may pause the limit, and never leaves the block."""
 
-    def end_wait(self) -> None:
-        """The task has its permit, or was interrupted."""
-        self._replay.branches.queued.discard(self)
+    def enter(self) -> None:
+        """For ``with``."""
+        if self._replay.is_async:
+            self._limit.__enter__()
+            self.has_permit = True
+        else:
+            at_once(self.enter_async())
 
-    async def begin(self) -> None:
+    async def enter_async(self) -> None:
         """Parallel tasks enter their blocks in the order in which they first got their permits."""
-        await self._replay.in_noted_order(self.name, GRANTED)
+        replay = self._replay
+        _blocks.set((*self._outer, self))
+        if replay.halt is not None:
+            return
+        try:
+            if self._is_replayed():
+                self._without_permit[self._name] = self
+            else:
+                await replay.branches.drain()
+                for each in (*self._without_permit.values(), self):
+                    await each.take_permit()
+            await replay.in_noted_order(self._name, GRANTED)
+        except BaseException:
+            self.leave(None)
+            raise
 
-    def end(self) -> None:
-        """The task has left the block."""
-        replay, self.is_open = self._replay, False
-        if replay.halt is None and replay.records > self._records:
-            replay.journal.put(self.name, True)
+    def _is_replayed(self) -> bool:
+        replay, journal = self._replay, self._replay.journal
+        if current_caller() is replay.main and (journal.unreached or journal.spare):
+            return True
+        awaits_cancelled = replay.is_cleaning and not replay.was_cancelled
+        return awaits_cancelled or replay.has_noted_order(self._name, GRANTED)
+
+    async def take_permit(self) -> None:
+        """After the permits of the blocks around it."""
+        if self._outer:
+            await self._outer[-1].take_permit()
+        async with self._asking:
+            if self.has_permit or not self.is_open:
+                return
+            if self._replay.is_async:
+                await self._limit.__aenter__()
+            else:
+                self._limit.__enter__()
+            self._note_permit()
+
+    def _note_permit(self) -> None:
+        self.has_permit = True
+        self._without_permit.pop(self._name, None)
+        if not self.is_open:  # another task has asked for it
+            self.leave(None)
+
+    def leave(self, error: BaseException | None) -> None:
+        """Return the permit."""
+        self.is_open = False
+        self._without_permit.pop(self._name, None)
+        if self.has_permit:
+            self._limit.__exit__(None, self.error or error, None)
 
 
-def limit_block(replay: Replay, *limit: str) -> LimitBlock | None:
-    """The next block of a limit; None within a call, in other code, or while the run unwinds."""
-    caller = current_caller()
-    if replay.halt is not None or running_call.get() or current_agent() is not replay.session:
-        return None
-    if not (caller is replay.main or (replay.is_async and isinstance(caller, asyncio.Task))):
-        return None
-    replay.note_caller()
-    if replay.journal.get(PARALLEL) is True:
-        return None
-    return LimitBlock(replay, replay.journal.numbered(f"limit {digest_of(*limit)}"))
-
-
-async def require_permits(replay: Replay) -> None:
-    """Before a new call in a block without a permit, as after a deploy or in a clean-up."""
-    if blocks := _open_blocks():
-        for each in blocks:
-            replay.journal.put(each.name, False)
-        await replay.write(replay.journal.write)
-        replay.stop(timedelta(0))
-
-
-def _open_blocks() -> list[LimitBlock]:
-    return [each for each in _without_permit.get() if each.is_open]
+def open_blocks() -> list[LimitBlock]:
+    """The blocks in which this task runs, or was started; the outermost first."""
+    return [each for each in _blocks.get() if each.is_open]

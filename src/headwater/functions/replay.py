@@ -167,12 +167,16 @@ class Replay:
             )
             self.stop(CodeMismatch(text))
 
+    def handles_cancelled(self) -> bool:
+        """Whether the running code is in a clause that `Cancelled` has led to."""
+        error = sys.exception() if self.was_cancelled else None
+        return error is not None and any(isinstance(each, Cancelled) for each in causes_of(error))
+
     def check_handler(self, name: str, site: CallSite) -> None:
         """Waits and values are identified by their order. If `Cancelled` came at a changed call,
         its handler must not take the record of a line that it has skipped.
         """
-        error = sys.exception() if self.was_cancelled and name in self.journal.unreached else None
-        if error is not None and any(isinstance(each, Cancelled) for each in causes_of(error)):
+        if name in self.journal.unreached and self.handles_cancelled():
             entries, value = self.writer.entries(), self.journal.call(name)
             if value is None or entries.call_of(value).round < entries.rounds.current:
                 self.check_reached("its clean-up", site)

@@ -106,7 +106,8 @@ class TurnSagas:
         _previous.set(call if scope is not None else None)
         with self._replay.branches.busy():
             if self._calls.is_overdue(call):
-                await self._undo_ahead(call)
+                self._replay.journal.reach(call.name)
+                await self._replay.branches.complete(self._undo_ahead(call))
             return await self._calls.run(call, is_barred, scope is not None)
 
     async def _undo_ahead(self, overdue: PlannedCall) -> None:
@@ -114,7 +115,6 @@ class TurnSagas:
         second attempt at the call, since one of them may fail until that call is undone.
         """
         replay, journal = self._replay, self._replay.journal
-        journal.reach(overdue.name)
         async with self._ahead:
             await replay.branches.drain()
             replay.check()

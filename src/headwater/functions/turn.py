@@ -14,7 +14,7 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
 from headwater.agent.effect_blocks import running_call
-from headwater.agent.limit import record_block
+from headwater.agent.limit import block_of_turn
 from headwater.agent.steps import DONE, Wait
 from headwater.client import Client
 from headwater.errors import ConfigError, EffectUnknown, HeadwaterError, describe
@@ -23,7 +23,7 @@ from headwater.functions.calls import TurnCalls
 from headwater.functions.children import TurnChildren
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import QUESTIONS, STREAM
-from headwater.functions.limits import limit_block
+from headwater.functions.limits import TurnLimits
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import (
     PARALLEL,
@@ -232,7 +232,7 @@ class FunctionTurn:
     async def _run(self, call: Callable[[], Any]) -> Any:
         replay, outcome = self.replay, None
         running_call.set("")
-        record_block.set(partial(limit_block, replay))
+        block_of_turn.set(TurnLimits(replay).block_of)
         if replay.is_async and self._journal.get(PARALLEL):
             replay.branches.expect_parallel()
         try:

@@ -169,7 +169,7 @@ class Course:
         require(answer, f"it also calls {site}")
         if not answer.receipt:
             return {REFUSED}
-        may_differ = account.may_replan or self.turn in account.redone
+        may_differ = account.may_replan or self.turn in account.redone or is_recorded
         require(answer.request.plan == task.plan or may_differ, f"{site} gets {task.plan}")
         if call.how == QUERY:
             task.plan = answer.receipt if call.feeds else task.plan

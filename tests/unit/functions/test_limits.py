@@ -153,3 +153,49 @@ def test_a_replay_that_waits_long_for_a_permit_has_not_diverged(shop):
         others.enter_context(lock.using(h.hw))
         h.advance("1s")
         assert (h.status("t"), [type(each) for each in h.errors]) == ("done", [ConnectionError])
+
+
+def test_a_block_that_is_retried_keeps_its_place_before_the_waiting_ones():
+    lock, errors = Limit("account", concurrency=1), [TimeoutError]
+
+    async def plus(balance, amount):
+        if amount == 2 and errors:
+            raise errors.pop()
+        return balance + amount
+
+    @headwater.function
+    async def pay(ctx):
+        account = {"balance": 0}
+
+        async def add(amount):
+            async with lock:
+                account["balance"] = await ctx.run(
+                    plus, account["balance"], amount, idempotent=True
+                )
+
+        await asyncio.gather(*map(add, (1, 2, 4)))
+        return account["balance"]
+
+    with Harness(pay, retry=True) as h:
+        h.start("p", kind=pay)
+        assert h.hw.result("p") == 7
+
+
+def test_a_call_that_asks_to_wait_pauses_the_limit_around_it():
+    limit, errors = Limit("model", concurrency=5), [headwater.RetryAfter(120)]
+
+    def ask_model(began):
+        if errors:
+            raise errors.pop()
+        return minutes_since(began)
+
+    @headwater.function
+    def chat(ctx):
+        began = ctx.now()
+        with limit:
+            return ctx.run(ask_model, began, idempotent=True)
+
+    with Harness(chat, retry=True) as h:
+        h.start("first", kind=chat)
+        h.start("second", kind=chat)
+        assert h.hw.result("second") == 2
