@@ -89,8 +89,9 @@ class NodeFailureDetector:
     """Finds processes that have gone silent, and nodes that crashed and restarted.
 
     ``canaries`` are those of the partitions, ``health`` is the detector's own. ``has_work`` says
-    whether a node's process (by node id and incarnation) still has agents that no other node has
-    claimed, ``has_left`` whether a failed client still owns agents. ``table`` has all processes.
+    whether a node's process (by node id and incarnation; None for any) still has agents that no
+    other node has claimed, ``has_left`` whether a failed client still owns agents. ``table`` has
+    all processes.
     """
 
     type = FailureType.NODE_FAILURE
@@ -99,7 +100,7 @@ class NodeFailureDetector:
         self,
         canaries: Mapping[int, Canary],
         health: LocalHealth,
-        has_work: Callable[[str, str], bool],
+        has_work: Callable[[str, str | None], bool],
         threshold: float = THRESHOLD,
         *,
         has_left: Callable[[FailureEvent], bool] = lambda _: True,
@@ -226,7 +227,8 @@ class NodeFailureDetector:
             return None if canary.sent_s >= due_s else process.partition
         key, beat = process.key, process.beat
         self._suspects.discard(key)
-        if beat.mode in LEAVING and not self._has_work(beat.node_id, beat.incarnation.hex()):
+        # It may have drained before it claimed the agents of the node's previous process.
+        if beat.mode in LEAVING and not self._has_work(beat.node_id, None):
             self.forget(key)
         else:
             self.failed[key] = self._finding(process, now_s)

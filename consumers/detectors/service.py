@@ -448,6 +448,6 @@ class DetectionService:
             self._report_all(unseen_nodes(self._routes, seen, self._journal.last, lease_s))
             self._report_all(lost_clients(self._lost_clients.values(), lease_s))
 
-    def _has_work(self, node_id: str, incarnation: str) -> bool:
-        routes = self._routes.on(node_id)
-        return any(r.incarnation.hex() == incarnation and r.status in TO_RUN for r in routes)
+    def _has_work(self, node_id: str, incarnation: str | None) -> bool:
+        routes = (each for each in self._routes.on(node_id) if each.status in TO_RUN)
+        return any(incarnation in (None, each.incarnation.hex()) for each in routes)

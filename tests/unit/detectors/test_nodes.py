@@ -31,12 +31,12 @@ class SimulatedPartition:
         self.now_s = 0.0
         self.canary = Canary(INTERVAL_S, LEASE_S)
         self.health = LocalHealth(INTERVAL_S)
-        self.has_work = True
+        self.has_work, self.without_work = True, set()
         self.table = NodeTable()
         self.failures = NodeFailureDetector(
             {0: self.canary},
             self.health,
-            lambda node, inc: self.has_work,
+            lambda node, inc: self.has_work and inc not in self.without_work,
             has_left=lambda event: self.has_work,
             table=self.table,
         )
@@ -290,6 +290,18 @@ def test_a_drained_node_has_not_failed() -> None:
         world.dead.add("a")
         world.run(3.0)
         assert set(world.failed_at) == expected
+
+
+def test_a_node_that_drains_before_it_claims_its_previous_agents_has_failed():
+    world = SimulatedPartition("a", "b")
+    world.fields["a"] = {"mode": NodeMode.DRAINING}
+    world.run(2.0)
+    world.fields["a"]["incarnation"], world.sequences["a"] = TWO, 0
+    world.without_work = {TWO.hex()}
+    world.run(0.5)
+    world.dead.add("a")
+    world.run(3.0)
+    assert set(world.failed_at) == {"a"}
 
 
 def test_a_client_that_did_not_end_in_order_has_failed() -> None:
