@@ -20,6 +20,7 @@ from headwater.state.journal import (
     RECORDS,
     REPORTS,
     WAITS_AT,
+    begun_calls,
     is_function,
     journal_of,
 )
@@ -74,8 +75,7 @@ class TurnJournal:
         if not is_function(self._session._document):
             _check_unused(entries)
         self.unreached = dict.fromkeys(self.stored.get(RECORDS, ()))
-        notes = self.stored.get(NOTES, {}).items()
-        self.undoable = {name for name, tries in notes if type(tries) is int and tries}
+        self.undoable = begun_calls(self.stored)
         self.unanswered = {
             name: began[0]
             for name in self.undoable

@@ -14,7 +14,7 @@ outcome   in a fork of a function that had returned: its task and its outcome
 task      the digest of a task that came as JSON, and the object that it was converted to
 ========= ============================================================================
 
-A restore rewinds the journal, but not the ledger.
+A restore rewinds the journal, but not the ledger; see also `keep_for_calls`.
 """
 
 from __future__ import annotations
@@ -70,14 +70,20 @@ def note_rewound(document: Document, later: Iterable[str], undone: int = -1) -> 
         journal[UNDONE] = undone
 
 
-def keep_task(document: Document, later: Any, depth: int = 3) -> None:
-    """The later calls had the converted task as an argument, so a rewound function needs the same.
-    ``later`` is that entry, or the map that contains it at this ``depth`` of a document.
+def begun_calls(journal: Mapping[str, Any]) -> set[str]:
+    """The idempotent calls whose note counts their attempts, in place of an intent."""
+    return {name for name, tries in journal.get(NOTES, {}).items() if type(tries) is int and tries}
+
+
+def keep_for_calls(document: Document, later: Document) -> None:
+    """Give a rewound function what belongs to its ``later`` calls: the converted task that was
+    their argument, and the notes that they have begun.
     """
-    for name in (_FIELD, JOURNAL, TASK)[depth:]:
-        later = later and later.get(name)
-    if later:
-        document[_FIELD].setdefault(JOURNAL, {}).setdefault(TASK, copy_value(later))
+    journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
+    if TASK in entries:
+        journal.setdefault(TASK, copy_value(entries[TASK]))
+    for name in sorted(begun_calls(entries)) if later["step"] == document["step"] else ():
+        journal.setdefault(NOTES, {})[name] = 1
 
 
 def keep_outcome(document: Document) -> None:

@@ -607,7 +607,7 @@ def _rewind_turn(document: Document, current: Document, own: LedgerEntries) -> N
     undone = journal.journal_of(current).get(journal.UNDONE, -1)
     later = (each for each in entries.keyless() if (each.step or 0) >= turn)
     journal.note_rewound(document, [e.key for e in later if own.get(e.key) is None], undone)
-    journal.keep_task(document, journal.journal_of(current).get(journal.TASK))
+    journal.keep_for_calls(document, current)
     has_ended = turn < current["step"] or entries.rounds.has_forgotten((own.rounds.current, turn))
     for effect in own.keyless() if has_ended and undone < turn else ():
         if effect.finished and effect.step == turn and entries.get(effect.key) is None:
@@ -619,11 +619,14 @@ def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
     entries = LedgerEntries(document[_FIELD])
     number, known = entries.rounds.current, set(entries._entries)
     is_function = journal.is_function(document)
+    own = {journal.JOURNAL: copy_value(journal.journal_of(document))}
+    later = {"step": document["step"], _FIELD: own}
     for op in (op for patch in patches for op in patch):
         path = list(op[1])
         is_function |= path[:2] == [_FIELD, journal.JOURNAL]
-        if op[0] == SET and path == [_FIELD, journal.JOURNAL, journal.TASK][: len(path)]:
-            journal.keep_task(document, op[2], depth=len(path))
+        if path[:2] in (["step"], [_FIELD, journal.JOURNAL]):
+            with suppress(PatchError):
+                apply_patch(later, [op])
         if path[:2] == [_FIELD, LEDGER]:
             document[_FIELD].setdefault(LEDGER, {})
             with suppress(PatchError):  # it removes an effect that was lost before
@@ -632,6 +635,7 @@ def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
             document[_FIELD][LEDGER] = copy_value(op[2][LEDGER])
     if is_function:
         journal.note_rewound(document, {each.key for each in entries.keyless()} - known)
+        journal.keep_for_calls(document, later)
     entries.enter_round(number)
 
 

@@ -275,6 +275,31 @@ def test_a_handler_refunds_a_booking_without_a_reply(function, shop):
         assert (h.status("t"), shop.log) == ("cancelled", ["book b", "refund b"])
 
 
+@pytest.mark.parametrize("name", ["t", "copy"])
+def test_a_restore_and_a_fork_remember_a_booking_without_a_reply(function, shop, name):
+    @function
+    async def trip(ctx, task):
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "a")
+            if name == "copy" and shop.is_down == {"bug"}:
+                raise KeyError
+            await on_the_next_line(ctx, saga, *without_replies(shop))
+
+    shop.is_down = {"replies"}
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        h.stop("t")
+        shop.is_down = {"bug"}
+        if name == "t":
+            h.hw.restore("t", 2)
+        else:
+            h.hw.fork("t", 2, name, later_effects=True)
+            h.start(name, kind=trip)
+        shop.is_down.clear()
+        h.cancel(name)
+        assert (h.status(name), shop.log) == ("cancelled", UNDONE)
+
+
 def before_a_booking(ctx, shop):
     with ctx.saga() as saga:
         plan = ctx.run(raises, "a prompt", idempotent=True)
