@@ -48,7 +48,7 @@ from headwater.functions.sites import CallSite
 from headwater.node.hosted import HostedAgent
 from headwater.state.draft import StateView
 from headwater.state.ids import IdLike
-from headwater.state.journal import LATER, REFUSAL, UNDONE, is_refusal
+from headwater.state.journal import HAS_LINES, LATER, LINE_OF, REFUSAL, UNDONE, is_refusal
 from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
 from headwater.state.ledger_notes import StepCall
 from headwater.state.types import Types, needs_format_3
@@ -372,9 +372,7 @@ class TurnCalls:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
         replay, journal = self._replay, self._journal
         replay.records += 1
-        # After a restore, the next numbers belong to the lines that `Cancelled` has skipped.
-        is_apart = LATER in journal.stored and replay.handles_cancelled() and not site.in_finally
-        name = journal.numbered(f"{VALUE}{what}~{site.branch}" + "c" * is_apart)
+        name = self._name_of_value(f"{VALUE}{what}~{site.branch}", site)
         replay.check_handler(name, site)
         journal.reach(name)
         if (found := journal.call(name)) is not None:
@@ -383,7 +381,21 @@ class TurnCalls:
             replay.check_reached(f"ctx.{what}()", site)
         replay.check_limit(site)
         journal.edit(self._recording(name, value := draw()))
+        if site.in_finally:
+            journal.put(LINE_OF + name, site.line)
         return value
+
+    def _name_of_value(self, stem: str, site: CallSite) -> str:
+        """After a restore, the next numbers belong to the lines that `Cancelled` has skipped. A
+        ``finally`` block may have run before, and then needs its own values again.
+        """
+        journal = self._journal
+        is_apart = LATER in journal.stored and self._replay.handles_cancelled()
+        if not is_apart or (site.in_finally and not journal.get(HAS_LINES)):
+            return journal.numbered(stem)
+        drawn = (each for each in journal.spare if each.startswith(f"{stem}."))
+        own = [each for each in drawn if journal.get(LINE_OF + each) == site.line]
+        return min(own, key=lambda each: (len(each), each)) if own else journal.numbered(f"{stem}c")
 
     async def _make(self, call: PlannedCall) -> None:
         replay, journal, session = self._replay, self._journal, self._replay.session

@@ -138,18 +138,18 @@ class BaseFunctionContext:
 
     def now(self) -> datetime:
         """The time in UTC at which the turn first came to this line."""
-        now_ms = self._turn.calls.value(self._site(), "now", self._turn.replay.session._now_ms)
+        now_ms = self._value("now", self._turn.replay.session._now_ms)
         return datetime.fromtimestamp(now_ms / 1000, UTC)
 
     def uuid(self) -> UUID:
         """A recorded random UUID, for example for a supplier's idempotency key. Recorded values
         are identified by their order in their task, so a deploy must not remove or move one.
         """
-        return cast("UUID", self._turn.calls.value(self._site(), "uuid", uuid4))
+        return cast("UUID", self._value("uuid", uuid4))
 
     def random(self) -> float:
         """A recorded random number, from 0 to below 1."""
-        return float(self._turn.calls.value(self._site(), "random", random.random))
+        return float(self._value("random", random.random))
 
     def since(self, change: str) -> bool:
         """Whether to run code that a deploy has added: False in a turn that had passed this line
@@ -178,6 +178,10 @@ class BaseFunctionContext:
 
     def _site(self, depth: int = 2) -> CallSite:
         return self._turn.site(sys._getframe(depth))
+
+    def _value(self, what: str, draw: Callable[[], Any]) -> Any:
+        site = self._site(3)._replace(in_finally=runs_in(sys._getframe(2), "finally"))
+        return self._turn.calls.value(site, what, draw)
 
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
         turn, site = self._turn, self._site(3)

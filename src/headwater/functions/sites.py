@@ -32,6 +32,11 @@ class CallSite(NamedTuple):
     precedes_handler: bool = False
 
     @property
+    def line(self) -> str:
+        """Without the file, whose path may differ between nodes."""
+        return self.where.rpartition(":")[2]
+
+    @property
     def in_main(self) -> bool:
         """Whether it runs in the function's own task."""
         return not self.branch

@@ -30,6 +30,8 @@ JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
 TASK = "task"
+LINE_OF, HAS_LINES = "line of ", "has lines"
+"""Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of
@@ -77,13 +79,18 @@ def begun_calls(journal: Mapping[str, Any]) -> set[str]:
 
 def keep_for_calls(document: Document, later: Document) -> None:
     """Give a rewound function what belongs to its ``later`` calls: the converted task that was
-    their argument, and the notes that they have begun.
+    their argument, the notes that they have begun, and the lines of values.
     """
     journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
     if TASK in entries:
         journal.setdefault(TASK, copy_value(entries[TASK]))
-    for name in sorted(begun_calls(entries)) if later["step"] == document["step"] else ():
-        journal.setdefault(NOTES, {})[name] = 1
+    if later["step"] == document["step"]:
+        notes = {k: v for k, v in entries.get(NOTES, {}).items() if k.startswith(LINE_OF)}
+        notes |= dict.fromkeys(sorted(begun_calls(entries)), 1)
+        if LATER in journal and (HAS_LINES in entries.get(NOTES, ()) or LATER not in entries):
+            notes[HAS_LINES] = True
+        if notes:
+            journal.setdefault(NOTES, {}).update(notes)
 
 
 def keep_outcome(document: Document) -> None:

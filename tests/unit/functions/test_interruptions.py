@@ -300,6 +300,30 @@ def test_a_restore_and_a_fork_remember_a_booking_without_a_reply(function, shop,
         assert (h.status(name), shop.log) == ("cancelled", UNDONE)
 
 
+@pytest.mark.parametrize("has_run", [False, True])
+def test_a_finally_block_keeps_its_own_values_after_a_restore(function, shop, has_run):
+    @function
+    async def trip(ctx, task):
+        try:
+            await ctx.receive("go")
+            await ctx.run(shop.book, ctx.uuid())
+            await ctx.sleep("1h")
+        finally:
+            await ctx.run(shop.refund, ctx.uuid())
+        await ctx.sleep("1d")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        waiting = h.hw.get("t").version
+        h.send("t", None, topic="go")
+        h.advance("1h" if has_run else "1s")
+        h.stop("t")
+        h.hw.restore("t", waiting)
+        h.cancel("t")
+    (_, booking), (_, refund) = map(str.split, shop.log)
+    assert booking != refund
+
+
 def before_a_booking(ctx, shop):
     with ctx.saga() as saga:
         plan = ctx.run(raises, "a prompt", idempotent=True)
