@@ -47,6 +47,7 @@ _LONGEST_LEASES = 2.5
 _WORSE = 1.3
 _LEFT_BYTES = 50_000
 _CRASH_KEPT_S = 600.0
+_CHECK_DRAINED_S = 2.0
 _NAMED = 5
 
 ProcessKey = str | bytes
@@ -118,7 +119,9 @@ class NodeFailureDetector:
         self._heap: list[tuple[float, int, MonitoredProcess]] = []
         self._entries = count()
         self._suspects: set[ProcessKey] = set()
-        self._away_s = 0.0
+        self._drained: dict[ProcessKey, MonitoredProcess] = {}
+        """Silent nodes that seem to have left no agent. A route to one may yet be read."""
+        self._away_s = self._drained_due_s = 0.0
         self._crashed: dict[ProcessKey, Crash] = {}
         self.failed: dict[ProcessKey, Finding] = {}
         self.found = 0
@@ -171,6 +174,7 @@ class NodeFailureDetector:
     def forget(self, key: ProcessKey) -> None:
         """Stop monitoring a process."""
         self._processes.pop(key, None)
+        self._drained.pop(key, None)
         self._suspects.discard(key)
         self.failed.pop(key, None)
 
@@ -212,12 +216,21 @@ class NodeFailureDetector:
                 self._suspects.add(process.key)
             else:
                 self._check_later(process, due_s)
+        self._check_drained(now_s)
         wanted = set()
         for key in tuple(self._suspects):
             partition = self._judge(self._processes[key], now_s)
             if partition is not None:
                 wanted.add(partition)
         return wanted
+
+    def _check_drained(self, now_s: float) -> None:
+        if now_s >= self._drained_due_s:
+            self._drained_due_s = now_s + _CHECK_DRAINED_S
+            for key, process in tuple(self._drained.items()):
+                if self._has_work(process.beat.node_id, None):
+                    self._processes[key] = self._drained.pop(key)
+                    self._suspects.add(key)
 
     def _judge(self, process: MonitoredProcess, now_s: float) -> int | None:
         canary, due_s = self._canaries[process.partition], self._due_s(process, now_s)
@@ -230,6 +243,8 @@ class NodeFailureDetector:
         # It may have drained before it claimed the agents of the node's previous process.
         if beat.mode in LEAVING and not self._has_work(beat.node_id, None):
             self.forget(key)
+            if beat.role is ProcessRole.NODE:
+                self._drained[key] = process
         else:
             self.failed[key] = self._finding(process, now_s)
             # The crash was reported before; a later report would count as a new failure.

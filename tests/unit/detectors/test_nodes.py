@@ -304,6 +304,18 @@ def test_a_node_that_drains_before_it_claims_its_previous_agents_has_failed():
     assert set(world.failed_at) == {"a"}
 
 
+def test_a_node_that_died_in_its_drain_has_failed_once_its_route_is_read():
+    world = SimulatedPartition("a", "b")
+    world.has_work, world.fields["a"] = False, {"mode": NodeMode.DRAINING}
+    world.run(2.0)
+    world.dead.add("a")
+    world.run(10.0)
+    assert not world.failed_at
+    world.has_work = True
+    world.run(3.0)
+    assert set(world.failed_at) == {"a"}
+
+
 def test_a_client_that_did_not_end_in_order_has_failed() -> None:
     """The failure names its agents, and ends when others have them, or when the client is back."""
     world = SimulatedPartition("a", "b", "c")
