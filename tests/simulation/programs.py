@@ -40,6 +40,7 @@ from headwater.fleet.records import (
     RecoveryResult,
     RouteStatus,
 )
+from headwater.log.causes import PERSON
 from headwater.node.agent_slot import back_off_s
 from headwater.node.hosted import kind_of
 from tests.programs.drawing import draw
@@ -434,9 +435,11 @@ class NodeJudge(Judge):
 
     def _attend(self, name, status):
         """Between the record that runs a finished agent again and its new route, the status is
-        "stopped", as after a restore. That is no stop, and must end without the operator.
+        "stopped", as after a restore. That is no stop, and must end without the operator. So must
+        the operator's own stop, whose route can outlast the start that follows it.
         """
-        if status == "stopped" and self.hw.locate(name).status is not RouteStatus.STOPPED:
+        route = self.hw.locate(name) if status == "stopped" else None
+        if route and (route.status is not RouteStatus.STOPPED or route.cause == PERSON):
             return True
         return super()._attend(name, status)
 

@@ -88,9 +88,11 @@ class TurnJournal:
             self.spare.add(name)
             if name.startswith(VALUE):
                 if effect.key not in later:  # a later line would get it, such as another payment
-                    self.unreached[name] = None
+                    self.unreached[name] = effect
             elif effect.key in later:
                 self.undoable.add(name)
+            elif name in self.unreached and not is_nested:  # an idempotent call with an undo
+                self.unreached[name] = effect
             if entries.call_of(effect).idempotent or (
                 effect.key in later and DETOUR in self.stored
             ):

@@ -6,7 +6,6 @@ import asyncio
 from collections import defaultdict
 from contextvars import ContextVar
 
-from headwater.agent.call_inputs import digest_of
 from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
@@ -21,7 +20,7 @@ class TurnLimits:
 
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
-        self._without_permit: defaultdict[str, dict[str, LimitBlock]] = defaultdict(dict)
+        self._without_permit: defaultdict[object, dict[str, LimitBlock]] = defaultdict(dict)
 
     def block_of(self, limit: Limit) -> LimitBlock | None:
         """The next block of a limit; None within a call, and in other code than the function's."""
@@ -33,8 +32,8 @@ class TurnLimits:
         replay.note_caller()
         if replay.journal.get(PARALLEL) is True:
             return None
-        stem = f"limit {digest_of(limit.name, limit._address.key)}"
-        return LimitBlock(replay, limit, replay.journal.numbered(stem), self._without_permit[stem])
+        name = replay.journal.numbered("limit")  # its key may be the agent's id, which forks change
+        return LimitBlock(replay, limit, name, self._without_permit[limit._address])
 
 
 class LimitBlock:

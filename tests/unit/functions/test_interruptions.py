@@ -324,6 +324,30 @@ def test_a_finally_block_keeps_its_own_values_after_a_restore(function, shop, ha
     assert booking != refund
 
 
+def test_a_replayed_refusal_waits_for_a_slow_task_to_come_to_its_booking(shop):
+    delays_s = [0.03, 0]
+
+    @headwater.function
+    async def trip(ctx):
+        async def book():
+            await asyncio.sleep(delays_s.pop())
+            await on_the_next_line(ctx, saga, *without_replies(shop))
+
+        async def refused():
+            await ctx.run(take, 200)
+            await shop.reserve(ctx, saga, "sold out")
+
+        with suppress(ExceptionGroup):
+            async with ctx.saga() as saga:
+                await in_group([book(), refused()])
+        await ctx.sleep("1h")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        h.advance("1h")
+        assert (h.status("t"), shop.log) == ("done", ["book b", "refund b"])
+
+
 def before_a_booking(ctx, shop):
     with ctx.saga() as saga:
         plan = ctx.run(raises, "a prompt", idempotent=True)
