@@ -44,6 +44,7 @@ def test_a_function_keeps_its_accounts(first):
         pytest.param(1_312_495, id="a handler comes to the number of a skipped wait"),
         pytest.param(1_402_433, id="a parent cancels its child during the child's back-off"),
         pytest.param(1_714_291, id="a handler draws a value after a restore"),
+        pytest.param(2_100_890, id="a completed saga has a raise that did not run"),
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):

@@ -7,6 +7,7 @@ from __future__ import annotations
 import ast
 import linecache
 import re
+from collections import defaultdict
 from functools import cache
 from types import FrameType
 from typing import Any, NamedTuple
@@ -81,14 +82,14 @@ def has_returned_inside(frame: FrameType, line: int) -> bool:
     if (block := next((each for each in found.get("with", ()) if each[0] == line), None)) is None:
         return True
     is_outside = any(frame.f_lineno in each and each[0] not in block for each in found["exit"])
-    return not is_outside and any(each[0] in block for each in found["exit"])
+    return not is_outside and any(each[0] in block for each in found["return"])
 
 
 @cache
 def clauses_of(file: str) -> dict[str, list[range]]:
     """The lines of each such clause, as the file was at the first call. Empty without a source."""
     source = "".join(linecache.getlines(file))
-    found: dict[str, list[range]] = {"except": [], "finally": [], "with": [], "exit": []}
+    found: dict[str, list[range]] = defaultdict(list, exit=[])
     try:
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -105,7 +106,9 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
         return [("except", node.handlers), ("finally", node.finalbody)]
     if isinstance(node, ast.With | ast.AsyncWith):
         return [("with", [each.context_expr, node]) for each in node.items]
-    return [("exit", [node])] if isinstance(node, ast.Return | ast.Raise) else []
+    if isinstance(node, ast.Return):
+        return [("exit", [node]), ("return", [node])]
+    return [("exit", [node])] if isinstance(node, ast.Raise) else []
 
 
 def _look_ahead(block: list[Any], ahead: set[str], found: dict[str, list[range]]) -> set[str]:
