@@ -68,14 +68,14 @@ OF_FUNCTIONS = (
     Mutation(
         name="undos-in-order",
         module="headwater.functions.sagas",
-        replace={"sorted(undos, reverse=True)": "sorted(undos)"},
+        replace={"in sorted(undos, reverse=True)": "in sorted(undos)"},
         seeds=1000,
         found_by=800_004,
     ),
     Mutation(
         name="inner-saga-commits",
         module="headwater.functions.sagas",
-        replace={"if scope.outer is not None:\n": "if False:\n"},
+        replace={"if (outer := _undecided(scope.outer)) is not None:": "if False:"},
         seeds=1000,
         found_by=800_021,
     ),
@@ -89,7 +89,7 @@ OF_FUNCTIONS = (
     Mutation(
         name="idempotent-booking-unnoted",
         module="headwater.functions.calls",
-        replace={"if in_saga and call.idempotent:": "if False:"},
+        replace={"self._note_start(call, in_saga)": "pass"},
         seeds=1000,
         found_by=800_015,
     ),
@@ -103,7 +103,7 @@ OF_FUNCTIONS = (
     Mutation(
         name="diverged-call-made",
         module="headwater.functions.calls",
-        replace={"await replay.admit(call.name, call.site, is_call=not call.is_undo)": "pass"},
+        replace={"if not (is_over or is_barred()):": "if False:"},
         seeds=1000,
         found_by=800_060,
     ),

@@ -32,7 +32,8 @@ class TurnLimits:
         replay.note_caller()
         if replay.journal.get(PARALLEL) is True:
             return None
-        name = replay.journal.numbered("limit")  # its key may be the agent's id, which forks change
+        # Not by the limit's key, which may be the agent's id, and so differ in a fork.
+        name = replay.journal.numbered("limit" if caller is replay.main else "limit of a task")
         return LimitBlock(replay, limit, name, self._without_permit[limit._address])
 
 
