@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from typing import Any, TypeVar
 
 from headwater.agent.session import Session
@@ -19,6 +20,7 @@ from headwater.errors import (
 )
 from headwater.recovery.recover import Failed, Recovered
 from headwater.state.draft import StateView, plain
+from headwater.state.journal import DATA_BEFORE, JOURNAL, NOTES, data_at_start, published_keys
 from headwater.state.life import FRESH, start_of
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
@@ -105,6 +107,22 @@ class Migrations:
 
         Raises :class:`UpgradeFailed` for what a function raises, or makes that is no state.
         """
+        if not published_keys(_notes_of(state)):
+            return self._apply_steps(state, version)
+        # A function replays its turn from the data before `ctx.publish`, so that is upgraded too.
+        start = deepcopy(state)
+        start.data = data_at_start(start.data, _notes_of(start))
+        state, is_new = self._apply_steps(state, version), start.step == 0
+        data = deepcopy(start.data)
+        try:
+            data = self._apply_steps(start, version).data
+        except UpgradeFailed:
+            if not is_new:  # a new agent needs no upgrade, so the functions may not expect one
+                raise
+        _note_data_at_start(state, data)
+        return state
+
+    def _apply_steps(self, state: AgentState, version: int) -> AgentState:
         agent_id = state.agent_id
         for step in range(version, self.current):
             function = self._steps[step]
@@ -193,6 +211,20 @@ def _or_failed(
 def is_fresh(document: Document, version: int) -> bool:
     """Whether a state is as a start left it that knew no state version. It needs no upgrade."""
     return runtime_of(document).get(FRESH) == version
+
+
+def _notes_of(state: AgentState) -> Any:
+    return state.tool_contexts.get(JOURNAL, {}).get(NOTES, {})
+
+
+def _note_data_at_start(state: AgentState, data: dict[Any, Any]) -> None:
+    notes = _notes_of(state)
+    for key in published_keys(notes):
+        del notes[DATA_BEFORE + key]
+    for key in {**state.data, **data}:
+        before, now = ([each[key]] if key in each else [] for each in (data, state.data))
+        if isinstance(key, str) and not _same(before, now):
+            notes[DATA_BEFORE + key] = before
 
 
 def _state(result: object) -> AgentState:

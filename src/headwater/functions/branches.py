@@ -69,7 +69,7 @@ class Branches:
         return await _uninterrupted(task)
 
     def next_order(self) -> DeliveryOrder:
-        """The place of an event that happens now, and is no result."""
+        """The place of an event that happens now, other than a call's result."""
         self._last = self._last[0], self._last[1] + 1
         return self._last
 

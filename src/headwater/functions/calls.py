@@ -45,10 +45,20 @@ from headwater.functions.signatures import (
     result_annotation,
 )
 from headwater.functions.sites import CallSite
+from headwater.functions.uuids import TurnUuids
 from headwater.node.hosted import HostedAgent
 from headwater.state.draft import StateView
 from headwater.state.ids import IdLike
-from headwater.state.journal import HAS_LINES, LATER, LINE_OF, REFUSAL, UNDONE, is_refusal
+from headwater.state.journal import (
+    BLOCK_OF,
+    HAS_LINES,
+    LATER,
+    LINE_OF,
+    REFUSAL,
+    UNDONE,
+    UUIDS_OF,
+    is_refusal,
+)
 from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
 from headwater.state.ledger_notes import StepCall
 from headwater.state.types import Types, needs_format_3
@@ -111,6 +121,7 @@ class TurnCalls:
 
     def __init__(self, replay: Replay, body: CodeType) -> None:
         self._replay, self._journal, self._body = replay, replay.journal, body
+        self._uuids = TurnUuids(replay, body)
         self._keyed: dict[str, str] = {}
         self._in_flight: dict[str, asyncio.Lock] = {}
         self._refusals: list[BaseException] = []
@@ -206,6 +217,8 @@ class TurnCalls:
         self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool
     ) -> RecordedEffect:
         replay, journal = self._replay, self._journal
+        if uuids := call.idempotent and self._uuids.note_for(call.bound):
+            await self._uuids.check(call.name, uuids, call.site.where)
         while (found := journal.call(call.name)) is None or not found.finished:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = journal.get(call.name) or 0
@@ -225,6 +238,8 @@ class TurnCalls:
                 replay.check_limit(call.site)
                 if call.idempotent and not (tries and replay.is_cleaning):
                     self._note_start(call, in_saga)
+            if uuids:
+                journal.put(UUIDS_OF + call.name, uuids)
             await self._complete(call, self._make(call))
         return found
 
@@ -381,8 +396,10 @@ class TurnCalls:
             replay.check_reached(f"ctx.{what}()", site)
         replay.check_limit(site)
         journal.edit(self._recording(name, value := draw()))
+        journal.add_value(value)
         if site.in_finally:
             journal.put(LINE_OF + name, site.line)
+            journal.put(BLOCK_OF + name, site.block)
         return value
 
     def _name_of_value(self, stem: str, site: CallSite) -> str:
@@ -394,7 +411,8 @@ class TurnCalls:
         if not is_apart or (site.in_finally and not journal.get(HAS_LINES)):
             return journal.numbered(stem)
         drawn = (each for each in journal.spare if each.startswith(f"{stem}."))
-        own = [each for each in drawn if journal.get(LINE_OF + each) == site.line]
+        places = {n: journal.get(BLOCK_OF + n) or journal.get(LINE_OF + n) for n in drawn}
+        own = [name for name, place in places.items() if place in (site.block, site.line)]
         return min(own, key=lambda each: (len(each), each)) if own else journal.numbered(f"{stem}c")
 
     async def _make(self, call: PlannedCall) -> None:

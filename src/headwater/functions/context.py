@@ -28,6 +28,7 @@ from headwater.functions.sites import (
     UNDO_AHEAD,
     CallSite,
     has_returned_inside,
+    place_in_finally,
     runs_in,
 )
 from headwater.functions.turn import FunctionTurn
@@ -59,7 +60,7 @@ class Saga:
 
     def __init__(self, turn: FunctionTurn, frame: FrameType) -> None:
         self._turn, self._site = turn, turn.site(frame)
-        self._has_returned = partial(has_returned_inside, frame, frame.f_lineno)
+        self._frame, self._line, self._left_at = frame, frame.f_lineno, 0
         self._scope: SagaScope | None = None
 
     @overload
@@ -90,7 +91,12 @@ class Saga:
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         assert self._scope is not None
+        self._left_at = self._frame.f_lasti
         await self._turn.sagas.leave(self._scope, error)
+
+    def _has_returned(self) -> bool:
+        is_helper = self._frame.f_code is not self._turn.code
+        return has_returned_inside(self._frame, self._line, self._left_at, is_helper=is_helper)
 
 
 class BaseFunctionContext:
@@ -180,7 +186,9 @@ class BaseFunctionContext:
         return self._turn.site(sys._getframe(depth))
 
     def _value(self, what: str, draw: Callable[[], Any]) -> Any:
-        site = self._site(3)._replace(in_finally=runs_in(sys._getframe(2), "finally"))
+        block = place_in_finally(sys._getframe(2))
+        site = self._site(3)._replace(in_finally=bool(block), block=block)
+        self._turn.replay.tasks.note_branch()
         return self._turn.calls.value(site, what, draw)
 
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:

@@ -12,12 +12,9 @@ from headwater.functions.inputs import from_json, is_json
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.replay import Replay
 from headwater.state.draft import StateView
-from headwater.state.journal import NOTES, TASK
+from headwater.state.journal import DATA_BEFORE, NOTES, TASK, data_at_start
 from headwater.state.types import Stored
 from headwater.state.values import pack
-
-_BEFORE = "data before "
-"""Begins the note of a published key: a list with its value at the turn's start, if it had one."""
 
 
 class TurnCopies:
@@ -36,12 +33,7 @@ class TurnCopies:
     @cached_property
     def data(self) -> Any:
         """The copy of ``state.data``."""
-        data = dict(self._session._document["data"])
-        for name, before in self._journal.stored.get(NOTES, {}).items():
-            if (key := name.removeprefix(_BEFORE)) != name and before:
-                data[key] = before[0]
-            elif key != name:
-                data.pop(key, None)
+        data = data_at_start(self._session._document["data"], self._journal.stored.get(NOTES, {}))
         return self._session._types.load({k: data[k] for k in data if k not in (QUESTIONS, STREAM)})
 
     def task(self, annotation: Any) -> Any:
@@ -52,7 +44,7 @@ class TurnCopies:
             return task
         digest, stored = self._journal.stored.get(TASK, (None, None))
         if digest is None and (self._journal.unreached or self._journal.spare):
-            return task  # the turn began with it as it is
+            return task  # the turn began without a conversion
         if digest == digest_of(task):
             with suppress(CodeMismatch):
                 return types.strict().load(stored)
@@ -71,8 +63,8 @@ class TurnCopies:
         stored, data = self._stored_data(values), self._session._document["data"]
         self.data.update(values)
         for key in stored:
-            if self._journal.get(_BEFORE + key) is None:
-                self._journal.put(_BEFORE + key, [data[key]] if key in data else [])
+            if self._journal.get(DATA_BEFORE + key) is None:
+                self._journal.put(DATA_BEFORE + key, [data[key]] if key in data else [])
         self._published |= stored
         self._journal.edit(self._put_published)
 

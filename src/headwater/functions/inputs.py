@@ -21,8 +21,8 @@ def is_json(value: Any) -> bool:
 
 
 def from_json(value: Any, annotation: Any) -> Any:
-    """The value as that type of a union or tuple which drops the fewest of its keys, builtins
-    before classes. Raises a ValueError that says why it fits none.
+    """Convert a value, or raise a ValueError that says why it does not fit. Of a union or tuple of
+    types, it prefers builtins, and then the class that keeps the most keys.
     """
     if get_origin(annotation) in (Union, UnionType):
         annotation = get_args(annotation)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
+from uuid import UUID
 
 from headwater.agent.ledger_writer import LedgerEdit
 from headwater.agent.session import Session
@@ -35,7 +36,7 @@ QUESTIONS, STREAM = "interrupts", "stream"
 UNDO, VALUE = "undo:", "ctx."
 """Begin the names of an undo call, and of a value such as ``ctx.now()``."""
 BOOKS = "books "
-"""Begins the note with the start of a saga's idempotent call, which an undo follows."""
+"""Begins a note with the start time of a saga's idempotent call, if an undo follows that call."""
 
 
 class TurnJournal:
@@ -57,6 +58,10 @@ class TurnJournal:
         the calls that followed a restored version."""
         self.unanswered: dict[str, int] = {}
         """The starts of the unreached calls that have only a `BOOKS` note."""
+        self.reached: set[str] = set()
+        self.uuids: set[int] = set()
+        """The first 32 bits of each recorded UUID."""
+        self.is_on_detour = DETOUR in self.stored
         self.last_ms = 0
         self._counts: Counter[str] = Counter()
         self._new: dict[str, dict[str, Any]] = {RECORDS: {}, NOTES: {}}
@@ -87,20 +92,24 @@ class TurnJournal:
             self.last_ms = max(self.last_ms, effect.ended_at or effect.began_at)
             self.spare.add(name)
             if name.startswith(VALUE):
+                self.add_value(effect.result)
                 if effect.key not in later:  # a later line would get it, such as another payment
                     self.unreached[name] = effect
             elif effect.key in later:
                 self.undoable.add(name)
             elif name in self.unreached and not is_nested:  # an idempotent call with an undo
                 self.unreached[name] = effect
-            if entries.call_of(effect).idempotent or (
-                effect.key in later and DETOUR in self.stored
-            ):
+            if entries.call_of(effect).idempotent or (effect.key in later and self.is_on_detour):
                 continue
             if is_nested or effect.key in later:
                 self.optional.add(name)
             else:
                 self.unreached[name] = effect
+
+    def add_value(self, value: object) -> None:
+        """For each recorded value."""
+        if isinstance(value, UUID):
+            self.uuids.add(value.time_low)
 
     def unreached_starts(self) -> list[int]:
         """When each of the unreached calls began."""
@@ -113,6 +122,7 @@ class TurnJournal:
 
     def reach(self, name: str) -> Any:
         """The run has come to a name. Returns its record, if it is a wait or a child."""
+        self.reached.add(name)
         self.unreached.pop(name, None)
         self.unanswered.pop(name, None)
         for each in (self.optional, self.undone, self.spare, self.undoable):
@@ -149,7 +159,8 @@ class TurnJournal:
 
     def pass_wait(self) -> None:
         """A wait has ended. After a restore, it may have ended differently than before."""
-        if LATER in self.stored and DETOUR not in self.stored:
+        if LATER in self.stored and not self.is_on_detour:
+            self.is_on_detour = True
             self.optional.clear()
             self.set_entry(DETOUR, True)
 

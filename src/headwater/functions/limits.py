@@ -30,6 +30,8 @@ class TurnLimits:
         if not (caller is replay.main or (replay.is_async and isinstance(caller, asyncio.Task))):
             return None
         replay.note_caller()
+        if caller is not replay.main:
+            replay.tasks.arrival()
         if replay.journal.get(PARALLEL) is True:
             return None
         # Not by the limit's key, which may be the agent's id, and so differ in a fork.

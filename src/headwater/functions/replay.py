@@ -23,6 +23,7 @@ from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.branches import Branches
 from headwater.functions.journal import TurnJournal
 from headwater.functions.sites import CallSite
+from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
@@ -74,6 +75,7 @@ class Replay:
         self.writer = session._ledger_writer()
         self.journal = TurnJournal(session)
         self.branches = Branches(self.writer.wait_s, is_async=is_async)
+        self.tasks = TaskNumbers(self.journal)
         self.is_cleaning = is_cleaning(session._document)
         self.was_cancelled = False
         """Whether the function has got `Cancelled`."""

@@ -28,7 +28,9 @@ def name_of(call: partial[Any]) -> str:
     )
 
 
-def digest_of_call(call: partial[Any], body: CodeType) -> str:
+def digest_of_call(
+    call: partial[Any], body: CodeType, mask: Callable[[bytes], bytes] = bytes
+) -> str:
     """Of its arguments. The class of a method counts too, since many are named ``create``."""
     function, owner = call.func, getattr(call.func, "__self__", None)
     parts = [*call.args, *(part for item in sorted(call.keywords.items()) for part in item)]
@@ -36,7 +38,7 @@ def digest_of_call(call: partial[Any], body: CodeType) -> str:
         parts.append((owner if isinstance(owner, type) else type(owner)).__name__)
     elif isinstance(function, FunctionType) and function.__name__ == "<lambda>":
         parts += _parts_of_lambda(function, body)
-    return digest_of(*parts)
+    return digest_of(*parts, mask=mask)
 
 
 def _parts_of_lambda(function: FunctionType, body: CodeType) -> Iterator[Any]:

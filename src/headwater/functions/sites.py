@@ -5,11 +5,13 @@ what would follow a call that has not returned.
 from __future__ import annotations
 
 import ast
+import dis
 import linecache
 import re
 from collections import defaultdict
+from collections.abc import Iterator
 from functools import cache
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, NamedTuple
 
 UNDO_AHEAD, HANDLER_AHEAD = "an undo", "a handler"
@@ -21,8 +23,8 @@ _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 
 class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
-    ``branch`` numbers the tasks by their first use of the context; the function's own has 0.
-    What it precedes is looked up for idempotent calls alone.
+    ``branch`` is the number of its task; the function's own has 0. What it precedes is looked up
+    for idempotent calls alone, and ``block`` (see :func:`place_in_finally`) for values.
     """
 
     where: str
@@ -31,6 +33,7 @@ class CallSite(NamedTuple):
     in_finally: bool = False
     precedes_undo: bool = False
     precedes_handler: bool = False
+    block: str = ""
 
     @property
     def line(self) -> str:
@@ -50,11 +53,31 @@ class CallSite(NamedTuple):
 
 def runs_in(frame: FrameType | None, clause: str) -> bool:
     """Whether a user's frame, or a caller of it, is in a clause such as ``finally``."""
+    return any(_is_in(each, clause) for each in _users_frames(frame))
+
+
+def _users_frames(frame: FrameType | None) -> Iterator[FrameType]:
     while frame and not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
-        if _is_in(frame, clause):
-            return True
+        yield frame
         frame = frame.f_back
-    return False
+
+
+def place_in_finally(frame: FrameType) -> str:
+    """Where a ``finally`` block draws a value, without line numbers; empty outside of one. It
+    counts the blocks in their function, and the values in the block or in its helper.
+    """
+    owner = next((each for each in _users_frames(frame) if _is_in(each, "finally")), None)
+    if owner is None:
+        return ""
+    blocks = _starts_before(owner, "finally")
+    draws = _starts_before(frame, "value", max(blocks) if frame is owner else 0)
+    return f"{owner.f_code.co_name} {len(blocks)} {frame.f_code.co_name} {len(draws)}"
+
+
+def _starts_before(frame: FrameType, clause: str, first: int = 0) -> list[int]:
+    lines = range(max(first, frame.f_code.co_firstlineno), frame.f_lineno + 1)
+    found = clauses_of(frame.f_code.co_filename).get(clause, ())
+    return [each[0] for each in found if each[0] in lines]
 
 
 def awaits_in(task: Any, clause: str) -> bool:
@@ -76,13 +99,26 @@ def _is_in(frame: FrameType, clause: str) -> bool:
     return any(frame.f_lineno in b and frame.f_code.co_firstlineno not in b for b in blocks)
 
 
-def has_returned_inside(frame: FrameType, line: int) -> bool:
-    """Whether a finished frame may have returned from within its ``with`` block at a line."""
+def has_returned_inside(frame: FrameType, line: int, left_at: int, *, is_helper: bool) -> bool:
+    """Whether a finished frame may have returned a failure from within its ``with`` block at a
+    line. It left the block at the instruction ``left_at``. A helper's failure may be a constant.
+    """
     found = clauses_of(frame.f_code.co_filename)
     if (block := next((each for each in found.get("with", ()) if each[0] == line), None)) is None:
         return True
     is_outside = any(frame.f_lineno in each and each[0] not in block for each in found["exit"])
-    return not is_outside and any(each[0] in block for each in found["return"])
+    may_be_constant = is_helper and any(each[0] in block for each in found["return constant"])
+    return not is_outside and (may_be_constant or _exits_with_value(frame.f_code, left_at))
+
+
+def _exits_with_value(code: CodeType, offset: int) -> bool:
+    """Each way out of a ``with`` has its own call of ``__exit__(None, None, None)``. Before it, a
+    ``return`` swaps its value out of the way. True for bytecode of an unknown form.
+    """
+    earlier = (each for each in dis.get_instructions(code) if each.offset < offset)
+    names = " ".join(each.opname for each in earlier if each.opname != "EXTENDED_ARG")
+    before, found, _ = names.rpartition("LOAD_CONST LOAD_CONST LOAD_CONST")
+    return not found or before.endswith("SWAP ")
 
 
 @cache
@@ -107,7 +143,10 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
     if isinstance(node, ast.With | ast.AsyncWith):
         return [("with", [each.context_expr, node]) for each in node.items]
     if isinstance(node, ast.Return):
-        return [("exit", [node]), ("return", [node])]
+        is_constant = isinstance(node.value, ast.Constant | ast.Tuple | ast.UnaryOp | None)
+        return [("exit", [node]), ("return constant", [node] * is_constant)]
+    if isinstance(node, ast.Call) and _method_of(node) in ("now", "uuid", "random"):
+        return [("value", [node])]
     return [("exit", [node])] if isinstance(node, ast.Raise) else []
 
 

@@ -78,7 +78,7 @@ class FunctionTurn:
 
     def __init__(self, replay: Replay, code: CodeType, client: Client) -> None:
         self.replay, self._journal, self._session = replay, replay.journal, replay.session
-        self.client = client
+        self.client, self.code = client, code
         self.copies = TurnCopies(replay)
         self.calls = TurnCalls(replay, code)
         self.sagas = TurnSagas(replay, self.calls)
@@ -90,14 +90,13 @@ class FunctionTurn:
         self._last_wait: Coroutine[Any, Any, Any] | None = None
         self._passing: tuple[Exception | None, str] = None, ""
         """The last exception in a ``finally`` block, and the name of the note that it is caught."""
-        self._tasks: dict[object, int] = {}
         self._drafts: set[str] = set()
 
     # For the context.
 
     def site(self, frame: FrameType) -> CallSite:
         """Begin an operation of the context, which the code of ``frame`` asks for."""
-        replay, caller, tasks = self.replay, current_caller(), self._tasks
+        replay, caller = self.replay, current_caller()
         if running_call.get():
             raise ConfigError(
                 f"the call {running_call.get()} uses ctx, and only ctx.stream() works there; call "
@@ -115,7 +114,7 @@ class FunctionTurn:
         matters = replay.is_cleaning or replay.branches.is_parallel or self.sagas.has_ended_blocks
         self._last_site = CallSite(
             where=f"{frame.f_code.co_filename}:{frame.f_lineno}",
-            branch=0 if caller is replay.main else tasks.setdefault(caller, len(tasks) + 1),
+            branch=0 if caller is replay.main else replay.tasks.branch(),
             in_handler=is_handlers or sys.exception() not in (None, self._outer_error),
             in_finally=matters and runs_in(frame, "finally"),
         )

@@ -32,6 +32,14 @@ CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", 
 TASK = "task"
 LINE_OF, HAS_LINES = "line of ", "has lines"
 """Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
+BLOCK_OF = "block of "
+"""Begins the note with that ``finally`` block, which a deploy may move to other lines."""
+UUIDS_OF = "uuids of "
+"""Begins the note of an idempotent call that has got a ``ctx.uuid()``."""
+BRANCH_OF = "branch of "
+"""Begins the note with the number under which a parallel task draws its values."""
+DATA_BEFORE = "data before "
+"""Begins the note of a published key: a list with its value at the turn's start, if it had one."""
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of
@@ -79,18 +87,30 @@ def begun_calls(journal: Mapping[str, Any]) -> set[str]:
 
 def keep_for_calls(document: Document, later: Document) -> None:
     """Give a rewound function what belongs to its ``later`` calls: the converted task that was
-    their argument, the notes that they have begun, and the lines of values.
+    their argument, the notes that they have begun, and what identifies their values.
     """
     journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
     if TASK in entries:
         journal.setdefault(TASK, copy_value(entries[TASK]))
     if later["step"] == document["step"]:
-        notes = {k: v for k, v in entries.get(NOTES, {}).items() if k.startswith(LINE_OF)}
+        kept = LINE_OF, BLOCK_OF, UUIDS_OF, BRANCH_OF
+        notes = {k: copy_value(v) for k, v in entries.get(NOTES, {}).items() if k.startswith(kept)}
         notes |= dict.fromkeys(sorted(begun_calls(entries)), 1)
         if LATER in journal and (HAS_LINES in entries.get(NOTES, ()) or LATER not in entries):
             notes[HAS_LINES] = True
         if notes:
             journal.setdefault(NOTES, {}).update(notes)
+
+
+def published_keys(notes: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """The `DATA_BEFORE` notes, by their keys in ``state.data``."""
+    return {k.removeprefix(DATA_BEFORE): v for k, v in notes.items() if k.startswith(DATA_BEFORE)}
+
+
+def data_at_start(data: Mapping[Any, Any], notes: Mapping[str, Any]) -> dict[Any, Any]:
+    """``state.data`` as it was when the turn began."""
+    values = {key: [value] for key, value in data.items()} | published_keys(notes)
+    return {key: value[0] for key, value in values.items() if value}
 
 
 def keep_outcome(document: Document) -> None:

@@ -70,7 +70,7 @@ class Course:
             for n, a in enumerate(account.answers)
             if a.receipt and a.request.how != QUERY
         }
-        self.before, self.waits = {}, set()
+        self.before, self.waits, self.inserted = {}, set(), set()
         self.is_deployed, self.ahead = account.release != "old", ahead
 
     def either(self):
@@ -139,6 +139,8 @@ class Course:
     def post(self, site, past):
         require(site in self.order, f"it also makes {site}")
         late = sorted(each for each in past if self.order[each] > self.order[site])
+        if site in self.account.rewound:  # made before the deploy, and so before any call it adds
+            late = [each for each in late if each.replace("refund_", "") not in self.inserted]
         is_ahead = "refund_" in site and max(self.account.errors_at.values(), default=0) >= 5
         require(
             not late or (self.may_be_cut and (is_ahead or site in self.account.rewound)),
@@ -178,7 +180,9 @@ class Course:
         if account.cancelled_at is not None and self.order[site] >= account.cancelled_at:
             task.is_cut = True  # it may have been under way
         is_changed = self.is_deployed and call.change
-        if not (is_changed in ("insert", "since") and self.turn in account.changed_turns):
+        if is_changed in ("insert", "since") and self.turn in account.changed_turns:
+            self.inserted.add(site)
+        else:
             task.past = task.past | {site}
         may_skip = call.how == IDEMPOTENT or site in account.rewound
         loses_undo = is_changed == "remove" and may_skip and self.either()

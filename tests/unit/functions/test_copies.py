@@ -1,5 +1,6 @@
 """What a function gets as its task, answers and data, and what other processes see of them."""
 
+import asyncio
 from dataclasses import dataclass, field
 from decimal import Decimal
 from uuid import UUID, uuid4
@@ -194,3 +195,47 @@ def test_no_call_is_made_while_an_old_service_could_not_read_its_result(function
     with Harness(order, retry=True) as h:
         h.start("o", kind=order)
         assert (type(h.errors[0]), shop.log) == (OutdatedService, [])
+
+
+def test_the_last_value_of_a_key_counts_whether_it_was_published_or_not():
+    @headwater.function
+    async def order(ctx):
+        async def work(number):
+            await ctx.run(str, number, idempotent=True)
+            ctx.publish(done=ctx.data.get("done", 0) + 1, stage="working", spare=1)
+
+        await asyncio.gather(*map(work, range(3)))
+        ctx.data["stage"] = "done"
+        del ctx.data["spare"]
+
+    def scenario(h):
+        h.start("o", kind=order)
+        assert h.state("o").data == {"done": 3, "stage": "done"}
+
+    crash_at_every_point(scenario, order)
+
+
+@pytest.mark.parametrize("turns", [0, 2])
+def test_an_upgrade_within_a_turn_does_not_count_a_published_value_twice(function, turns):
+    def release(unit, price, **options):
+        @function(**options)
+        async def till(ctx, task):
+            ctx.publish(**{unit: ctx.data.get(unit, 0) + price})
+            await ctx.receive()
+            return AGAIN
+
+        return till
+
+    migrations = headwater.Migrations()
+
+    @migrations.upgrade(from_version=1)
+    def count_cents(state):
+        state.data["cents"] = state.data.pop("euros") * 100
+
+    with Harness(old := release("euros", 1)) as h:
+        h.start("t", kind=old)
+        for _ in range(turns):
+            h.send("t", None)
+        h.deploy(release("cents", 100, migrations=migrations))
+        h.send("t", None)
+        assert h.state("t").data == {"cents": (turns + 2) * 100}

@@ -1,7 +1,7 @@
 """Cancellations and failures that meet each other, or meet parallel tasks."""
 
 import asyncio
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 
 import pytest
 
@@ -458,3 +458,34 @@ def test_a_replay_that_ends_before_a_task_does_not_undo_its_completed_saga(shop)
         h.start("t", kind=trip)
         h.advance("1h")
         assert (h.status("t"), shop.log) == ("done", ["book a"])
+
+
+@pytest.mark.parametrize("fails_inside", [False, True])
+def test_only_a_return_that_has_run_undoes_its_saga(shop, fails_inside):
+    @headwater.function
+    def plain(ctx):
+        with suppress(KeyError):
+            with ctx.saga() as saga:
+                ctx.run(shop.book, "a")
+                saga.undo(shop.refund, "a")
+                if fails_inside:
+                    return headwater.Failed("inside")
+            return headwater.Failed("after")
+
+    @headwater.function
+    async def trip(ctx):
+        try:
+            async with ctx.saga() as saga, nullcontext():
+                await shop.reserve(ctx, saga, "a")
+                if not shop.log:
+                    return "nothing to do"
+                for _ in range(fails_inside):
+                    return headwater.Failed("inside")
+            return headwater.Failed("after")
+        finally:
+            ctx.publish(stage="over")
+
+    with Harness(plain, trip) as h:
+        h.start("p", kind=plain)
+        h.start("t", kind=trip)
+    assert shop.log == ["book a", *["refund a"] * fails_inside] * 2
