@@ -56,7 +56,7 @@ from .detector import Detector, Finding, reporting_partition
 from .failure_log import FailureLog
 from .health import CanarySender, LocalHealth
 from .network_partition import NetworkPartitionDetector
-from .node_failure import TO_RUN, NodeFailureDetector, lost_clients, unseen_nodes
+from .node_failure import NodeFailureDetector, lost_clients, unseen_nodes
 from .operations import OPERATIONS, OperationDetector
 from .performance_degradation import PerformanceDegradationDetector
 from .resource_exhaustion import ResourceExhaustionDetector, is_gone
@@ -449,5 +449,5 @@ class DetectionService:
             self._report_all(lost_clients(self._lost_clients.values(), lease_s))
 
     def _has_work(self, node_id: str, incarnation: str | None) -> bool:
-        routes = (each for each in self._routes.on(node_id) if each.status in TO_RUN)
+        routes = self._routes.missing_from(node_id, {})
         return any(incarnation in (None, each.incarnation.hex()) for each in routes)

@@ -436,7 +436,7 @@ class NodeJudge(Judge):
     def _attend(self, name, status):
         """Between the record that runs a finished agent again and its new route, the status is
         "stopped", as after a restore. That is no stop, and must end without the operator. So must
-        the operator's own stop, whose route can outlast the start that follows it.
+        the operator's own stop, if `settle_life` has derived its route during the next start.
         """
         route = self.hw.locate(name) if status == "stopped" else None
         if route and (route.status is not RouteStatus.STOPPED or route.cause == PERSON):
