@@ -109,18 +109,34 @@ class Migrations:
         """
         if not published_keys(_notes_of(state)):
             return self._apply_steps(state, version)
-        # A function replays its turn from the data before `ctx.publish`, so that is upgraded too.
-        start = deepcopy(state)
-        start.data = data_at_start(start.data, _notes_of(start))
-        state, is_new = self._apply_steps(state, version), start.step == 0
-        data = deepcopy(start.data)
+        upgraded = self._apply_steps(deepcopy(state), version)
+        _note_data_at_start(upgraded, self._data_at_start(state, version))
+        return upgraded
+
+    def _data_at_start(self, state: AgentState, version: int) -> dict[Any, Any]:
+        """A function replays its turn from the data before ``ctx.publish``, so that is upgraded
+        too. If an upgrade requires a key that the turn has added, that is removed afterwards.
+        """
+
+        def upgrade(data: dict[Any, Any]) -> dict[Any, Any]:
+            start = deepcopy(state)
+            start.data = deepcopy(data)
+            return self._apply_steps(start, version).data
+
         try:
-            data = self._apply_steps(start, version).data
-        except UpgradeFailed:
-            if not is_new:  # a new agent needs no upgrade, so the functions may not expect one
-                raise
-        _note_data_at_start(state, data)
-        return state
+            return upgrade(before := data_at_start(state.data, _notes_of(state)))
+        except UpgradeFailed as error:
+            data = upgrade(given := state.data | before)
+            new = {key: value for key, value in data.items() if key not in given}
+            for key in (each for each in given if each not in before):
+                names = [key] if key in data else [n for n in new if _same(new[n], given[key])]
+                if new and not names:  # it was converted, and a replay would add to it again
+                    advice = f"it must also work without {key!r}, which the turn has published"
+                    step, problem = error.from_version, ValueError(advice)
+                    function = _name(self._steps[step])
+                    raise UpgradeFailed(state.agent_id, step, function, problem) from error
+                data = {name: value for name, value in data.items() if name not in names}
+            return data
 
     def _apply_steps(self, state: AgentState, version: int) -> AgentState:
         agent_id = state.agent_id

@@ -218,7 +218,7 @@ class TurnCalls:
     ) -> RecordedEffect:
         replay, journal = self._replay, self._journal
         if uuids := call.idempotent and self._uuids.note_for(call.bound):
-            await self._uuids.check(call.name, uuids, call.site.where)
+            self._uuids.check(call.name, uuids, call.site)
         while (found := journal.call(call.name)) is None or not found.finished:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = journal.get(call.name) or 0
@@ -226,6 +226,8 @@ class TurnCalls:
                 await self._complete(call, self._settle(call, found))
                 continue
             await self._admit(call, tries, bool if tries else is_barred)
+            if uuids and await self._uuids.catch_up(call.name, uuids, call.site):
+                continue
             replay.give_way()
             if (blocks := open_blocks()) and not blocks[-1].has_permit:
                 await self._complete(call, blocks[-1].take_permit())

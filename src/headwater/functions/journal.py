@@ -59,8 +59,8 @@ class TurnJournal:
         self.unanswered: dict[str, int] = {}
         """The starts of the unreached calls that have only a `BOOKS` note."""
         self.reached: set[str] = set()
-        self.uuids: set[int] = set()
-        """The first 32 bits of each recorded UUID."""
+        self.uuids: dict[int, UUID] = {}
+        """The recorded UUIDs, by their first 32 bits."""
         self.is_on_detour = DETOUR in self.stored
         self.last_ms = 0
         self._counts: Counter[str] = Counter()
@@ -109,7 +109,7 @@ class TurnJournal:
     def add_value(self, value: object) -> None:
         """For each recorded value."""
         if isinstance(value, UUID):
-            self.uuids.add(value.time_low)
+            self.uuids[value.time_low] = value
 
     def unreached_starts(self) -> list[int]:
         """When each of the unreached calls began."""

@@ -10,19 +10,19 @@ import re
 from collections import defaultdict
 from functools import partial
 from types import CodeType
-from typing import Any
-from uuid import UUID
+from typing import Any, NoReturn
 
 from headwater.errors import CodeMismatch
 from headwater.functions.replay import Replay
 from headwater.functions.signatures import digest_of_call, name_of
+from headwater.functions.sites import CallSite
 from headwater.state.journal import LATER, NOTES, UUIDS_OF
 
-_UUID = re.compile(
-    rb"\xd8\x07(.{16})|[\da-f]{8}-?[\da-f]{4}-?4[\da-f]{3}-?[89ab][\da-f]{3}-?[\da-f]{12}",
-    re.DOTALL | re.IGNORECASE,
-)
-"""In its stored form, or as text."""
+_MOST_NOTED = 8
+"""A prompt may have a UUID in each of its messages."""
+_STORED_BYTES = 18
+_START = re.compile(rb"(?=\xd8\x07(.{4})|([\da-fA-F]{8}))", re.DOTALL)
+"""The first 32 bits of a UUID, in its stored form or as text."""
 
 
 class TurnUuids:
@@ -36,19 +36,25 @@ class TurnUuids:
 
     def note_for(self, call: partial[Any]) -> list[Any] | None:
         """None if the call gets no recorded UUID."""
-        if not (recorded := self._journal.uuids):
+        if not self._journal.uuids:
             return None
         used: list[int] = []
+        pattern = name_of(call) + digest_of_call(call, self._body, partial(self._leave_out, used))
+        return [pattern, used[:_MOST_NOTED], self._round()] if used else None
 
-        def leave_out(found: re.Match[bytes]) -> bytes:
-            value = UUID(bytes=found[1]) if found[1] else UUID(found[0].decode())
-            if value.time_low not in recorded:
-                return found[0]
-            used.append(value.time_low)
-            return b""
-
-        pattern = name_of(call) + digest_of_call(call, self._body, partial(_UUID.sub, leave_out))
-        return [pattern, used, self._round()] if used else None
+    def _leave_out(self, used: list[int], data: bytes) -> bytes:
+        """Also a UUID that was shortened for a supplier."""
+        kept, end = [], 0
+        for found in _START.finditer(data):
+            bits, start = int(found[2] or found[1].hex(), 16), found.start()
+            if (value := self._journal.uuids.get(bits)) is not None:
+                text = data[start : start + 36].lower()
+                forms = str(value).encode(), value.hex.encode()
+                length = max(n for each in forms for n in range(37) if text[:n] == each[:n])
+                used.append(bits)
+                kept.append(data[end:start])
+                end = start + (length if found[2] else _STORED_BYTES)
+        return b"".join(kept) + data[end:]
 
     def _round(self) -> int | None:
         return self._replay.writer.entries().rounds.current if self._replay.is_cleaning else None
@@ -58,26 +64,37 @@ class TurnUuids:
         journal = self._journal
         if journal.is_on_detour or (self._replay.is_cleaning and LATER in journal.stored):
             return False
-        return note[2] in (None, self._round()) and journal.uuids.issuperset(note[1])
+        return note[2] in (None, self._round()) and journal.uuids.keys() >= set(note[1])
 
-    async def check(self, name: str, note: list[Any], where: str) -> None:
-        """Stop the function if its new call is an earlier one with other UUIDs."""
-        if (own := self._journal.get(UUIDS_OF + name)) is not None:  # its `key` may hide a swap
-            is_swapped = own[0] == note[0] and own[1] != note[1] and self._counts(own)
-        else:
-            if (skipped := partial(self._skipped, note[0]))():
-                await self._replay.branches.catch_up(skipped)
-            is_swapped = skipped() > 0
-        if is_swapped:
-            text = (
-                f"the function has diverged at {where}: {name} would repeat a call with another "
-                "ctx.uuid(). Roll back the deploy that moved it. Without a deploy, the order of "
-                "its calls or tasks varies, as in a loop over a set"
-            )
-            self._replay.stop(CodeMismatch(text))
+    def check(self, name: str, note: list[Any], site: CallSite) -> None:
+        """Stop the function if this call began with other UUIDs. A ``key`` keeps its name then."""
+        if (own := self._journal.get(UUIDS_OF + name)) is not None and self._counts(own):
+            old, new = set(own[1]), set(note[1])
+            if (old - new and new - old) or (own[0] == note[0] and own[1] != note[1]):
+                self._stop(name, site)
 
-    def _skipped(self, pattern: str) -> int:
-        """Above 0 until the run has come to all earlier calls with this pattern."""
+    async def catch_up(self, name: str, note: list[Any], site: CallSite) -> bool:
+        """Before a new call: wait for the tasks to come to the earlier calls with its pattern, and
+        stop the function if they do not. Returns whether it has waited.
+        """
+        skipped = partial(self._skipped, *note[:2])
+        if self._journal.get(UUIDS_OF + name) is not None or not skipped():
+            return False
+        await self._replay.branches.catch_up(skipped)
+        if skipped():
+            self._stop(name, site)
+        return True
+
+    def _stop(self, name: str, site: CallSite) -> NoReturn:
+        text = (
+            f"the function has diverged at {site.where}: {name} would repeat a call with another "
+            "ctx.uuid(). Roll back the deploy that moved it. Without a deploy, the order of its "
+            "calls or tasks varies, as in a loop over a set"
+        )
+        self._replay.stop(CodeMismatch(text))
+
+    def _skipped(self, pattern: str, used: list[int]) -> int:
+        """How many calls with this pattern the run has not come to; 0 if one had these UUIDs."""
         journal = self._journal
         if self._by_pattern is None:
             self._by_pattern = defaultdict(list)
@@ -86,4 +103,6 @@ class TurnUuids:
                     self._by_pattern[note[0]].append(key.removeprefix(UUIDS_OF))
         names = self._by_pattern[pattern]
         names[:] = (each for each in names if each not in journal.reached)
+        if any(journal.get(UUIDS_OF + each)[1] == used for each in names):
+            return 0
         return 0 if self._replay.halt is not None or journal.is_on_detour else len(names)

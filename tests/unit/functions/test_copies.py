@@ -1,6 +1,7 @@
 """What a function gets as its task, answers and data, and what other processes see of them."""
 
 import asyncio
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from decimal import Decimal
 from uuid import UUID, uuid4
@@ -230,7 +231,7 @@ def test_an_upgrade_within_a_turn_does_not_count_a_published_value_twice(functio
 
     @migrations.upgrade(from_version=1)
     def count_cents(state):
-        state.data["cents"] = state.data.pop("euros") * 100
+        state.data["cents"] = state.data.pop("euros", 0) * 100
 
     with Harness(old := release("euros", 1)) as h:
         h.start("t", kind=old)
@@ -239,3 +240,29 @@ def test_an_upgrade_within_a_turn_does_not_count_a_published_value_twice(functio
         h.deploy(release("cents", 100, migrations=migrations))
         h.send("t", None)
         assert h.state("t").data == {"cents": (turns + 2) * 100}
+
+
+@pytest.mark.parametrize("factor", [1, 100])
+def test_an_upgrade_that_requires_a_new_published_key_may_rename_but_not_convert_it(factor):
+    def release(key, **options):
+        @headwater.function(**options)
+        def order(ctx):
+            ctx.publish(**{key: ctx.data.get(key, 0) + 1})
+            ctx.receive()
+            return ctx.data
+
+        return order
+
+    migrations = headwater.Migrations()
+
+    @migrations.upgrade(from_version=1)
+    def rename(state):
+        state.data.update(total=state.data.pop("count") * factor, price=80)
+
+    with Harness(old := release("count")) as h:
+        h.start("o", kind=old)
+        refusal = pytest.raises(headwater.UpgradeFailed, match="without 'count'")
+        with nullcontext() if factor == 1 else refusal:
+            h.deploy(release("total", migrations=migrations))
+            h.send("o", None)
+            assert h.result("o") == {"total": 1, "price": 80}

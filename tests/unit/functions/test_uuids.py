@@ -29,6 +29,7 @@ class Bank:
 SPELLINGS = {
     "object": lambda uuid: uuid,
     "text": lambda uuid: f"charge-{uuid}-1",
+    "shortened": lambda uuid: f"charge{uuid.hex[:12]}",
     "nested": lambda uuid: {"headers": [uuid.hex.upper()]},
 }
 
@@ -80,6 +81,28 @@ def test_tasks_that_begin_in_another_order_repeat_no_call(is_restored):
         h.advance("1m")
         assert "another ctx.uuid()" in str(h.errors[-1])
         assert bank.amounts == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("key", "index", "amount", "status"),
+    [("renamed", 0, 1, "done"), ("pay", 0, 2, "done"), ("pay", 1, 2, "paused")],
+)
+def test_a_deploy_may_change_all_of_a_failing_call_but_its_uuid(key, index, amount, status):
+    bank = Bank(1)
+
+    def release(key, index, amount):
+        @headwater.function
+        def order(ctx):
+            ctx.run(bank.charge, (ctx.uuid(), ctx.uuid())[index], amount, idempotent=True, key=key)
+
+        return order
+
+    with Harness(old := release("pay", 0, 1), retry=True) as h:
+        h.start("o", kind=old)
+        bank.silent.clear()
+        h.deploy(release(key, index, amount))
+        h.advance("1m")
+        assert (h.status("o"), len(dict(bank.charges))) == (status, 1)
 
 
 def test_equal_calls_with_their_own_uuids_are_all_made():
@@ -178,3 +201,23 @@ def test_a_finally_block_finds_its_values_after_a_restore_and_a_deploy(function,
         h.deploy(trip)
         h.cancel("t")
         assert (h.state("t").data, len(shop.log)) == ({"stage": "refund"}, 1)
+
+
+def test_a_handler_may_make_the_call_that_a_cancellation_has_prevented(function):
+    bank = Bank(1)
+
+    @function
+    async def order(ctx, task):
+        try:
+            await ctx.run(bank.charge, "first", 1, check=lambda *_: "made")
+            await ctx.run(bank.charge, ctx.uuid(), 2, idempotent=True)
+        finally:
+            await ctx.run(bank.charge, ctx.uuid(), 2, idempotent=True)
+            await ctx.sleep("1h")
+
+    with Harness(order, retry=True) as h:
+        h.start("o", kind=order)
+        bank.silent.clear()
+        h.cancel("o")
+        h.advance("2h")
+        assert (h.status("o"), bank.amounts) == ("cancelled", [1, 2])
