@@ -45,6 +45,8 @@ def test_a_function_keeps_its_accounts(first):
         pytest.param(1_402_433, id="a parent cancels its child during the child's back-off"),
         pytest.param(1_714_291, id="a handler draws a value after a restore"),
         pytest.param(2_100_890, id="a completed saga has a raise that did not run"),
+        pytest.param(2_200_645, id="a deploy inserts a saga before a restored turn's later call"),
+        pytest.param(2_423_263, id="a crash takes a turn back to the wait before a new call"),
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):

@@ -60,6 +60,8 @@ class FunctionAccount(Account):
     changed_turns: set = field(default_factory=set)
     """The turns that came to the deploy's change before the deploy."""
     may_pause: bool = False
+    earlier: set = field(default_factory=set)
+    """The waits before the change. A crash can take a turn that came to it back to one of them."""
     must_pause: bool = False
     may_replan: bool = False
     """Whether the deploy has changed a model's call, which only idempotent calls may follow."""
@@ -179,7 +181,8 @@ class Shop:
             account.waits.add(self.site(wait))
         if account.release == "deployed" and self.is_current:
             account.release = "new"
-            self._expect_deploy(is_waiting=bool(wait))
+            self._expect_deploy(is_waiting=bool(wait) and self.site(wait) not in account.earlier)
+        self.passed = set()
         self.is_new = account.release == "new"
         self.check = self.find_async if account.program.is_async else self.find
 
@@ -307,6 +310,7 @@ class Shop:
     def comes_to_change(self):
         if not self.is_new:
             self.account.changed_turns.add(self.turn)
+            self.account.earlier = self.account.earlier | self.passed
 
     def got(self, name, result):
         answers = [a.receipt for a in self.account.answers if a.request.site == self.site(name)]
@@ -319,6 +323,7 @@ class Shop:
     def waited(self, name, answer, days):
         wait = self.parts[name]
         self.account.passed.add(self.site(name))
+        self.passed.add(self.site(name))
         self.require(answer == (None if wait.days else self.site(name)), f"got {answer} at {name}")
         self.require(
             days >= wait.days or self.turn in self.account.redone, f"left {name} after {days} days"
@@ -336,5 +341,6 @@ class Shop:
 
     def gathered(self, name, ids, outcomes):
         self.account.passed.add(self.site(name))
+        self.passed.add(self.site(name))
         if self.is_current:
             self.account.reports.update(zip(ids, outcomes, strict=True))
