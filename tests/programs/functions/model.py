@@ -240,6 +240,9 @@ class Course:
         ends = [self.block(*each) for each in zip(parallel.branches, tasks, strict=True)]
         raised = set().union(*ends) - {ABORTED}
         require(raised or not any(ends), "all tasks end")
+        is_first = (REFUSED in end and not t.is_cut for t, end in zip(tasks, ends, strict=True))
+        if parallel.by != "group" and any(is_first) and self.may_be_cut and self.either():
+            return {REFUSED}  # it continues before a cancellation reaches the others
         task.is_cut = any(each.is_cut for each in (task, *tasks))
         if parallel.by == "group" or not raised:
             task.past = task.past.union(*(each.past for each in tasks))
