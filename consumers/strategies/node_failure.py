@@ -38,7 +38,7 @@ from headwater.recovery.bulk import owned_heads
 from headwater.text import clean_text
 
 from .context import RecoveryContext
-from .journal import FOUND
+from .journal import FOUND, MUST_FINISH
 from .moving import AgentMover, Origin, Origins
 from .quarantine import LIMIT, confirmed_crashers, count_strikes
 from .strategy import StrategyResult
@@ -236,6 +236,9 @@ class NodeFailureStrategy:
                 "quarantined": fitting((a for a in verdict.quarantined if a in late), _FOUND_BYTES),
                 "trial": fitting((a for a in verdict.trial if a in late), _FOUND_BYTES),
             }
+            if unrouted.keys() - set(verdict.quarantined):
+                # Other recoveries leave them to this one, and the detector sees only routes.
+                context.must_finish()
             journal.note(FOUND, detail)
             context.note(
                 "node.unavailable",
@@ -305,7 +308,10 @@ class NodeFailureStrategy:
             f"{len(agents)} agents of {context.failure.component} wait for a node: {why}; start "
             "one, and they resume by themselves"
         )
-        context.wait_for_person(lambda: context.cleared or self._targets(mover, agents), _LONGEST_S)
+        may_clear = context.journal.step(MUST_FINISH) is None
+        context.wait_for_person(
+            lambda: (may_clear and context.cleared) or self._targets(mover, agents), _LONGEST_S
+        )
         return True
 
     @staticmethod

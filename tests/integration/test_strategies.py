@@ -128,6 +128,32 @@ def test_an_agent_whose_route_is_read_late_is_taken_over_too(config, detector, m
         assert starts(b) == {"late-1": 1, "late-2": 1}
 
 
+@pytest.mark.long
+def test_a_cleared_failure_still_places_the_agents_that_it_took_from_another(config, detector):
+    def crash(node, command, agent):
+        node.stop()
+        return "dead"
+
+    with (
+        scripted(config, "heir-a", "heir-b", kinds=("Heir",)) as (a, b),
+        healing(config, NodeFailureStrategy(patience_s=0.1), patience=QUICK) as service,
+    ):
+        a.has_many(["heir"], kind="Heir")
+        await_read(service, a)
+        b.script = crash
+        a.die()
+        time.sleep(config.timing.lease.total_seconds() + 1)  # or it would count as being back
+        detector.report(first := death(a))
+        eventually(lambda: not b.running and service._fleet.starting("heir-b"), 60, "it crashes")
+        detector.report(second := death(b))
+        assert detector.ended(first).status is RecoveryStatus.SUCCEEDED
+        detector.clears(second)
+        time.sleep(2)  # for a recovery that would end without the agent
+        with scripted(config, "heir-c", kinds=("Heir",)) as (c,):
+            assert detector.ended(second).status is RecoveryStatus.SUCCEEDED
+            assert starts(c) == {"heir": 1}
+
+
 def test_the_transaction_of_a_failed_client_is_aborted(
     config: Config, detector: Detector, tmp_path: Path
 ) -> None:
