@@ -35,7 +35,7 @@ from headwater.errors import (
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.life import failures
 from headwater.life.failures import FailureAction, FailureStreak, FailureVerdict
-from headwater.log.causes import NO_ROOM, OTHER_CODE, PERSON, Cause, is_cause
+from headwater.log.causes import NO_ROOM, OTHER_CODE, PERSON, UNKNOWN_EFFECT, Cause, is_cause
 from headwater.log.fold import Head
 from headwater.node.agent_run import AgentRun
 from headwater.node.agent_slot import AgentSlot
@@ -232,7 +232,8 @@ class AgentHost:
         slot = AgentSlot(agent_id, kind, self._wiring, self.clock)
         slot.throttle(self.step_rates.get(kind.name, 0.0))
         slot.set_mode(read_only=self.read_only)
-        if pause is not None:
+        # An unknown effect pauses an agent only until its stop, which the next step repeats.
+        if pause is not None and not is_cause(pause[1], UNKNOWN_EFFECT):
             slot.set_mode(paused=True, reason=pause[0], cause=pause[1] or PERSON)
         if held:
             slot.hold(0.0)

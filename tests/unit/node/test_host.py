@@ -25,7 +25,7 @@ from headwater.errors import (
 )
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import Command, CommandKind, NodeMode, Route, RouteStatus
-from headwater.log.causes import NO_ROOM
+from headwater.log.causes import NO_ROOM, UNKNOWN_EFFECT
 from headwater.node.agent_run import AgentRun
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.handover import Handover
@@ -207,6 +207,12 @@ def test_an_agent_with_undecided_effects_takes_no_step_until_it_is_released(
     assert slot.run is not None
     host._step_failed(slot, slot.run, EffectUnknown("did it?", ()))
     assert slot.paused and slot.pause_reason == "did it?" and len(due) == 1
+
+
+def test_a_move_does_not_turn_the_stop_for_an_unknown_effect_into_a_pause(host):
+    kind = next(iter(host.kinds.values()))
+    (result,) = host.claim({"a": kind}, 1.0, paused={"a": ("did it?", UNKNOWN_EFFECT)})
+    assert not result.slot.paused
 
 
 def test_a_takeover_claims_all_agents_and_their_steps_ask_for_admission(host: AgentHost) -> None:
