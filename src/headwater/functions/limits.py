@@ -10,7 +10,7 @@ from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
 from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
-from headwater.threads import current_caller
+from headwater.threads import WakeUp, current_caller
 
 _blocks: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
 
@@ -66,6 +66,7 @@ class LimitBlock:
         _blocks.set((*self._outer, self))
         if replay.halt is not None:
             return
+        replay.branches.queued[entered := WakeUp()] = None
         try:
             if self._is_replayed():
                 self._without_permit[self._name] = self
@@ -77,6 +78,9 @@ class LimitBlock:
         except BaseException:
             self.leave(None)
             raise
+        finally:
+            del replay.branches.queued[entered]
+            entered.set()
 
     def _is_replayed(self) -> bool:
         replay, journal = self._replay, self._replay.journal

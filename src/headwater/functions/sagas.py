@@ -16,7 +16,7 @@ from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.replay import Cancelled, Replay
-from headwater.functions.sites import CallSite, awaits_in
+from headwater.functions.sites import OWES_FINALLY, CallSite, awaits_in
 from headwater.state.journal import RECORDS
 from headwater.threads import current_caller
 
@@ -207,17 +207,34 @@ class TurnSagas:
         return is_cancelled or self._calls.refusal_in(error) is not None
 
     async def finish(self, *, has_failed: bool) -> None:
-        """The function has ended: make the undo calls that are left."""
+        """The function has ended: wait for its tasks, and make the undo calls that are left."""
         for scope in self.last:
             if has_failed and scope.has_returned():
                 self.owed |= scope.undos
         await self._undo(self.owed)
-        while self._open and self._replay.halt is None:
-            self._end_open_blocks()
+        queued = self._replay.branches.queued
+        while self._replay.halt is None:
+            if queued:  # not earlier, since the function's own task may have had the permit
+                await next(iter(queued)).wait_async()
+            elif not await self._await_finally_blocks():
+                if not self._open:
+                    return
+                self._end_open_blocks()
             await self._undo(self.owed)
 
+    async def _await_finally_blocks(self) -> bool:
+        """Returns whether any task owed one. One that may never come to it is cancelled."""
+        replay, is_in = self._replay, partial(awaits_in, if_unknown=False)
+        if not (owing := [each for each in replay.tasks if is_in(each, OWES_FINALLY)]):
+            return False
+        ended, _ = await asyncio.wait(owing, timeout=replay.writer.wait_s)
+        for task in () if ended or replay.branches.queued else owing:
+            if not is_in(task, "finally"):
+                task.cancel()
+        return True
+
     def _end_open_blocks(self) -> None:
-        """Their tasks outlive the turn, as while they wait for a permit."""
+        """Their tasks outlive the turn, as in ``asyncio.sleep``."""
         while self._open:
             name, scope = self._open.popitem()
             if not self._replay.journal.get(name):  # else an earlier run has completed it

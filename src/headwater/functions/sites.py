@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 UNDO_AHEAD, HANDLER_AHEAD = "an undo", "a handler"
 """For `runs_in`: the lines before a clean-up that undoes them, and before one that may."""
+OWES_FINALLY = "owes finally"
+"""For `awaits_in`: a ``try`` statement whose ``finally`` block makes a call."""
 _CONTEXTS = frozenset({"ctx", "context"})
 _LIBRARIES = ("asyncio.", "headwater.")
 _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
@@ -80,16 +82,16 @@ def _starts_before(frame: FrameType, clause: str, first: int = 0) -> list[int]:
     return [each[0] for each in found if each[0] in lines]
 
 
-def awaits_in(task: Any, clause: str) -> bool:
-    """Whether a suspended task is in an ``except`` or ``finally`` clause. It may be in either in
-    the exit of a context manager, or if the source is missing.
+def awaits_in(task: Any, clause: str, *, if_unknown: bool = True) -> bool:
+    """Whether a suspended task is in a clause such as ``except`` or ``finally``. That is unknown
+    in the exit of a context manager, or if the source is missing.
     """
     work = task.get_coro()
     while frame := getattr(work, "cr_frame", None):
         code, work = frame.f_code, work.cr_await
         if not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
             is_unknown = code.co_name == "__aexit__" or not clauses_of(code.co_filename)
-            if is_unknown or _is_in(frame, clause):
+            if (is_unknown and if_unknown) or _is_in(frame, clause):
                 return True
     return False
 
@@ -139,7 +141,9 @@ def clauses_of(file: str) -> dict[str, list[range]]:
 
 def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
     if isinstance(node, ast.Try | ast.TryStar):
-        return [("except", node.handlers), ("finally", node.finalbody)]
+        makes_calls = any(map(_is_operation, _all(ast.Call, node.finalbody)))
+        clauses: list[Any] = [("except", node.handlers), ("finally", node.finalbody)]
+        return [*clauses, (OWES_FINALLY, [node] * makes_calls)]
     if isinstance(node, ast.With | ast.AsyncWith):
         return [("with", [each.context_expr, node]) for each in node.items]
     if isinstance(node, ast.Return):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cached_property
 from itertools import count
+from typing import Any
 
 from headwater.functions.journal import TurnJournal
 from headwater.state.journal import BRANCH_OF, NOTES
@@ -20,6 +21,9 @@ class TaskNumbers:
         self._journal = journal
         self._arrivals: dict[object, int] = {}
         self._branches: dict[object, int] = {}
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._arrivals)
 
     def arrival(self) -> int:
         """The running task's place in the order of arrival."""

@@ -489,3 +489,26 @@ def test_only_a_return_that_has_run_undoes_its_saga(shop, fails_inside):
         h.start("p", kind=plain)
         h.start("t", kind=trip)
     assert shop.log == ["book a", *["refund a"] * fails_inside] * 2
+
+
+@pytest.mark.parametrize(("pause_s", "wait", "more"), [(0.1, "30s", ["book b"]), (600, "10ms", [])])
+def test_a_sleeping_task_runs_its_finally_block_before_the_turn_ends(shop, pause_s, wait, more):
+    @headwater.function
+    async def trip(ctx):
+        async def hold():
+            await ctx.run(shop.book, "a", check=shop.find_booking)
+            try:
+                await asyncio.sleep(pause_s)
+                await ctx.run(shop.book, "b", check=shop.find_booking)
+            finally:
+                await ctx.run(shop.refund, "a", check=shop.find_refund)
+
+        refused = ctx.run(shop.book, "sold out", raises=SoldOut, check=shop.find_booking)
+        await asyncio.gather(hold(), refused)
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", *more, "refund a"])
+
+    crash_at_every_point(scenario, trip, effects_wait=wait)

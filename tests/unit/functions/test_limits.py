@@ -68,13 +68,13 @@ def test_a_call_that_a_deploy_adds_to_an_ended_block_waits_for_a_permit():
         assert h.hw.result("p") == 1
 
 
-def test_a_saga_is_undone_if_its_turn_ends_while_it_waits_for_a_permit(shop):
+def test_a_saga_is_undone_if_its_turn_ends_while_its_task_sleeps(shop):
     @headwater.function
     async def trip(ctx):
         async def book_both():
             async with ctx.saga() as saga:
                 await shop.reserve(ctx, saga, "a")
-                await asyncio.sleep(60)  # as if another agent had the permit
+                await asyncio.sleep(60)
                 await shop.reserve(ctx, saga, "b")
 
         refused = ctx.run(shop.book, "sold out", raises=SoldOut, check=shop.find_booking)
@@ -199,3 +199,25 @@ def test_a_call_that_asks_to_wait_pauses_the_limit_around_it():
         h.start("first", kind=chat)
         h.start("second", kind=chat)
         assert h.hw.result("second") == 2
+
+
+def test_a_task_that_waits_for_a_permit_runs_its_finally_block_before_the_turn_ends(shop):
+    lock, others = Limit("shop", concurrency=1), ExitStack()
+
+    @headwater.function
+    async def trip(ctx):
+        async def hold():
+            await ctx.run(shop.book, "seat")
+            asyncio.get_running_loop().call_later(0.2, others.close)
+            try:
+                async with lock:
+                    await ctx.run(shop.book, "meal")
+            finally:
+                await ctx.run(shop.refund, "seat")
+
+        await asyncio.gather(hold(), ctx.run(shop.book, "sold out", raises=SoldOut))
+
+    with Harness(trip) as h:
+        others.enter_context(lock.using(h.hw))
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book seat", "book meal", "refund seat"])
