@@ -193,6 +193,8 @@ class Shop:
             return
         is_exact = is_waiting and not account.is_rewound and self.name == "trip"
         if isinstance(changed, Reordered):
+            if account.is_cancelled and changed.second.how == IDEMPOTENT:
+                is_exact = False  # `Cancelled` may have come at this call, whose result was lost
             account.may_pause = not (is_exact and account.posting(self.site(changed.second.name)))
         elif changed.diverges:
             account.may_pause, account.may_replan = True, changed.feeds and not is_exact
