@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from headwater.client.hosting import lifecycle_of
-from headwater.errors import AgentNotFound, RetryableError
+from headwater.errors import AgentNotFound, HeadwaterError, RetryableError
 from headwater.fleet.components import agent_of, agent_with_effects
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
 from headwater.log.fold import Agent
@@ -42,6 +42,8 @@ def check_effects(failure: FailureEvent, context: RecoveryContext, agent_id: str
         found = context.client.recover(agent_id, upgrade=False)
     except AgentNotFound:
         return StrategyResult(success=True, message=f"{agent_id} was deleted in the meantime")
+    except HeadwaterError as error:  # the alert must still name the effects
+        return StrategyResult(success=False, message=failure.description, error=str(error))
     contexts = found.agent.document["tool_contexts"]
     if not any(recorded_effects(contexts, finished=False)):
         return StrategyResult(success=True, message=f"all effects of {agent_id} are decided")

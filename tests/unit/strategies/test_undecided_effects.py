@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
+from headwater.errors import Unavailable
 from headwater.fleet.effects import unknown_effects_failure
 from headwater.state.ledger import LEDGER, RecordedEffect
 
@@ -22,6 +23,18 @@ def test_it_ends_once_all_effects_are_decided(ended_at: int | None) -> None:
     result = DataInconsistencyStrategy().recover(failure, context)
     assert (result.success, result.again) == ((True, True) if ended_at else (False, False))
     assert ended_at or "send ('k')" in result.message
+
+
+def test_the_alert_names_the_effects_even_if_the_state_cannot_be_read():
+    def recover(*_, **__):
+        raise Unavailable("no keys")
+
+    effect = RecordedEffect(key="k", name="send", epoch=3, version=5, began_at=1)
+    context = SimpleNamespace(client=SimpleNamespace(recover=recover))
+    failure = unknown_effects_failure("a", [effect], 9, "n1")
+    result = DataInconsistencyStrategy().recover(failure, context)
+    assert (result.success, result.again, result.error) == (False, True, "no keys")
+    assert "send ('k')" in result.message
 
 
 def test_every_node_reports_the_same_failure() -> None:
