@@ -200,7 +200,8 @@ class Shop:
             account.may_pause, account.may_replan = True, changed.feeds and not is_exact
             # After a sibling's refusal, the function comes to its wait without this task.
             is_beside = self._is_in_branch(changed) and not all(a.receipt for a in account.answers)
-            if is_beside and changed.how in (IDEMPOTENT, QUERY):
+            is_lost = account.is_cancelled and account.errors_at[self.site(changed.name)]
+            if (is_beside or is_lost) and changed.how in (IDEMPOTENT, QUERY):
                 is_exact, account.may_replan = False, changed.feeds
             account.must_pause = is_exact and bool(
                 account.last(self.site(changed.name))
