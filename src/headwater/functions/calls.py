@@ -51,6 +51,7 @@ from headwater.state.draft import StateView
 from headwater.state.ids import IdLike
 from headwater.state.journal import (
     BLOCK_OF,
+    CODE_OF,
     HAS_LINES,
     LATER,
     LINE_OF,
@@ -242,6 +243,8 @@ class TurnCalls:
                     self._note_start(call, in_saga)
             if uuids:
                 journal.put(UUIDS_OF + call.name, uuids)
+            if call.site.code:
+                journal.put(CODE_OF + call.name, call.site.code, is_urgent=False)
             await self._complete(call, self._make(call))
         return found
 

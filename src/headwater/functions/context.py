@@ -27,6 +27,7 @@ from headwater.functions.sites import (
     HANDLER_AHEAD,
     UNDO_AHEAD,
     CallSite,
+    code_digests,
     has_returned_inside,
     place_in_finally,
     runs_in,
@@ -73,8 +74,8 @@ class Saga:
         """Register the call that undoes the previous one, with the options of ``ctx.run``. It is
         retried until it returns, or raises a class in ``raises``.
         """
-        turn = self._turn
-        site = turn.site(sys._getframe(1))._replace(in_handler=True)
+        turn, frame = self._turn, sys._getframe(1)
+        site = turn.site(frame)._replace(in_handler=True, code=code_digests(frame, turn.code))
         turn.sagas.register(self._scope, turn.calls.plan(site, call, args, options, UNDO))
 
     def __enter__(self) -> Self:
@@ -186,13 +187,14 @@ class BaseFunctionContext:
         return self._turn.site(sys._getframe(depth))
 
     def _value(self, what: str, draw: Callable[[], Any]) -> Any:
-        block = place_in_finally(sys._getframe(2))
-        site = self._site(3)._replace(in_finally=bool(block), block=block)
+        site = self._site(3)._replace(block=place_in_finally(sys._getframe(2)))
         self._turn.replay.tasks.note_branch()
         return self._turn.calls.value(site, what, draw)
 
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
         turn, site = self._turn, self._site(3)
+        if site.in_finally:
+            site = site._replace(code=code_digests(sys._getframe(2), turn.code))
         if options.get("idempotent"):
             precedes = partial(runs_in, sys._getframe(2))
             site = site._replace(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -13,13 +14,16 @@ from headwater.errors import CodeMismatch
 from headwater.state.draft import StateView
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.journal import (
+    CODE_OF,
     DETOUR,
     ERRORS,
+    HAS_LINES,
     JOURNAL,
     LATER,
     NOTES,
     RECORDS,
     REPORTS,
+    UUIDS_OF,
     WAITS_AT,
     begun_calls,
     is_function,
@@ -56,6 +60,8 @@ class TurnJournal:
         self.undoable: set[str] = set()
         """The calls that a clean-up may skip, but then has to name: a saga's idempotent calls, and
         the calls that followed a restored version."""
+        self.cleaned: set[str] = set()
+        """The calls after a restored version that may be undo calls, or from ``finally``."""
         self.unanswered: dict[str, int] = {}
         """The starts of the unreached calls that have only a `BOOKS` note."""
         self.reached: set[str] = set()
@@ -105,6 +111,27 @@ class TurnJournal:
                 self.optional.add(name)
             else:
                 self.unreached[name] = effect
+        if later and not self.is_on_detour:
+            self._find_cleaned(later)
+
+    def _find_cleaned(self, later: set[str]) -> None:
+        if not self.get(HAS_LINES):  # the notes have ended with their turn
+            self.cleaned = {name for name in self.undoable if self.key(name) in later}
+        for note in self.stored.get(NOTES, ()):
+            name = note.removeprefix(CODE_OF)
+            if name != note and (self.key(name) in later or self.get(UUIDS_OF + name)):
+                self.cleaned.add(name)
+
+    def may_repeat(self, name: str, code: Mapping[str, int]) -> bool:
+        """Whether a new call may be one of the ``cleaned`` ones under another name: a deploy has
+        changed its ``code`` since, or that is unknown and both call the same function.
+        """
+        return any(
+            any(code.get(function, digest) != digest for function, digest in noted.items())
+            if (noted := self.get(CODE_OF + each))
+            else stem_of(each) == stem_of(name)
+            for each in self.cleaned
+        )
 
     def add_value(self, value: object) -> None:
         """For each recorded value."""
@@ -125,7 +152,7 @@ class TurnJournal:
         self.reached.add(name)
         self.unreached.pop(name, None)
         self.unanswered.pop(name, None)
-        for each in (self.optional, self.undone, self.spare, self.undoable):
+        for each in (self.optional, self.undone, self.spare, self.undoable, self.cleaned):
             each.discard(name)
         return self.get(name, RECORDS)
 
@@ -162,6 +189,7 @@ class TurnJournal:
         if LATER in self.stored and not self.is_on_detour:
             self.is_on_detour = True
             self.optional.clear()
+            self.cleaned.clear()
             self.set_entry(DETOUR, True)
 
     def unread(self, topics: Sequence[str]) -> Iterator[StoredMessage]:
@@ -199,6 +227,11 @@ class TurnJournal:
                 state.inbox.defer(message)
         for edit in edits:
             edit(entries, state)
+
+
+def stem_of(name: str) -> str:
+    """A call's name without its digest and count."""
+    return re.sub(r"[0-9a-f]{8}\.\d+$", "", name)
 
 
 def _check_unused(entries: LedgerEntries) -> None:

@@ -7,7 +7,6 @@ share one implementation.
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 import time
 from collections.abc import Callable, Coroutine
@@ -21,7 +20,7 @@ from headwater.agent.session import Session
 from headwater.config.levels import EVENTUAL
 from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.branches import Branches
-from headwater.functions.journal import TurnJournal
+from headwater.functions.journal import TurnJournal, stem_of
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
@@ -147,20 +146,30 @@ class Replay:
         journal = self.journal
         more = (journal.optional, journal.undone) if is_call and not self.is_cleaning else ()
 
+        def may_repeat() -> bool:
+            return self.is_cleaning and site.code is not None and journal.may_repeat(what, site.code)
+
         def missing() -> int:
             is_moot = self.halt is not None or is_barred()
-            return 0 if is_moot else sum(map(len, (journal.unreached, *more)))
+            return 0 if is_moot else sum(map(len, (journal.unreached, *more))) + may_repeat()
 
         await self.branches.catch_up(missing)
         if not is_barred():
             self.check_reached(what, site, *more)
+            if may_repeat():
+                text = (
+                    f"the function has diverged at {site.where}: {what} may repeat a call that "
+                    "followed its restored version. Roll back any deploy since that call, or end "
+                    "the agent with `headwater cancel --no-clean-up`"
+                )
+                self.stop(CodeMismatch(text))
 
     def check_reached(self, what: str, site: CallSite, *more: set[str]) -> None:
         """Stop a function that has skipped a record, or any of ``more``."""
         self.check()
         if skipped := sorted(set(self.journal.unreached).union(*more)):
             names = ", ".join(skipped[:_MOST_NAMED]) + ", ..." * (len(skipped) > _MOST_NAMED)
-            if _stem(what) != what and _stem(what) in map(_stem, skipped):
+            if stem_of(what) != what and stem_of(what) in map(stem_of, skipped):
                 names += " (the arguments differ, or the fields of their classes)"
             text = (
                 f"the function has diverged at {site.where}: it came to {what}, and skipped the "
@@ -248,10 +257,6 @@ class Replay:
             return await in_thread(call) if self.is_async else call()
         except Exception as error:  # noqa: BLE001 - the step raises it
             self.stop(error)
-
-
-def _stem(name: str) -> str:
-    return re.sub(r"[0-9a-f]{8}\.\d+$", "", name)
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:

@@ -75,11 +75,6 @@ class TurnSagas:
         self.last: list[SagaScope] = []
         """The blocks that have just ended, perhaps by ``return Failed()``."""
 
-    @property
-    def has_ended_blocks(self) -> bool:
-        """Whether :meth:`proceed` has anything to decide."""
-        return bool(self.owed or self.last)
-
     async def proceed(self, site: CallSite) -> None:
         """Before each call, wait or child: the function continues after its sagas."""
         self._replay.check()

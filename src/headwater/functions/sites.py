@@ -10,9 +10,10 @@ import linecache
 import re
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, lru_cache
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
+from zlib import crc32
 
 UNDO_AHEAD, HANDLER_AHEAD = "an undo", "a handler"
 """For `runs_in`: the lines before a clean-up that undoes them, and before one that may."""
@@ -26,7 +27,8 @@ _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
     ``branch`` is the number of its task; the function's own has 0. What it precedes is looked up
-    for idempotent calls alone, and ``block`` (see :func:`place_in_finally`) for values.
+    for idempotent calls alone, ``block`` (see :func:`place_in_finally`) for values, and ``code``
+    (see :func:`code_digests`) for undo calls and the calls of ``finally`` blocks.
     """
 
     where: str
@@ -36,6 +38,7 @@ class CallSite(NamedTuple):
     precedes_undo: bool = False
     precedes_handler: bool = False
     block: str = ""
+    code: dict[str, int] | None = None
 
     @property
     def line(self) -> str:
@@ -62,6 +65,23 @@ def _users_frames(frame: FrameType | None) -> Iterator[FrameType]:
     while frame and not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
         yield frame
         frame = frame.f_back
+
+
+def code_digests(frame: FrameType, body: CodeType) -> dict[str, int]:
+    """For an agent's function, and each one that has led to a frame. Two results differ at a key
+    only after a deploy. Comments and line numbers do not count.
+    """
+    digests = {"": _digest_of(body)}
+    for each in _users_frames(frame):
+        name = f"{each.f_globals.get('__name__')}.{each.f_code.co_qualname}"
+        digests[f"{crc32(name.encode()):x}"] = _digest_of(each.f_code)
+    return digests
+
+
+@lru_cache(maxsize=1024)
+def _digest_of(code: CodeType) -> int:
+    literals = [each for each in code.co_consts if isinstance(each, str | int | float | tuple)]
+    return crc32(code.co_code + repr((code.co_names, code.co_freevars, literals)).encode())
 
 
 def place_in_finally(frame: FrameType) -> str:

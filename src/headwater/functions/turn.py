@@ -111,12 +111,11 @@ class FunctionTurn:
         is_handlers = (starter := cancelled_in.get()) not in (None, caller) and (
             awaits_in(starter, "except") or awaits_in(starter, "finally")
         )
-        matters = replay.is_cleaning or replay.branches.is_parallel or self.sagas.has_ended_blocks
         self._last_site = CallSite(
             where=f"{frame.f_code.co_filename}:{frame.f_lineno}",
             branch=0 if caller is replay.main else replay.tasks.branch(),
             in_handler=is_handlers or sys.exception() not in (None, self._outer_error),
-            in_finally=matters and runs_in(frame, "finally"),
+            in_finally=runs_in(frame, "finally"),
         )
         return self._last_site
 
