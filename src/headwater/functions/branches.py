@@ -181,6 +181,7 @@ async def _uninterrupted(future: asyncio.Future[T]) -> T:
             await asyncio.shield(future)
         except asyncio.CancelledError:
             was_cancelled = True
+            _put_off.add(asyncio.current_task())  # so `catch_up` sees that its call is barred
     if was_cancelled and (task := asyncio.current_task()) is not None:
         _put_off.add(task)
         task.get_loop().call_soon(_cancel_again, task)

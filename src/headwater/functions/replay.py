@@ -226,13 +226,24 @@ class Replay:
         """A retried or forked agent may be cancelled again, at another point."""
         return f"{how} {name} {self.writer.entries().rounds.current if how == CANCELLED else 0}"
 
-    async def cancel(self, name: str) -> NoReturn:
+    async def catch_up_before_cancel(self, is_barred: Callable[[], bool]) -> None:
+        """If records are left, a sibling's failure may have prevented this call, and the
+        cancellation belongs to a later line.
+        """
+
+        def missing() -> int:
+            is_moot = self.halt is not None or self.was_cancelled or is_barred()
+            return 0 if is_moot else len(self.journal.unreached)
+
+        await self.branches.catch_up(missing)
+
+    async def cancel(self, name: str, *, has_caught_up: bool = False) -> NoReturn:
         """Raise `Cancelled`, once parallel tasks have come to the calls that preceded it."""
         entries, unreached = self.writer.entries(), self.journal.unreached
 
         def missing() -> int:
             rounds = (entries.call_of(each).round for each in unreached.values() if each)
-            if self.was_cancelled:
+            if self.was_cancelled or has_caught_up:
                 return 0
             return sum(n < entries.rounds.current for n in rounds) + len(self.journal.unanswered)
 

@@ -1,6 +1,8 @@
 import asyncio
 from contextlib import ExitStack
 
+import pytest
+
 import headwater
 from headwater import Limit
 from headwater.testing import Harness, crash_at_every_point
@@ -221,3 +223,36 @@ def test_a_task_that_waits_for_a_permit_runs_its_finally_block_before_the_turn_e
         others.enter_context(lock.using(h.hw))
         h.start("t", kind=trip)
         assert (h.status("t"), shop.log) == ("failed", ["book seat", "book meal", "refund seat"])
+
+
+@pytest.mark.parametrize("permits", [1, 2])
+@pytest.mark.parametrize("refused_at", range(3))
+def test_a_cancellation_passes_a_group_whose_saga_failed_beside_queued_tasks(
+    shop, permits, refused_at
+):
+    @headwater.function
+    async def trip(ctx):
+        async def book(*items):
+            async with ctx.saga() as saga:
+                for each in items:
+                    async with Limit("shop", concurrency=permits):
+                        await shop.reserve(ctx, saga, each)
+
+        orders = [("a", "b"), ("c",)]
+        orders.insert(refused_at, ("sold out",))
+        try:
+            async with asyncio.TaskGroup() as group:
+                for each in orders:
+                    group.create_task(book(*each))
+        except* SoldOut:
+            pass
+        await ctx.receive("never")
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("t", kind=trip)
+        before = list(shop.log)
+        h.cancel("t")
+        assert (h.status("t"), shop.log) == ("cancelled", before)
+
+    crash_at_every_point(scenario, trip)
