@@ -14,8 +14,6 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
-from headwater.threads import WakeUp
-
 T = TypeVar("T")
 
 _TICKS = 10
@@ -48,8 +46,6 @@ class Branches:
         self.is_parallel, self._is_async = False, is_async
         self.running: set[asyncio.Task[Any]] = set()
         self._busy: dict[object, _BusyTask] = {}
-        self.queued: dict[WakeUp, None] = {}
-        """One for each task that waits for a permit, in order. It is set when that wait ends."""
         self._patience_s = patience_s
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
         self._last: DeliveryOrder = (0, 0)

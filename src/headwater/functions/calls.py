@@ -125,7 +125,7 @@ class TurnCalls:
         self._uuids = TurnUuids(replay, body)
         self._keyed: dict[str, str] = {}
         self._in_flight: dict[str, asyncio.Lock] = {}
-        self._refusals: list[BaseException] = []
+        self.refusals: list[BaseException] = []
         self._declared: set[type[Exception]] = set()
         self._has_unconfirmed = False
         """Whether a result may not be acknowledged yet."""
@@ -184,7 +184,7 @@ class TurnCalls:
     def refusal_in(self, error: BaseException) -> BaseException | None:
         """The cause that a call has recorded, or that has a user's class from some ``raises``."""
         declared = tuple(self._declared)
-        found = (e for e in causes_of(error) if e in self._refusals or isinstance(e, declared))
+        found = (e for e in causes_of(error) if e in self.refusals or isinstance(e, declared))
         return next(found, None)
 
     def is_overdue(self, call: PlannedCall) -> bool:
@@ -483,7 +483,7 @@ class TurnCalls:
                 self._replay.stop(CodeMismatch(f"{where}: {problem}; {advice}"))
         if (error := _load_refusal(call, result)) is None:
             self._replay.stop(CodeMismatch(f"{where} raised {result[REFUSAL]}; name it in raises="))
-        self._refusals.append(error)
+        self.refusals.append(error)
         raise error
 
 

@@ -10,7 +10,7 @@ from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
 from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
-from headwater.threads import WakeUp, current_caller
+from headwater.threads import current_caller
 
 _blocks: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
 
@@ -21,6 +21,7 @@ class TurnLimits:
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._without_permit: defaultdict[object, dict[str, LimitBlock]] = defaultdict(dict)
+        self._open: set[LimitBlock] = set()
 
     def block_of(self, limit: Limit) -> LimitBlock | None:
         """The next block of a limit; None within a call, and in other code than the function's."""
@@ -36,19 +37,36 @@ class TurnLimits:
             return None
         # Not by the limit's key, which may be the agent's id, and so differ in a fork.
         name = replay.journal.numbered("limit" if caller is replay.main else "limit of a task")
-        return LimitBlock(replay, limit, name, self._without_permit[limit._address])
+        return LimitBlock(replay, limit, name, self._without_permit[limit._address], self._open)
+
+    def queued(self) -> set[LimitBlock]:
+        """The blocks that tasks wait to enter, and the blocks around these."""
+        return {each for block in self._open if block.is_queued for each in (block, *block.outer)}
+
+    def waits_for_others(self) -> bool:
+        """Whether tasks wait for permits, and no other task of this run has one."""
+        queued = self.queued()
+        return bool(queued) and not any(each.has_permit for each in self._open - queued)
 
 
 class LimitBlock:
-    """``without_permit`` has the open blocks of the same limit that lack their permits."""
+    """It keeps itself in ``all_open``, and until it has its permit in ``without_permit``, which
+    belongs to its limit.
+    """
 
     def __init__(
-        self, replay: Replay, limit: Limit, name: str, without_permit: dict[str, LimitBlock]
+        self,
+        replay: Replay,
+        limit: Limit,
+        name: str,
+        without_permit: dict[str, LimitBlock],
+        all_open: set[LimitBlock],
     ) -> None:
         self._replay, self._limit, self._name = replay, limit._direct(), name
-        self._without_permit, self._outer = without_permit, open_blocks()
+        self._without_permit, self.outer = without_permit, open_blocks()
         self._asking = asyncio.Lock()
-        self.is_open, self.has_permit = True, False
+        self._all_open = all_open
+        self.is_open, self.is_queued, self.has_permit = True, False, False
         self.error: BaseException | None = None
         """What a call in it has raised. That may pause the limit, and never leaves the block."""
 
@@ -63,10 +81,11 @@ class LimitBlock:
     async def enter_async(self) -> None:
         """Parallel tasks enter their blocks in the order in which they first got their permits."""
         replay = self._replay
-        _blocks.set((*self._outer, self))
+        _blocks.set((*self.outer, self))
         if replay.halt is not None:
             return
-        replay.branches.queued[entered := WakeUp()] = None
+        self._all_open.add(self)
+        self.is_queued = True
         try:
             if self._is_replayed():
                 self._without_permit[self._name] = self
@@ -79,8 +98,7 @@ class LimitBlock:
             self.leave(None)
             raise
         finally:
-            del replay.branches.queued[entered]
-            entered.set()
+            self.is_queued = False
 
     def _is_replayed(self) -> bool:
         replay, journal = self._replay, self._replay.journal
@@ -91,8 +109,8 @@ class LimitBlock:
 
     async def take_permit(self) -> None:
         """After the permits of the blocks around it."""
-        if self._outer:
-            await self._outer[-1].take_permit()
+        if self.outer:
+            await self.outer[-1].take_permit()
         async with self._asking:
             if self.has_permit or not self.is_open:
                 return
@@ -111,6 +129,7 @@ class LimitBlock:
     def leave(self, error: BaseException | None) -> None:
         """Return the permit."""
         self.is_open = False
+        self._all_open.discard(self)
         self._without_permit.pop(self._name, None)
         if self.has_permit:
             self._limit.__exit__(None, self.error or error, None)

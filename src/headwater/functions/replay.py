@@ -147,7 +147,9 @@ class Replay:
         more = (journal.optional, journal.undone) if is_call and not self.is_cleaning else ()
 
         def may_repeat() -> bool:
-            return self.is_cleaning and site.code is not None and journal.may_repeat(what, site.code)
+            return (
+                self.is_cleaning and site.code is not None and journal.may_repeat(what, site.code)
+            )
 
         def missing() -> int:
             is_moot = self.halt is not None or is_barred()

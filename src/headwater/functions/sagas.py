@@ -15,8 +15,10 @@ from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
+from headwater.functions.leftovers import await_leftovers
+from headwater.functions.limits import TurnLimits
 from headwater.functions.replay import Cancelled, Replay
-from headwater.functions.sites import OWES_FINALLY, CallSite, awaits_in
+from headwater.functions.sites import CallSite, awaits_in
 from headwater.state.journal import RECORDS
 from headwater.threads import current_caller
 
@@ -63,8 +65,8 @@ _previous: ContextVar[PlannedCall | None] = ContextVar("headwater_previous_call"
 class TurnSagas:
     """The sagas of one run."""
 
-    def __init__(self, replay: Replay, calls: TurnCalls) -> None:
-        self._replay, self._calls = replay, calls
+    def __init__(self, replay: Replay, calls: TurnCalls, limits: TurnLimits) -> None:
+        self._replay, self._calls, self._limits = replay, calls, limits
         self._count = 0
         self._just_left: SagaScope | None = None
         self._proceeding, self._ahead = asyncio.Lock(), asyncio.Lock()
@@ -207,26 +209,13 @@ class TurnSagas:
             if has_failed and scope.has_returned():
                 self.owed |= scope.undos
         await self._undo(self.owed)
-        queued = self._replay.branches.queued
         while self._replay.halt is None:
-            if queued:  # not earlier, since the function's own task may have had the permit
-                await next(iter(queued)).wait_async()
-            elif not await self._await_finally_blocks():
+            after_refusal = bool(self._calls.refusals)
+            if not await await_leftovers(self._replay, self._limits, after_refusal=after_refusal):
                 if not self._open:
                     return
                 self._end_open_blocks()
             await self._undo(self.owed)
-
-    async def _await_finally_blocks(self) -> bool:
-        """Returns whether any task owed one. One that may never come to it is cancelled."""
-        replay, is_in = self._replay, partial(awaits_in, if_unknown=False)
-        if not (owing := [each for each in replay.tasks if is_in(each, OWES_FINALLY)]):
-            return False
-        ended, _ = await asyncio.wait(owing, timeout=replay.writer.wait_s)
-        for task in () if ended or replay.branches.queued else owing:
-            if not is_in(task, "finally"):
-                task.cancel()
-        return True
 
     def _end_open_blocks(self) -> None:
         """Their tasks outlive the turn, as in ``asyncio.sleep``."""

@@ -81,7 +81,8 @@ class FunctionTurn:
         self.client, self.code = client, code
         self.copies = TurnCopies(replay)
         self.calls = TurnCalls(replay, code)
-        self.sagas = TurnSagas(replay, self.calls)
+        self._limits = TurnLimits(replay)
+        self.sagas = TurnSagas(replay, self.calls, self._limits)
         self.waits = TurnWaits(replay)
         self.children = TurnChildren(replay, self.waits, client)
         self._last_site = CallSite(f"{code.co_filename}:{code.co_firstlineno}")
@@ -230,7 +231,7 @@ class FunctionTurn:
     async def _run(self, call: Callable[[], Any]) -> Any:
         replay, outcome = self.replay, None
         running_call.set("")
-        block_of_turn.set(TurnLimits(replay).block_of)
+        block_of_turn.set(self._limits.block_of)
         if replay.is_async and self._journal.get(PARALLEL):
             replay.branches.expect_parallel()
         try:

@@ -87,7 +87,7 @@ def test_a_saga_is_undone_if_its_turn_ends_while_its_task_sleeps(shop):
         h.start("t", kind=trip)
         assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
 
-    crash_at_every_point(scenario, trip)
+    crash_at_every_point(scenario, trip, effects_wait="10ms")
 
 
 def test_a_retry_takes_no_permit_for_its_idempotent_calls():

@@ -1,0 +1,84 @@
+"""The tasks that still run when their function has ended."""
+
+import asyncio
+from contextlib import ExitStack
+
+import pytest
+
+import headwater
+from headwater import Limit
+from headwater.testing import Harness, crash_at_every_point
+from tests.support.suppliers import SoldOut
+
+
+def beside_a_refusal(shop, *tasks):
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        refused = ctx.run(shop.book, "sold out", raises=SoldOut, check=shop.find_booking)
+        await asyncio.gather(*(each(ctx) for each in tasks), refused)
+
+    return trip
+
+
+@pytest.mark.parametrize(("call_s", "wait"), [(0, "10s"), (0.4, "200ms")])
+def test_a_task_finishes_after_short_sleeps_however_slow_its_calls_are(shop, call_s, wait):
+    async def book(item):
+        await asyncio.sleep(call_s)
+        shop.book(item)
+
+    async def book_all(ctx):
+        for each in "abc":
+            await ctx.run(book, each)
+            await asyncio.sleep(0.02)
+
+    with Harness(trip := beside_a_refusal(shop, book_all), effects_wait=wait) as h:
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "book b", "book c"])
+
+
+def test_a_task_that_sleeps_with_the_only_permit_lets_the_turn_end(shop):
+    async def hold(ctx):
+        async with Limit("shop", concurrency=1), ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "a")
+            await asyncio.sleep(600)
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
+
+    crash_at_every_point(scenario, trip := beside_a_refusal(shop, hold, hold), effects_wait="10ms")
+
+
+def test_tasks_wait_without_a_time_limit_for_another_agents_permit(shop):
+    inner, others = Limit("inner", concurrency=1), ExitStack()
+
+    async def book(ctx):
+        async with inner:
+            await ctx.run(shop.book, "a")
+
+    async def book_twice(ctx):
+        async with Limit("outer", concurrency=1):
+            asyncio.get_running_loop().call_later(0.6, others.close)
+            await asyncio.gather(book(ctx), book(ctx))
+
+    with Harness(trip := beside_a_refusal(shop, book_twice), effects_wait="200ms") as h:
+        others.enter_context(inner.using(h.hw))
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "book a"])
+
+
+def test_a_turn_without_a_refusal_does_not_wait_for_a_ticker(shop):
+    async def tick(ctx):
+        ctx.publish(stage="booking")
+        await asyncio.sleep(600)
+
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        tasks.append(asyncio.create_task(tick(ctx)))
+        await ctx.run(shop.book, "a")
+
+    tasks = []
+    with Harness(trip, effects_wait="1h") as h:
+        h.start("t", kind=trip)
+        assert h.status("t") == "done"
