@@ -225,7 +225,10 @@ class RecoveryRun:
                 self._end_escalated(result)
                 return
             wait_s = self._patience.wait_s(made) if result.after_s is None else result.after_s
-            self.context.sleep(wait_s)
+            if self.context.cleared and self._must_finish:  # `sleep` would return at once
+                self.context.wait_for(lambda: False, wait_s)
+            else:
+                self.context.sleep(wait_s)
             self.journal.update(attempt=attempt + 1)
             cleared = self.context.cleared
             over = self.context

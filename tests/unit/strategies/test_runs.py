@@ -124,6 +124,16 @@ def test_what_a_strategy_changed_is_undone_though_the_failure_has_cleared(
     assert strategy.attempts == attempts
 
 
+def test_a_recovery_that_must_finish_keeps_its_back_off_after_the_failure_has_cleared():
+    run = run_of(Freezing(2, must_finish=True), first_result(FAILURE, 1), resumed=False)
+    waits_s = []
+    run.context.fleet.wait_for = lambda true, timeout_s: true() or waits_s.append(timeout_s)
+    run.context.must_finish()
+    run.context.clear()
+    assert ended(run).status is RecoveryStatus.SUCCEEDED
+    assert len(waits_s) == 2
+
+
 def test_a_healing_attempt_is_repeated_though_the_failure_has_cleared():
     strategy = Freezing(1, must_finish=False)
     run = run_of(strategy, first_result(FAILURE, 1), resumed=False)
