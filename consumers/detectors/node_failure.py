@@ -33,7 +33,6 @@ from headwater.fleet.records import (
     NodeMode,
     ProcessRole,
     Route,
-    RouteStatus,
 )
 from headwater.fleet.routes import RouteTable
 from headwater.fleet.sizes import fitting
@@ -362,9 +361,6 @@ def lost_clients(clients: Iterable[NodeProcess], lease_s: float) -> Iterator[Fin
             yield process_failure(client.beat, silent_s, client=client)
 
 
-TO_RUN = frozenset({RouteStatus.RUNNING, RouteStatus.PAUSED})
-
-
 def unseen_nodes(
     routes: RouteTable,
     seen: Collection[str],
@@ -378,7 +374,7 @@ def unseen_nodes(
     is no heartbeat to distinguish them.
     """
     for node_id in sorted(routes.nodes() - set(seen)):
-        waiting = [r for r in routes.on(node_id) if r.status in TO_RUN]
+        waiting = routes.missing_from(node_id, {})
         if waiting and max(r.lease_ms for r in waiting) < lease_s * 1000:
             yield _finding(node_id, waiting, last)
 

@@ -203,7 +203,7 @@ class RouteTable:
 
     def missing_from(self, node_id: str, hosted: dict[str, Any]) -> list[Route]:
         """The routes of the agents that a node should have, and that are not ``hosted``."""
-        return self._of(self._by_node.get(node_id, set()).difference(hosted) & self._active)
+        return self._of((self._by_node.get(node_id, set()) & self._active).difference(hosted))
 
     def all(self) -> list[Route]:
         """All routes, sorted by agent."""
