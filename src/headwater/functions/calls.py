@@ -242,7 +242,7 @@ class TurnCalls:
                 if call.idempotent and not (tries and replay.is_cleaning):
                     self._note_start(call, in_saga)
             if uuids:
-                journal.put(UUIDS_OF + call.name, uuids)
+                journal.put(UUIDS_OF + call.name, list(uuids))
             if call.site.code:
                 journal.put(CODE_OF + call.name, call.site.code, is_urgent=False)
             await self._complete(call, self._make(call))

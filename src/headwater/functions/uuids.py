@@ -10,7 +10,7 @@ import re
 from collections import defaultdict
 from functools import partial
 from types import CodeType
-from typing import Any, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from headwater.errors import CodeMismatch
 from headwater.functions.replay import Replay
@@ -25,22 +25,31 @@ _START = re.compile(rb"(?=\xd8\x07(.{4})|([\da-fA-F]{8}))", re.DOTALL)
 """The first 32 bits of a UUID, in its stored form or as text."""
 
 
+class UuidNote(NamedTuple):
+    """What an idempotent call notes about its UUIDs. It is stored as a list."""
+
+    pattern: str
+    """The call's function, and a digest of its arguments without the UUIDs."""
+    used: list[int]
+    """The first 32 bits of each."""
+    round: int | None
+    """The round of the clean-up that made the call, if any."""
+
+
 class TurnUuids:
-    """A call's note has its *pattern*, which leaves out the UUIDs, their first 32 bits, and the
-    round of the clean-up that made the call, if any.
-    """
+    """Compares the calls of one run with the notes of earlier runs."""
 
     def __init__(self, replay: Replay, body: CodeType) -> None:
         self._replay, self._journal, self._body = replay, replay.journal, body
         self._by_pattern: defaultdict[str, list[str]] | None = None
 
-    def note_for(self, call: partial[Any]) -> list[Any] | None:
+    def note_for(self, call: partial[Any]) -> UuidNote | None:
         """None if the call gets no recorded UUID."""
         if not self._journal.uuids:
             return None
         used: list[int] = []
         pattern = name_of(call) + digest_of_call(call, self._body, partial(self._leave_out, used))
-        return [pattern, used[:_MOST_NOTED], self._round()] if used else None
+        return UuidNote(pattern, used[:_MOST_NOTED], self._round()) if used else None
 
     def _leave_out(self, used: list[int], data: bytes) -> bytes:
         """Also a UUID that was shortened for a supplier."""
@@ -56,29 +65,33 @@ class TurnUuids:
                 end = start + (length if found[2] else _STORED_BYTES)
         return b"".join(kept) + data[end:]
 
+    def _noted(self, name: str) -> UuidNote | None:
+        stored = self._journal.get(UUIDS_OF + name)
+        return None if stored is None else UuidNote(*stored)
+
     def _round(self) -> int | None:
         return self._replay.writer.entries().rounds.current if self._replay.is_cleaning else None
 
-    def _counts(self, note: list[Any]) -> bool:
+    def _counts(self, note: UuidNote) -> bool:
         """A restored turn may take another course, and the values of an ended turn are gone."""
         journal = self._journal
         if journal.is_on_detour or (self._replay.is_cleaning and LATER in journal.stored):
             return False
-        return note[2] in (None, self._round()) and journal.uuids.keys() >= set(note[1])
+        return note.round in (None, self._round()) and journal.uuids.keys() >= set(note.used)
 
-    def check(self, name: str, note: list[Any], site: CallSite) -> None:
+    def check(self, name: str, note: UuidNote, site: CallSite) -> None:
         """Stop the function if this call began with other UUIDs. A ``key`` keeps its name then."""
-        if (own := self._journal.get(UUIDS_OF + name)) is not None and self._counts(own):
-            old, new = set(own[1]), set(note[1])
-            if (old - new and new - old) or (own[0] == note[0] and own[1] != note[1]):
+        if (own := self._noted(name)) is not None and self._counts(own):
+            old, new = set(own.used), set(note.used)
+            if (old - new and new - old) or (own.pattern == note.pattern and own.used != note.used):
                 self._stop(name, site)
 
-    async def catch_up(self, name: str, note: list[Any], site: CallSite) -> bool:
+    async def catch_up(self, name: str, note: UuidNote, site: CallSite) -> bool:
         """Before a new call: wait for the tasks to come to the earlier calls with its pattern, and
         stop the function if they do not. Returns whether it has waited.
         """
-        skipped = partial(self._skipped, *note[:2])
-        if self._journal.get(UUIDS_OF + name) is not None or not skipped():
+        skipped = partial(self._skipped, note.pattern, note.used)
+        if self._noted(name) is not None or not skipped():
             return False
         await self._replay.branches.catch_up(skipped)
         if skipped():
@@ -98,11 +111,11 @@ class TurnUuids:
         journal = self._journal
         if self._by_pattern is None:
             self._by_pattern = defaultdict(list)
-            for key, note in journal.stored.get(NOTES, {}).items():
-                if key.startswith(UUIDS_OF) and self._counts(note):
-                    self._by_pattern[note[0]].append(key.removeprefix(UUIDS_OF))
+            for key, stored in journal.stored.get(NOTES, {}).items():
+                if key.startswith(UUIDS_OF) and self._counts(note := UuidNote(*stored)):
+                    self._by_pattern[note.pattern].append(key.removeprefix(UUIDS_OF))
         names = self._by_pattern[pattern]
         names[:] = (each for each in names if each not in journal.reached)
-        if any(journal.get(UUIDS_OF + each)[1] == used for each in names):
+        if any(each and each.used == used for each in map(self._noted, names)):
             return 0
         return 0 if self._replay.halt is not None or journal.is_on_detour else len(names)
