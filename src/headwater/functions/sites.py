@@ -129,8 +129,20 @@ def has_returned_inside(frame: FrameType, line: int, left_at: int, *, is_helper:
     if (block := next((each for each in found.get("with", ()) if each[0] == line), None)) is None:
         return True
     is_outside = any(frame.f_lineno in each and each[0] not in block for each in found["exit"])
-    may_be_constant = is_helper and any(each[0] in block for each in found["return constant"])
+    may_be_constant = is_helper and _has_returned_constant(frame, block)
     return not is_outside and (may_be_constant or _exits_with_value(frame.f_code, left_at))
+
+
+def _has_returned_constant(frame: FrameType, block: range) -> bool:
+    """None may also come from the function's end. It is a failure only beside other results."""
+    found, code = clauses_of(frame.f_code.co_filename), frame.f_code
+    earlier = (each for each in dis.get_instructions(code) if each.offset <= frame.f_lasti)
+    *_, last = (each for each in earlier if each.opname != "RETURN_VALUE")
+    if last.argrepr != "None":
+        return any(each[0] in block for each in found["return constant"])
+    lines = {line for *_, line in code.co_lines()}
+    has_result = any(each[0] in lines for each in found["return value"])
+    return has_result and any(each[0] in block for each in found["return None"])
 
 
 def _exits_with_value(code: CodeType, offset: int) -> bool:
@@ -168,7 +180,8 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
         return [("with", [each.context_expr, node]) for each in node.items]
     if isinstance(node, ast.Return):
         is_constant = isinstance(node.value, ast.Constant | ast.Tuple | ast.UnaryOp | None)
-        return [("exit", [node]), ("return constant", [node] * is_constant)]
+        what = "return None" if ast.unparse(node) in ("return", "return None") else "return value"
+        return [("exit", [node]), (what, [node]), ("return constant", [node] * is_constant)]
     if isinstance(node, ast.Call) and _method_of(node) in ("now", "uuid", "random"):
         return [("value", [node])]
     return [("exit", [node])] if isinstance(node, ast.Raise) else []

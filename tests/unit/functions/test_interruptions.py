@@ -512,3 +512,38 @@ def test_a_sleeping_task_runs_its_finally_block_before_the_turn_ends(shop, pause
         assert (h.status("t"), shop.log) == ("failed", ["book a", *more, "refund a"])
 
     crash_at_every_point(scenario, trip, effects_wait=wait)
+
+
+async def returns_false(ctx, shop, fails):
+    async with ctx.saga() as saga:
+        await shop.reserve(ctx, saga, "a")
+        if fails:
+            return False
+
+
+async def returns_none_or_a_receipt(ctx, shop, fails):
+    async with ctx.saga() as saga:
+        await shop.reserve(ctx, saga, "a")
+        if fails:
+            return None
+    return "receipt"
+
+
+async def returns_early(ctx, shop, is_done):
+    async with ctx.saga() as saga:
+        await shop.reserve(ctx, saga, "a")
+        if is_done:
+            return
+
+
+@pytest.mark.parametrize("returns", [False, True])
+@pytest.mark.parametrize("helper", [returns_false, returns_none_or_a_receipt, returns_early])
+def test_only_a_helper_that_has_returned_a_failure_undoes_its_saga(function, shop, helper, returns):
+    @function
+    async def trip(ctx, task):
+        await helper(ctx, shop, returns)
+        return headwater.Failed("no trip")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+    assert shop.log == ["book a", *["refund a"] * (returns and helper is not returns_early)]
