@@ -66,7 +66,7 @@ class Branches:
             return await work
         self.running.add(task := asyncio.create_task(work))
         task.add_done_callback(self.running.discard)
-        return await _uninterrupted(task)
+        return await uninterrupted(task)
 
     def next_order(self) -> DeliveryOrder:
         """The place of an event that happens now, other than a call's result."""
@@ -81,14 +81,14 @@ class Branches:
             heappush(self._results, (order, self._count, ready, missing))
             self._delivering()
             self._idle.add(task)
-            await _uninterrupted(ready)
+            await uninterrupted(ready)
             self._idle.discard(task)
         self._last = max(self._last, order)
 
     async def drain(self) -> None:
         """Wait until all tasks have had the results that are known."""
         if self.is_parallel:
-            await _uninterrupted(self._delivering())
+            await uninterrupted(self._delivering())
 
     async def catch_up(self, missing: Callable[[], int]) -> None:
         """:meth:`drain`, and wait for tasks that may yet come to the ``missing`` records."""
@@ -98,7 +98,7 @@ class Branches:
             self._idle |= (tasks := {waiting, asyncio.current_task()})
             busy = self._busy.get(asyncio.current_task()) or _BusyTask(undoes=False)
             busy.wait_for(missing)
-            await _uninterrupted(waiting)
+            await uninterrupted(waiting)
             busy.missing = int
             self._idle -= tasks
             await self.drain()
@@ -129,7 +129,7 @@ class Branches:
             if not (busy := [each.changed for each in tasks if not each.missing()]):
                 return
             for each in busy:
-                await _uninterrupted(each)
+                await uninterrupted(each)
 
     def _delivering(self) -> asyncio.Task[None]:
         if self._delivery is None or self._delivery.done():
@@ -169,7 +169,7 @@ async def pass_ticks(count: int = _TICKS) -> None:
         await asyncio.sleep(0)
 
 
-async def _uninterrupted(future: asyncio.Future[T]) -> T:
+async def uninterrupted(future: asyncio.Future[T]) -> T:
     """Put off the caller's cancellation until its next wait, so that it can register an undo."""
     was_cancelled = False
     while not future.done():

@@ -260,8 +260,7 @@ class TurnCalls:
         replay, name = self._replay, call.name
         repeats = 0 < tries <= _MOST_REPETITIONS or self.is_overdue(call)
         is_over = replay.is_cleaning and not (call.site.cleans_up or repeats)
-        is_new = not (is_over and replay.has_noted_order(name, CANCELLED))
-        if is_new:
+        if not (is_over and replay.has_noted_order(name, CANCELLED)):
             if replay.has_noted_order(name, BARRED):
                 await replay.in_noted_order(name, BARRED)
                 if is_barred():  # a deploy may have changed that
@@ -269,14 +268,12 @@ class TurnCalls:
             await replay.branches.drain()
             if not (is_over or is_barred()):
                 await replay.admit(name, call.site, is_call=not call.is_undo, is_barred=is_barred)
-            elif is_over:
-                await replay.catch_up_before_cancel(is_barred)
             if is_barred():
                 await replay.in_noted_order(name, BARRED)
                 raise asyncio.CancelledError
         if is_over:
             self.unsettled += [name] * bool(tries)
-            await replay.cancel(name, has_caught_up=is_new)
+            await replay.cancel(name, is_barred)
 
     async def _complete(self, call: PlannedCall, work: Coroutine[Any, Any, None]) -> None:
         """No handler sees an error of this work, so none compensates for an outage."""

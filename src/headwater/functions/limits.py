@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from contextvars import ContextVar
+from collections.abc import Callable
+from contextlib import nullcontext
+from contextvars import ContextVar, copy_context
 
 from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
+from headwater.functions.branches import uninterrupted
 from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
 from headwater.threads import current_caller
 
@@ -21,7 +24,7 @@ class TurnLimits:
     def __init__(self, replay: Replay) -> None:
         self._replay = replay
         self._without_permit: defaultdict[object, dict[str, LimitBlock]] = defaultdict(dict)
-        self._open: set[LimitBlock] = set()
+        self._open: dict[LimitBlock, None] = {}
 
     def block_of(self, limit: Limit) -> LimitBlock | None:
         """The next block of a limit; None within a call, and in other code than the function's."""
@@ -43,10 +46,19 @@ class TurnLimits:
         """The blocks that tasks wait to enter, and the blocks around these."""
         return {each for block in self._open if block.is_queued for each in (block, *block.outer)}
 
+    async def admit(self, applies: Callable[[], bool]) -> bool:
+        """Let queued tasks enter their blocks as in a replay, if that ``applies`` in their
+        contexts. Returns whether there were any.
+        """
+        blocks = [each for each in self._open if each.is_queued and each.context.run(applies)]
+        for entered in [each.stop_waiting() for each in blocks]:
+            await uninterrupted(entered)
+        return bool(blocks)
+
     def waits_for_others(self) -> bool:
         """Whether tasks wait for permits, and no other task of this run has one."""
         queued = self.queued()
-        return bool(queued) and not any(each.has_permit for each in self._open - queued)
+        return bool(queued) and not any(each.has_permit for each in self._open.keys() - queued)
 
 
 class LimitBlock:
@@ -60,12 +72,15 @@ class LimitBlock:
         limit: Limit,
         name: str,
         without_permit: dict[str, LimitBlock],
-        all_open: set[LimitBlock],
+        all_open: dict[LimitBlock, None],
     ) -> None:
         self._replay, self._limit, self._name = replay, limit._direct(), name
         self._without_permit, self.outer = without_permit, open_blocks()
         self._asking = asyncio.Lock()
-        self._all_open = all_open
+        self._all_open, self.context = all_open, copy_context()
+        self._queueing: asyncio.Timeout | None = None
+        self._entered: asyncio.Future[None] | None = None
+        """Exists once it may enter without a permit."""
         self.is_open, self.is_queued, self.has_permit = True, False, False
         self.error: BaseException | None = None
         """What a call in it has raised. That may pause the limit, and never leaves the block."""
@@ -84,21 +99,43 @@ class LimitBlock:
         _blocks.set((*self.outer, self))
         if replay.halt is not None:
             return
-        self._all_open.add(self)
+        self._all_open[self] = None
         self.is_queued = True
         try:
             if self._is_replayed():
                 self._without_permit[self._name] = self
             else:
                 await replay.branches.drain()
-                for each in (*self._without_permit.values(), self):
-                    await each.take_permit()
+                if self._entered is None:
+                    await self._queue()
             await replay.in_noted_order(self._name, GRANTED)
         except BaseException:
             self.leave(None)
             raise
         finally:
             self.is_queued = False
+            if self._entered is not None:
+                self._entered.set_result(None)
+
+    async def _queue(self) -> None:
+        try:
+            async with asyncio.timeout(None) if self._replay.is_async else nullcontext() as timer:
+                self._queueing = timer
+                for each in (*self._without_permit.values(), self):
+                    await each.take_permit()
+        except TimeoutError:
+            if self._entered is None:
+                raise
+        finally:
+            self._queueing = None
+
+    def stop_waiting(self) -> asyncio.Future[None]:
+        """Enter without a permit. The future is done when the task has continued."""
+        if self._entered is None:
+            self._entered = asyncio.Future()
+            if self._queueing is not None:
+                self._queueing.reschedule(0)
+        return self._entered
 
     def _is_replayed(self) -> bool:
         replay, journal = self._replay, self._replay.journal
@@ -129,7 +166,7 @@ class LimitBlock:
     def leave(self, error: BaseException | None) -> None:
         """Return the permit."""
         self.is_open = False
-        self._all_open.discard(self)
+        self._all_open.pop(self, None)
         self._without_permit.pop(self._name, None)
         if self.has_permit:
             self._limit.__exit__(None, self.error or error, None)

@@ -31,8 +31,9 @@ from headwater.threads import current_caller, in_thread
 T = TypeVar("T")
 
 MOST_RECORDS = 10_000
-CANCELLED, BARRED, GRANTED = "cancelled", "barred", "granted"
-"""What continues a task besides a result: `Cancelled`, a sibling's failure, or a limit's permit."""
+CANCELLED, BARRED, GRANTED, LEFT = "cancelled", "barred", "granted", "left"
+"""What continues a task besides a result: `Cancelled`, a sibling's failure, a limit's permit, or
+the end of its saga's undo calls."""
 PARALLEL = "parallel"
 """The note of a turn in which other tasks than the function's own have used the context. It is
 `GRANTED` if their permits have a noted order, and True in a turn that began without one."""
@@ -217,10 +218,9 @@ class Replay:
         """
         if self.branches.is_parallel:
             if (order := self.journal.get(note := self._note_of(name, how))) is None:
-                await self.branches.catch_up(missing)
+                await self.branches.drain()
                 self.check()
-                order, missing = list(self.branches.next_order()), int
-                self.journal.put(note, order)
+                self.journal.put(note, order := list(self.branches.next_order()))
             await self.branches.in_order(tuple(order), missing)
         self.check()
 
@@ -228,28 +228,27 @@ class Replay:
         """A retried or forked agent may be cancelled again, at another point."""
         return f"{how} {name} {self.writer.entries().rounds.current if how == CANCELLED else 0}"
 
-    async def catch_up_before_cancel(self, is_barred: Callable[[], bool]) -> None:
-        """If records are left, a sibling's failure may have prevented this call, and the
-        cancellation belongs to a later line.
+    async def cancel(self, name: str, is_barred: Callable[[], bool] = bool) -> NoReturn:
+        """Raise `Cancelled`, once parallel tasks have come to the records that preceded it. If a
+        sibling's failure ends the task meanwhile, the cancellation belongs to a later line.
         """
-
-        def missing() -> int:
-            is_moot = self.halt is not None or self.was_cancelled or is_barred()
-            return 0 if is_moot else len(self.journal.unreached)
-
-        await self.branches.catch_up(missing)
-
-    async def cancel(self, name: str, *, has_caught_up: bool = False) -> NoReturn:
-        """Raise `Cancelled`, once parallel tasks have come to the calls that preceded it."""
         entries, unreached = self.writer.entries(), self.journal.unreached
+        is_new = not self.has_noted_order(name, CANCELLED)
 
         def missing() -> int:
-            rounds = (entries.call_of(each).round for each in unreached.values() if each)
-            if self.was_cancelled or has_caught_up:
+            if self.was_cancelled or self.halt is not None:
                 return 0
+            if is_new:
+                return 0 if is_barred() else len(unreached)
+            rounds = (entries.call_of(each).round for each in unreached.values() if each)
             return sum(n < entries.rounds.current for n in rounds) + len(self.journal.unanswered)
 
-        await self.in_noted_order(name, CANCELLED, missing)
+        if is_new:
+            await self.branches.catch_up(missing)
+            if is_barred():
+                await self.in_noted_order(name, BARRED)
+                raise asyncio.CancelledError
+        await self.in_noted_order(name, CANCELLED, int if is_new else missing)
         self.was_cancelled = True
         cancelled_in.set(caller := current_caller())
         if caller is not self.main:

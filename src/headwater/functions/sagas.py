@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,7 +16,7 @@ from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.leftovers import await_leftovers
 from headwater.functions.limits import TurnLimits
-from headwater.functions.replay import Cancelled, Replay
+from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.sites import CallSite, awaits_in
 from headwater.state.journal import RECORDS
 from headwater.threads import current_caller
@@ -47,6 +46,10 @@ class SagaScope:
     def is_aborted(self) -> bool:
         """Whether it has failed, or a block around it."""
         return self.has_failed or (self.outer is not None and self.outer.is_aborted())
+
+    def contains(self, other: SagaScope | None) -> bool:
+        """Whether ``other`` is this block, or one within it."""
+        return other is not None and (other is self or self.contains(other.outer))
 
 
 def _undecided(scope: SagaScope | None) -> SagaScope | None:
@@ -168,7 +171,7 @@ class TurnSagas:
         """End a block. The change that follows it commits it, so a cancellation may come first."""
         replay, journal = self._replay, self._replay.journal
         _scope.set(scope.outer)
-        if current_caller() is replay.main:
+        if in_main := current_caller() is replay.main:
             self._just_left = scope
             _follows.set(scope)
             if error is None:  # a failed `gather` leaves tasks that have yet to register an undo
@@ -184,13 +187,13 @@ class TurnSagas:
         else:
             scope.has_failed = True
             if error is None or replay.was_cancelled or self.ends_turn(error):
-                await self._undo(scope.undos)
+                await (self._undo(scope.undos) if in_main else self._undo_in_task(scope))
             self._reach(scope.undos)
             self.owed |= scope.undos
         scope.is_open = False
         self._open.pop(scope.name, None)
         if error is None and is_late:
-            await replay.cancel(scope.name)
+            await replay.cancel(scope.name, partial(is_cancelled, current_caller()))
 
     def _hand_over(self, scope: SagaScope) -> None:
         if (outer := _undecided(scope.outer)) is not None:
@@ -235,16 +238,49 @@ class TurnSagas:
             self._replay.journal.reach(call.name)
 
     async def _undo(self, undos: _Undos) -> None:
-        """Running calls end first, and their tasks register what undoes them."""
+        """In the function's own task, which also makes the undo calls that are owed."""
+        await self._gather(undos, SagaScope.is_aborted)
+        if undos is not self.owed:
+            undos |= self.owed
+            self.owed.clear()
+        await self._make_undos(undos)
+
+    async def _undo_in_task(self, scope: SagaScope) -> None:
+        """A replayed task leaves its block at the noted point, and not after all known results."""
+        replay = self._replay
+        with replay.branches.busy(undoes=True):
+            if replay.has_noted_order(scope.name, LEFT):
+                self._reach(scope.undos)
+                await replay.in_noted_order(scope.name, LEFT)
+                self._take_inner(scope.undos, scope.contains)
+                await self._make_undos(scope.undos)
+            else:
+                await self._gather(scope.undos, scope.contains)
+                await self._make_undos(scope.undos)
+                await replay.in_noted_order(scope.name, LEFT)
+
+    async def _gather(self, undos: _Undos, is_doomed: Callable[[SagaScope], bool]) -> None:
+        """Running calls end first, and their tasks register what undoes them. The tasks of a
+        doomed block do not wait for a permit, since their next call is probably barred.
+        """
         branches, in_main = self._replay.branches, current_caller() is self._replay.main
-        with nullcontext() if in_main else branches.busy(undoes=True):
-            await branches.drain()
-            self._reach(undos)
+        await branches.drain()
+        self._reach(undos)
+        await branches.settle(undos=in_main)
+        while await self._limits.admit(lambda: bool((own := _scope.get()) and is_doomed(own))):
             await branches.settle(undos=in_main)
-            if undos is not self.owed and in_main:
-                undos |= self.owed
-                self.owed.clear()
-            while undos:
-                for number in sorted(undos, reverse=True):
-                    self._replay.check()
-                    await self._calls.run(undos.pop(number), bool, in_saga=False)
+        self._take_inner(undos, is_doomed)
+
+    def _take_inner(self, undos: _Undos, is_doomed: Callable[[SagaScope], bool]) -> None:
+        """Add the undo calls of the blocks in which tasks still sleep."""
+        for each in self._open.values():
+            if not each.has_failed and is_doomed(each):
+                self._reach(each.undos)
+                undos |= each.undos
+                each.undos.clear()
+
+    async def _make_undos(self, undos: _Undos) -> None:
+        while undos:
+            for number in sorted(undos, reverse=True):
+                self._replay.check()
+                await self._calls.run(undos.pop(number), bool, in_saga=False)

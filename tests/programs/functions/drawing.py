@@ -47,6 +47,10 @@ def draw_function(seed):
     return FunctionAuthor(random.Random(f"function {seed}")).case()
 
 
+def draw_crowd(seed):
+    return CrowdAuthor(random.Random(f"c{seed}")).case()
+
+
 class FunctionAuthor(Author):
     def __init__(self, rng):
         super().__init__(rng)
@@ -160,3 +164,24 @@ class FunctionAuthor(Author):
             pair = (self.call(place | {"clean-up"}, self.rng.choice(WAYS)) for _ in range(2))
             return Reordered(*pair)
         return replace(call, change=change, refusals=0)
+
+
+class CrowdAuthor(FunctionAuthor):
+    """Tasks with sagas compete for permits, the function catches their refusal, and it waits."""
+
+    def __init__(self, rng):
+        super().__init__(rng)
+        self.change = self.change if rng.random() < 0.3 else ""
+        self.shares = {Call: 4, Saga: 4, Try: rng.choice([0, 2])}
+
+    def case(self):
+        rng, case = self.rng, super().case()
+        program = replace(case.program, permits=rng.choice([0, 1, 1, 2]))
+        script = case.script[: rng.choice([0, 1, 2])] + (Act("cancel"),) * (rng.random() < 0.7)
+        return replace(case, program=program, script=script)
+
+    def function(self, place):
+        tasks = self.one(Parallel, {"Refused"}, 1)
+        tasks = Saga((tasks,)) if self.rng.random() < 0.4 else tasks
+        body = Try((tasks,), self.statements(0, 1, {"handler"}, 2)), self.one(Await, place, 0)
+        return Function((Saga(body),) if self.rng.random() < 0.3 else body, is_async=True)

@@ -514,7 +514,7 @@ def test_a_sleeping_task_runs_its_finally_block_before_the_turn_ends(shop, pause
     crash_at_every_point(scenario, trip, effects_wait=wait)
 
 
-async def returns_false(ctx, shop, fails):
+async def returns_false(ctx, shop, fails):  # noqa: RET503 - it ends with its block
     async with ctx.saga() as saga:
         await shop.reserve(ctx, saga, "a")
         if fails:

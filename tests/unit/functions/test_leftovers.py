@@ -1,7 +1,7 @@
 """The tasks that still run when their function has ended."""
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -82,3 +82,28 @@ def test_a_turn_without_a_refusal_does_not_wait_for_a_ticker(shop):
     with Harness(trip, effects_wait="1h") as h:
         h.start("t", kind=trip)
         assert h.status("t") == "done"
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+def test_a_failed_saga_undoes_an_inner_one_before_the_next_wait(shop, is_queued):
+    taken = Limit("shop", concurrency=1)
+
+    @headwater.function
+    async def trip(ctx):
+        async def book_both():
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "a")
+                await asyncio.sleep(0 if is_queued else 600)
+                async with taken:
+                    await shop.reserve(ctx, saga, "b")
+
+        with suppress(SoldOut):
+            async with ctx.saga() as saga:
+                await asyncio.gather(book_both(), shop.reserve(ctx, saga, "sold out"))
+        await ctx.receive()
+
+    with Harness(trip, effects_wait="10ms") as h, taken.using(h.hw):
+        h.start("t", kind=trip)
+        assert shop.log == ["book a", "refund a"]
+        h.send("t", None)
+        assert (h.status("t"), shop.log) == ("done", ["book a", "refund a"])
