@@ -162,13 +162,15 @@ CHECKED, UNCHECKED = "checked", "unchecked"
 
 @part
 class Function(Part):
-    """Each of its turns runs `body`. Outside of handlers, its calls share a limit's `permits`."""
+    """Each of its turns runs `body`. It has a limit with so many `permits`, unless that is 0."""
 
     body: tuple
     is_async: bool = False
     turns: int = 1
     max_attempts: int | None = None
     permits: int = 0
+    limits: str = "calls"
+    """What needs a permit: "calls" outside of handlers, "all calls", or whole "tasks"."""
 
 
 @part

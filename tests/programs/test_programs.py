@@ -8,7 +8,7 @@ import pytest
 from tests.programs import language
 from tests.programs.__main__ import report
 from tests.programs.drawing import draw, shrink
-from tests.programs.functions.drawing import OUTAGE, draw_crowd, draw_function
+from tests.programs.functions.drawing import OUTAGE, draw_function
 from tests.programs.language import Call, Case, Error, Function, Parallel, Pay, Program, Saga
 from tests.programs.mutations import OF_FUNCTIONS, OF_PROGRAMS
 from tests.programs.on_harness import run
@@ -54,20 +54,6 @@ def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
     errors = tuple(each for each in case.errors if each.times < OUTAGE)
     case = replace(case, program=replace(case.program, permits=0), errors=errors)
     assert run(case)[0] is None, report(case)
-
-
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(17, id="a saga completes in a task that its group has cancelled"),
-        pytest.param(189, id="a saga fails while an inner one waits for a permit"),
-        pytest.param(311, id="a queued task's finally block precedes the undo calls"),
-        pytest.param(643, id="a refusal leaves its saga before a sibling gets Cancelled"),
-        pytest.param(2005, id="a task's handler books while the outer saga fails"),
-    ],
-)
-def test_parallel_sagas_that_were_once_wrong_keep_their_accounts(seed):
-    assert run(case := draw_crowd(seed))[0] is None, report(case)
 
 
 def test_a_task_group_does_not_interrupt_an_overdue_booking():

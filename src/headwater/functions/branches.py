@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
@@ -33,6 +33,8 @@ class _BusyTask:
     changed: asyncio.Future[None] = field(default_factory=asyncio.Future)
     missing: Callable[[], int] = int
     """The records that it waits for, which other tasks have to come to."""
+    blocks: Collection[object] = ()
+    """Its open blocks of limits, while it waits for their permits."""
 
     def wait_for(self, missing: Callable[[], int]) -> None:
         self.changed.set_result(None)
@@ -119,13 +121,28 @@ class Branches:
         finally:
             self._busy.pop(task).changed.set_result(None)
 
-    async def settle(self, *, undos: bool = True) -> None:
+    @contextmanager
+    def awaiting_permit(self, blocks: Collection[object]) -> Iterator[None]:
+        """Surrounds the wait of a call whose block was entered without a permit."""
+        if not (self._is_async and (busy := self._busy.get(asyncio.current_task()))):
+            yield
+            return
+        busy.blocks = blocks
+        busy.wait_for(int)
+        try:
+            yield
+        finally:
+            busy.blocks = ()
+
+    async def settle(self, *, undos: bool = True, blocks: Collection[object] = ()) -> None:
         """Wait until no call runs, and no task is about to make one. A task that waits for
-        records does not count, since the caller may be the one to come to them.
+        records does not count, since the caller may be the one to come to them. Nor does one
+        that waits for a permit outside of the caller's ``blocks``, which may have that permit.
         """
         while self.is_parallel:
             await self.drain()
             tasks = (each for each in self._busy.values() if undos or not each.undoes)
+            tasks = (each for each in tasks if not each.blocks or {*blocks} <= {*each.blocks})
             if not (busy := [each.changed for each in tasks if not each.missing()]):
                 return
             for each in busy:
@@ -178,10 +195,15 @@ async def uninterrupted(future: asyncio.Future[T]) -> T:
         except asyncio.CancelledError:
             was_cancelled = True
             _put_off.add(asyncio.current_task())  # so `catch_up` sees that its call is barred
-    if was_cancelled and (task := asyncio.current_task()) is not None:
-        _put_off.add(task)
-        task.get_loop().call_soon(_cancel_again, task)
+    if was_cancelled:
+        put_off_cancellation(asyncio.current_task())
     return future.result()
+
+
+def put_off_cancellation(task: Any) -> None:
+    """The running task has caught its ``CancelledError``, and gets it again at its next wait."""
+    _put_off.add(task)
+    task.get_loop().call_soon(_cancel_again, task)
 
 
 def is_cancelled(task: Any) -> bool:

@@ -51,7 +51,6 @@ from headwater.state.draft import StateView
 from headwater.state.ids import IdLike
 from headwater.state.journal import (
     BLOCK_OF,
-    CODE_OF,
     HAS_LINES,
     LATER,
     LINE_OF,
@@ -224,14 +223,14 @@ class TurnCalls:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = journal.get(call.name) or 0
             if found is not None or (tries and call.check):
-                await self._complete(call, self._settle(call, found))
+                if not (call.check and await self._await_permit(call)):
+                    await self._complete(call, self._settle(call, found))
                 continue
             await self._admit(call, tries, bool if tries else is_barred)
             if uuids and await self._uuids.catch_up(call.name, uuids, call.site):
                 continue
             replay.give_way()
-            if (blocks := open_blocks()) and not blocks[-1].has_permit:
-                await self._complete(call, blocks[-1].take_permit())
+            if await self._await_permit(call):
                 continue
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
@@ -244,9 +243,17 @@ class TurnCalls:
             if uuids:
                 journal.put(UUIDS_OF + call.name, list(uuids))
             if call.site.code:
-                journal.put(CODE_OF + call.name, call.site.code, is_urgent=False)
+                journal.note_code(call.name, call.site.code, in_finally=call.site.in_finally)
             await self._complete(call, self._make(call))
         return found
+
+    async def _await_permit(self, call: PlannedCall) -> bool:
+        """Returns whether the call's block of a limit lacked its permit."""
+        if not (blocks := open_blocks()) or blocks[-1].has_permit:
+            return False
+        with self._replay.branches.awaiting_permit(blocks):
+            await self._complete(call, blocks[-1].take_permit())
+        return True
 
     def _note_start(self, call: PlannedCall, in_saga: bool) -> None:
         if in_saga or call.check or call.site.precedes_undo or call.site.precedes_handler:
@@ -338,8 +345,6 @@ class TurnCalls:
             raise EffectUnknown(
                 f"{error}; check= at {call.site.where} can decide it", error.effects
             )
-        if blocks := open_blocks():
-            await blocks[-1].take_permit()
         check = partial(call.check, *call.bound.args, **call.bound.keywords)
         result = await self._invoke(replace(call, bound=check, raises=()), None)
         if result is False or (type(result) is list and not result):

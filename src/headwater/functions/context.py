@@ -193,7 +193,7 @@ class BaseFunctionContext:
 
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
         turn, site = self._turn, self._site(3)
-        if site.in_finally:
+        if site.in_finally or not options.get("idempotent"):
             site = site._replace(code=code_digests(sys._getframe(2), turn.code))
         if options.get("idempotent"):
             precedes = partial(runs_in, sys._getframe(2))

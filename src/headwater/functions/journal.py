@@ -14,10 +14,11 @@ from headwater.errors import CodeMismatch
 from headwater.state.draft import StateView
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.journal import (
-    CODE_OF,
+    CODE,
     DETOUR,
     ERRORS,
     HAS_LINES,
+    IN_FINALLY,
     JOURNAL,
     LATER,
     NOTES,
@@ -60,8 +61,10 @@ class TurnJournal:
         self.undoable: set[str] = set()
         """The calls that a clean-up may skip, but then has to name: a saga's idempotent calls, and
         the calls that followed a restored version."""
-        self.cleaned: set[str] = set()
-        """The calls after a restored version that may be undo calls, or from ``finally``."""
+        self._later_calls: set[str] = set()
+        """The non-idempotent calls that followed a restored version. A detour may skip them."""
+        self._later_clean_ups: set[str] = set()
+        """The calls after that version that may be undo calls, or from ``finally``."""
         self.unanswered: dict[str, int] = {}
         """The starts of the unreached calls that have only a `BOOKS` note."""
         self.reached: set[str] = set()
@@ -111,27 +114,36 @@ class TurnJournal:
                 self.optional.add(name)
             else:
                 self.unreached[name] = effect
-        if later and not self.is_on_detour:
-            self._find_cleaned(later)
+        if later:
+            self._find_later(entries, later)
 
-    def _find_cleaned(self, later: set[str]) -> None:
-        if not self.get(HAS_LINES):  # the notes have ended with their turn
-            self.cleaned = {name for name in self.undoable if self.key(name) in later}
-        for note in self.stored.get(NOTES, ()):
-            name = note.removeprefix(CODE_OF)
-            if name != note and (self.key(name) in later or self.get(UUIDS_OF + name)):
-                self.cleaned.add(name)
+    def _find_later(self, entries: LedgerEntries, keys: set[str]) -> None:
+        calls = {n: e for n in self.undoable if (e := self.call(n)) and e.key in keys}
+        self._later_calls = {n for n, e in calls.items() if not entries.call_of(e).idempotent}
+        notes = self.stored.get(NOTES, ())
+        begun = (each.removeprefix(UUIDS_OF) for each in notes if each.startswith(UUIDS_OF))
+        self._later_clean_ups = {
+            name
+            for name in (*calls, *begun)
+            if name.startswith(UNDO) or IN_FINALLY + name in notes or HAS_LINES not in notes
+        }
 
-    def may_repeat(self, name: str, code: Mapping[str, int]) -> bool:
-        """Whether a new call may be one of the ``cleaned`` ones under another name: a deploy has
-        changed its ``code`` since, or that is unknown and both call the same function.
+    def note_code(self, name: str, code: dict[str, int], *, in_finally: bool) -> None:
+        """Before a call, for :meth:`may_repeat` after a restore."""
+        self.put(CODE, (self.get(CODE) or {}) | code, is_urgent=False)
+        if in_finally:
+            self.put(IN_FINALLY + name, True, is_urgent=False)
+
+    def may_repeat(self, name: str, code: dict[str, int], *, is_cleaning: bool) -> set[str]:
+        """The skipped calls of a restored turn that a new call may repeat under another name,
+        since a deploy has changed its ``code``.
         """
-        return any(
-            any(code.get(function, digest) != digest for function, digest in noted.items())
-            if (noted := self.get(CODE_OF + each))
-            else stem_of(each) == stem_of(name)
-            for each in self.cleaned
-        )
+        skipped = self._later_clean_ups if is_cleaning else self._later_calls
+        if not skipped or any(code.get(k, v) != v for k, v in (self.get(CODE) or {}).items()):
+            return skipped
+        if is_cleaning and not (self.is_on_detour or self.get(HAS_LINES)):  # its turn had ended
+            return {each for each in skipped if stem_of(each) == stem_of(name)}
+        return set()
 
     def add_value(self, value: object) -> None:
         """For each recorded value."""
@@ -152,8 +164,10 @@ class TurnJournal:
         self.reached.add(name)
         self.unreached.pop(name, None)
         self.unanswered.pop(name, None)
-        for each in (self.optional, self.undone, self.spare, self.undoable, self.cleaned):
+        for each in (self.optional, self.undone, self.spare, self.undoable):
             each.discard(name)
+        self._later_calls.discard(name)
+        self._later_clean_ups.discard(name)
         return self.get(name, RECORDS)
 
     def key(self, name: str) -> str:
@@ -189,7 +203,6 @@ class TurnJournal:
         if LATER in self.stored and not self.is_on_detour:
             self.is_on_detour = True
             self.optional.clear()
-            self.cleaned.clear()
             self.set_entry(DETOUR, True)
 
     def unread(self, topics: Sequence[str]) -> Iterator[StoredMessage]:

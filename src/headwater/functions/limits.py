@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
+from typing import Any
 
 from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
-from headwater.functions.branches import uninterrupted
+from headwater.functions.branches import put_off_cancellation, uninterrupted
 from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
 from headwater.threads import current_caller
 
@@ -62,8 +62,8 @@ class TurnLimits:
 
 
 class LimitBlock:
-    """It keeps itself in ``all_open``, and until it has its permit in ``without_permit``, which
-    belongs to its limit.
+    """``all_open`` has the open blocks of its run. ``without_permit`` has the replayed blocks of
+    the same limit that lack their permits.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class LimitBlock:
         self._without_permit, self.outer = without_permit, open_blocks()
         self._asking = asyncio.Lock()
         self._all_open, self.context = all_open, copy_context()
-        self._queueing: asyncio.Timeout | None = None
+        self._queueing: Any = None
+        """The task, while it waits for a permit."""
         self._entered: asyncio.Future[None] | None = None
         """Exists once it may enter without a permit."""
         self.is_open, self.is_queued, self.has_permit = True, False, False
@@ -118,14 +119,16 @@ class LimitBlock:
                 self._entered.set_result(None)
 
     async def _queue(self) -> None:
+        """A task that its group cancels enters too, since the call may be a clean-up's."""
+        self._queueing = current_caller()
         try:
-            async with asyncio.timeout(None) if self._replay.is_async else nullcontext() as timer:
-                self._queueing = timer
-                for each in (*self._without_permit.values(), self):
-                    await each.take_permit()
-        except TimeoutError:
-            if self._entered is None:
+            for each in (*self._without_permit.values(), self):
+                await each.take_permit()
+        except asyncio.CancelledError:
+            if not self._replay.branches.is_parallel or self._replay.halt is not None:
                 raise
+            if self._entered is None or self._queueing.uncancel():
+                put_off_cancellation(self._queueing)
         finally:
             self._queueing = None
 
@@ -134,7 +137,7 @@ class LimitBlock:
         if self._entered is None:
             self._entered = asyncio.Future()
             if self._queueing is not None:
-                self._queueing.reschedule(0)
+                self._queueing.cancel()
         return self._entered
 
     def _is_replayed(self) -> bool:

@@ -147,23 +147,23 @@ class Replay:
         journal = self.journal
         more = (journal.optional, journal.undone) if is_call and not self.is_cleaning else ()
 
-        def may_repeat() -> bool:
-            return (
-                self.is_cleaning and site.code is not None and journal.may_repeat(what, site.code)
-            )
+        def repeated() -> set[str]:
+            code = site.code
+            return journal.may_repeat(what, code, is_cleaning=self.is_cleaning) if code else set()
 
         def missing() -> int:
             is_moot = self.halt is not None or is_barred()
-            return 0 if is_moot else sum(map(len, (journal.unreached, *more))) + may_repeat()
+            return 0 if is_moot else sum(map(len, (journal.unreached, repeated(), *more)))
 
         await self.branches.catch_up(missing)
         if not is_barred():
             self.check_reached(what, site, *more)
-            if may_repeat():
+            if keys := sorted(map(journal.key, repeated())):
+                command = "cancel --no-clean-up" if self.is_cleaning else "effects withdraw"
                 text = (
-                    f"the function has diverged at {site.where}: {what} may repeat a call that "
-                    "followed its restored version. Roll back any deploy since that call, or end "
-                    "the agent with `headwater cancel --no-clean-up`"
+                    f"the function has diverged at {site.where}: {what} may repeat "
+                    f"{_listed(keys)}, which followed its restored version. Roll back any deploy "
+                    f"since then, or use `headwater {command}`"
                 )
                 self.stop(CodeMismatch(text))
 
@@ -171,7 +171,7 @@ class Replay:
         """Stop a function that has skipped a record, or any of ``more``."""
         self.check()
         if skipped := sorted(set(self.journal.unreached).union(*more)):
-            names = ", ".join(skipped[:_MOST_NAMED]) + ", ..." * (len(skipped) > _MOST_NAMED)
+            names = _listed(skipped)
             if stem_of(what) != what and stem_of(what) in map(stem_of, skipped):
                 names += " (the arguments differ, or the fields of their classes)"
             text = (
@@ -269,6 +269,10 @@ class Replay:
             return await in_thread(call) if self.is_async else call()
         except Exception as error:  # noqa: BLE001 - the step raises it
             self.stop(error)
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names[:_MOST_NAMED]) + ", ..." * (len(names) > _MOST_NAMED)
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:

@@ -15,7 +15,7 @@ from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.leftovers import await_leftovers
-from headwater.functions.limits import TurnLimits
+from headwater.functions.limits import TurnLimits, open_blocks
 from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.sites import CallSite, awaits_in
 from headwater.state.journal import RECORDS
@@ -176,7 +176,7 @@ class TurnSagas:
             _follows.set(scope)
             if error is None:  # a failed `gather` leaves tasks that have yet to register an undo
                 await pass_ticks(2 * replay.is_async)
-                await replay.branches.settle()
+                await replay.branches.settle(blocks=open_blocks())
         if replay.halt is not None:
             return
         is_late = self._is_late(scope)
@@ -239,7 +239,7 @@ class TurnSagas:
 
     async def _undo(self, undos: _Undos) -> None:
         """In the function's own task, which also makes the undo calls that are owed."""
-        await self._gather(undos, SagaScope.is_aborted)
+        await self._collect_undos(undos, SagaScope.is_aborted)
         if undos is not self.owed:
             undos |= self.owed
             self.owed.clear()
@@ -255,26 +255,27 @@ class TurnSagas:
                 self._take_inner(scope.undos, scope.contains)
                 await self._make_undos(scope.undos)
             else:
-                await self._gather(scope.undos, scope.contains)
+                await self._collect_undos(scope.undos, scope.contains)
                 await self._make_undos(scope.undos)
                 await replay.in_noted_order(scope.name, LEFT)
 
-    async def _gather(self, undos: _Undos, is_doomed: Callable[[SagaScope], bool]) -> None:
-        """Running calls end first, and their tasks register what undoes them. The tasks of a
-        doomed block do not wait for a permit, since their next call is probably barred.
+    async def _collect_undos(self, undos: _Undos, is_affected: Callable[[SagaScope], bool]) -> None:
+        """Running calls end first, and their tasks register what undoes them. The tasks within a
+        failed block stop waiting for permits, since only their handlers can still make calls.
         """
         branches, in_main = self._replay.branches, current_caller() is self._replay.main
+        settle = partial(branches.settle, undos=in_main, blocks=open_blocks())
         await branches.drain()
         self._reach(undos)
-        await branches.settle(undos=in_main)
-        while await self._limits.admit(lambda: bool((own := _scope.get()) and is_doomed(own))):
-            await branches.settle(undos=in_main)
-        self._take_inner(undos, is_doomed)
+        await settle()
+        while await self._limits.admit(lambda: bool((own := _scope.get()) and is_affected(own))):
+            await settle()
+        self._take_inner(undos, is_affected)
 
-    def _take_inner(self, undos: _Undos, is_doomed: Callable[[SagaScope], bool]) -> None:
+    def _take_inner(self, undos: _Undos, is_affected: Callable[[SagaScope], bool]) -> None:
         """Add the undo calls of the blocks in which tasks still sleep."""
         for each in self._open.values():
-            if not each.has_failed and is_doomed(each):
+            if not each.has_failed and is_affected(each):
                 self._reach(each.undos)
                 undos |= each.undos
                 each.undos.clear()

@@ -28,7 +28,7 @@ class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
     ``branch`` is the number of its task; the function's own has 0. What it precedes is looked up
     for idempotent calls alone, ``block`` (see :func:`place_in_finally`) for values, and ``code``
-    (see :func:`code_digests`) for undo calls and the calls of ``finally`` blocks.
+    (see :func:`code_digests`) for non-idempotent calls, undo calls and calls in ``finally``.
     """
 
     where: str
@@ -73,14 +73,19 @@ def code_digests(frame: FrameType, body: CodeType) -> dict[str, int]:
     """
     digests = {"": _digest_of(body)}
     for each in _users_frames(frame):
-        name = f"{each.f_globals.get('__name__')}.{each.f_code.co_qualname}"
-        digests[f"{crc32(name.encode()):x}"] = _digest_of(each.f_code)
+        if (code := each.f_code).co_name.startswith("<"):
+            continue  # a lambda or comprehension is part of the function around it
+        namesakes = clauses_of(code.co_filename).get(f"def {code.co_name}", ())
+        number = sum(lines[0] < code.co_firstlineno for lines in namesakes)
+        name = f"{each.f_globals.get('__name__')}.{code.co_qualname}:{number}"
+        digests[f"{crc32(name.encode()):x}"] = _digest_of(code)
     return digests
 
 
 @lru_cache(maxsize=1024)
 def _digest_of(code: CodeType) -> int:
     literals = [each for each in code.co_consts if isinstance(each, str | int | float | tuple)]
+    literals += [_digest_of(each) for each in code.co_consts if isinstance(each, CodeType)]
     return crc32(code.co_code + repr((code.co_names, code.co_freevars, literals)).encode())
 
 
@@ -178,6 +183,8 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
         return [*clauses, (OWES_FINALLY, [node] * makes_calls)]
     if isinstance(node, ast.With | ast.AsyncWith):
         return [("with", [each.context_expr, node]) for each in node.items]
+    if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+        return [(f"def {node.name}", [node])]
     if isinstance(node, ast.Return):
         is_constant = isinstance(node.value, ast.Constant | ast.Tuple | ast.UnaryOp | None)
         what = "return None" if ast.unparse(node) in ("return", "return None") else "return value"

@@ -34,8 +34,8 @@ LINE_OF, HAS_LINES = "line of ", "has lines"
 """Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
 BLOCK_OF = "block of "
 """Begins the note with that ``finally`` block, which a deploy may move to other lines."""
-CODE_OF = "code of "
-"""Begins the note with the digests of the code that made an undo call, or one in ``finally``."""
+CODE, IN_FINALLY = "code digests", "in finally "
+"""Notes: the digests of the code that made the calls, and that a ``finally`` block made a call."""
 UUIDS_OF = "uuids of "
 """Begins the note of an idempotent call that has got a ``ctx.uuid()``."""
 BRANCH_OF = "branch of "
@@ -95,7 +95,7 @@ def keep_for_calls(document: Document, later: Document) -> None:
     if TASK in entries:
         journal.setdefault(TASK, copy_value(entries[TASK]))
     if later["step"] == document["step"]:
-        kept = LINE_OF, BLOCK_OF, CODE_OF, UUIDS_OF, BRANCH_OF
+        kept = LINE_OF, BLOCK_OF, CODE, IN_FINALLY, UUIDS_OF, BRANCH_OF
         notes = {k: copy_value(v) for k, v in entries.get(NOTES, {}).items() if k.startswith(kept)}
         notes |= dict.fromkeys(sorted(begun_calls(entries)), 1)
         if LATER in journal and (HAS_LINES in entries.get(NOTES, ()) or LATER not in entries):

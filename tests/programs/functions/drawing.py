@@ -48,10 +48,12 @@ def draw_function(seed):
 
 
 def draw_crowd(seed):
-    return CrowdAuthor(random.Random(f"c{seed}")).case()
+    return CrowdAuthor(random.Random(f"crowd {seed}")).case()
 
 
 class FunctionAuthor(Author):
+    barred = BARRED
+
     def __init__(self, rng):
         super().__init__(rng)
         shares = {Try: 2, Parallel: 2, Gather: 0.7, Fail: 0.7, Work: 0.4}
@@ -93,7 +95,7 @@ class FunctionAuthor(Author):
         return Function(body, is_async, turns, rng.choice([2, 4]) if is_child else None)
 
     def statements(self, fewest, most, place, depth):
-        barred = {kind for each in place for kind in BARRED.get(each, ())}
+        barred = {kind for each in place for kind in self.barred.get(each, ())}
         barred |= {Saga, Try, Parallel, Gather} if depth > 2 or self.count > 6 else set()
         shares = {kind: n for kind, n in self.shares.items() if kind not in barred}
         kinds = self.rng.choices(
@@ -169,14 +171,17 @@ class FunctionAuthor(Author):
 class CrowdAuthor(FunctionAuthor):
     """Tasks with sagas compete for permits, the function catches their refusal, and it waits."""
 
+    barred = BARRED | {"branch": BARRED["branch"] - {Parallel}}
+
     def __init__(self, rng):
         super().__init__(rng)
         self.change = self.change if rng.random() < 0.3 else ""
-        self.shares = {Call: 4, Saga: 4, Try: rng.choice([0, 2])}
+        self.shares = {Call: 4, Saga: 4, Try: rng.choice([0, 2]), Parallel: rng.choice([0, 0, 2])}
 
     def case(self):
         rng, case = self.rng, super().case()
-        program = replace(case.program, permits=rng.choice([0, 1, 1, 2]))
+        limits = rng.choice(["calls", "all calls", "tasks"])
+        program = replace(case.program, permits=rng.choice([0, 1, 1, 2]), limits=limits)
         script = case.script[: rng.choice([0, 1, 2])] + (Act("cancel"),) * (rng.random() < 0.7)
         return replace(case, program=program, script=script)
 

@@ -236,10 +236,20 @@ class Course:
 
     def parallel(self, parallel, task):
         """After one task has raised, `gather` leaves the others running."""
+        if task.is_branch and self.either():
+            return {ABORTED}  # asyncio cancels its tasks before they begin
         tasks = [replace(task, is_branch=True) for _ in parallel.branches]
         ends = [self.block(*each) for each in zip(parallel.branches, tasks, strict=True)]
         raised = set().union(*ends) - {ABORTED}
-        require(raised or not any(ends), "all tasks end")
+        # The saga around an inner statement may fail. A TaskGroup ignores its cancelled tasks.
+        if (
+            task.is_branch
+            and any(ends)
+            and not raised
+            and (parallel.by != "group" or self.either())
+        ):
+            raised = {ABORTED}
+        require(raised or task.is_branch or not any(ends), "all tasks end")
         is_first = (REFUSED in end and not t.is_cut for t, end in zip(tasks, ends, strict=True))
         if parallel.by != "group" and any(is_first) and self.may_be_cut and self.either():
             return {REFUSED}  # it continues before a cancellation reaches the others

@@ -22,7 +22,7 @@ def source_of(function, *, is_new):
         "plan = None",
         "ctx.messages.append(shop.turn)",
         "ctx.data['turn'] = shop.turn + 1",
-        *_Writer(is_new, function.permits).block(function.body, 0),
+        *_Writer(is_new, function.permits, function.limits).block(function.body, 0),
         f"return AGAIN if shop.turn < {function.turns - 1} else [shop.name, ctx.messages]",
     ]
     text = "\n".join(_suite("async def body(ctx, shop):", lines)) + "\n"
@@ -36,8 +36,17 @@ def _suite(head, lines):
 class _Writer:
     """`saga` is the number of sagas around a statement."""
 
-    def __init__(self, is_new, permits=0):
-        self.is_new, self.permits = is_new, permits
+    def __init__(self, is_new, permits=0, limits="calls"):
+        self.is_new, self.permits, self.limits = is_new, permits, limits
+
+    def limited(self, lines):
+        limit = f"async with Limit(shop.name, concurrency={self.permits}):"
+        return _suite(limit, lines) if self.permits else lines
+
+    def task(self, statements, saga):
+        if self.limits != "tasks":
+            return self.block(statements, saga)
+        return self.limited(_Writer(self.is_new).block(statements, saga))
 
     def block(self, statements, saga):
         return [line for each in statements for line in self.statement(each, saga)]
@@ -53,19 +62,19 @@ class _Writer:
             case Try(body, handler, catches, reraises):
                 star = "*" * any(each.by == "group" for each in parts_of(body, Parallel))
                 yield from _suite("try:", self.block(body, saga))
-                unlimited = _Writer(self.is_new)
+                writer = self if self.limits == "all calls" else _Writer(self.is_new)
                 if catches == "finally":  # the same calls on each way that leads there
-                    yield from _suite("finally:", ["plan = None", *unlimited.block(handler, 0)])
+                    yield from _suite("finally:", ["plan = None", *writer.block(handler, 0)])
                 else:
                     yield from _suite(
                         f"except{star} {catches}:",
-                        unlimited.block(handler, saga) + ["raise"] * reraises,
+                        writer.block(handler, saga) + ["raise"] * reraises,
                     )
             case Parallel(branches, by):
                 # A task may outlive the statement, so it binds its variables now.
                 given = "plan=plan" + f", saga{saga}=saga{saga}" * bool(saga)
                 for n, each in enumerate(branches):
-                    yield from _suite(f"async def branch{n}({given}):", self.block(each, saga))
+                    yield from _suite(f"async def branch{n}({given}):", self.task(each, saga))
                 yield f"await {by}({', '.join(f'branch{n}()' for n in range(len(branches)))})"
             case Await() | Gather():
                 yield from self.wait(statement)
@@ -112,8 +121,7 @@ class _Writer:
         key = f", key={name!r}" * call.has_key
         options = f"raises=Refused{_options(call.how)}{key}"
         run = [f"got = await ctx.run(shop.api({name!r}, {change!r}), {given}, {options})"]
-        limit = f"async with Limit(shop.name, concurrency={self.permits}):"
-        yield from _suite(limit, run) if self.permits else run
+        yield from self.limited(run)
         yield "plan = " * call.feeds + f"shop.got({name!r}, got)"
         if saga and call.how != QUERY:
             refund = repr(f"refund_{name}")

@@ -1,5 +1,5 @@
 import asyncio
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import pytest
 
@@ -256,3 +256,55 @@ def test_a_cancellation_passes_a_group_whose_saga_failed_beside_queued_tasks(
         assert (h.status("t"), shop.log) == ("cancelled", before)
 
     crash_at_every_point(scenario, trip)
+
+
+def test_a_task_group_does_not_cancel_a_finally_block_that_waits_for_its_permit(shop):
+    @headwater.function
+    async def trip(ctx):
+        async def limited(call, item, check):
+            async with Limit("shop", concurrency=1):
+                await ctx.run(call, item, raises=SoldOut, check=check)
+
+        async def hold():
+            try:
+                await limited(shop.book, "a", shop.find_booking)
+            finally:
+                await limited(shop.refund, "a", shop.find_refund)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(hold())
+            group.create_task(limited(shop.book, "sold out", shop.find_booking))
+
+    def scenario(h):
+        shop.log.clear()
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
+
+    crash_at_every_point(scenario, trip)
+
+
+def test_a_failed_saga_with_the_permit_does_not_wait_for_a_call_that_needs_it(shop):
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        async def book():
+            async with Limit("shop", concurrency=1), ctx.saga() as saga:
+                await ctx.run(asyncio.sleep, 0.1, idempotent=True)
+                await shop.reserve(ctx, saga, "sold out")
+
+        async def release():
+            try:
+                await ctx.run(shop.book, "a")
+            finally:
+                async with Limit("shop", concurrency=1):
+                    await ctx.run(shop.refund, "a")
+
+        holder = asyncio.create_task(book())
+        with suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(release())
+                group.create_task(ctx.run(shop.book, "sold out", raises=SoldOut, key="early"))
+        await holder
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])

@@ -1,5 +1,6 @@
-"""A restore, a deploy and a cancellation together repeat no call of a clean-up."""
+"""A restore and a deploy together repeat no call."""
 
+import re
 from contextlib import suppress
 
 import pytest
@@ -84,8 +85,8 @@ def test_a_changed_clean_up_pauses_until_the_rollback(shop, before, after, idemp
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_an_inserted_finally_block_takes_no_value_of_another(function, shop, has_ended):
-    @function
+def test_an_inserted_finally_block_takes_no_value_of_another(shop, has_ended):
+    @headwater.function
     async def trip(ctx, task):
         try:
             await ctx.receive("go")
@@ -95,7 +96,7 @@ def test_an_inserted_finally_block_takes_no_value_of_another(function, shop, has
 
     old = trip
 
-    @function
+    @headwater.function
     async def trip(ctx, task):
         try:
             try:
@@ -126,3 +127,62 @@ def test_without_a_deploy_a_clean_up_may_skip_a_later_block(function, shop):
     with Harness(trip) as h:
         restore_deploy_and_cancel(h, trip, trip)
         assert (h.status("t"), len(shop.log), len(set(shop.log))) == ("cancelled", 4, 4)
+
+
+@pytest.mark.parametrize("withdraws", [False, True])
+def test_a_payment_behind_a_restored_question_is_not_made_again_by_new_code(shop, withdraws):
+    @headwater.function
+    async def trip(ctx, task):
+        await ctx.ask("approval")
+        await ctx.run(shop.book, "a")
+        await ctx.sleep("1h")
+
+    old = trip
+
+    @headwater.function
+    async def trip(ctx, task):
+        await ctx.ask("approval")
+        await ctx.run(shop.book, "A")
+        await ctx.sleep("1h")
+
+    with Harness(old, retry=True) as h:
+        h.start("t", kind=old)
+        asking = h.hw.get("t").version
+        h.send("t", True, topic="approval")
+        h.stop("t")
+        h.hw.restore("t", asking)
+        h.deploy(trip)
+        h.start("t", kind=trip)
+        h.send("t", True, topic="approval")
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("paused", ["book a"])
+        if withdraws:
+            h.stop("t")
+            with h.hw.agent("t") as agent:
+                agent.effect.withdraw(re.search(r"may repeat (\S+),", str(h.errors[-1]))[1])
+            h.start("t", kind=trip)
+        else:
+            h.deploy(old)
+        h.advance("2h")
+        assert (h.status("t"), shop.log) == ("done", ["book a", *["book A"] * withdraws])
+
+
+def test_without_a_deploy_another_answer_leads_to_another_payment(function, shop):
+    @function
+    async def trip(ctx, task):
+        ways = {
+            "train": lambda: ctx.run(shop.book, "seat"),
+            "ferry": lambda: ctx.run(shop.book, "cabin"),
+        }
+        await ways[await ctx.ask("way")]()
+        await ctx.sleep("1h")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        asking = h.hw.get("t").version
+        h.send("t", "train", topic="way")
+        h.stop("t")
+        h.hw.restore("t", asking)
+        h.start("t", kind=trip)
+        h.send("t", "ferry", topic="way")
+        assert shop.log == ["book seat", "book cabin"]
