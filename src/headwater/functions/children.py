@@ -57,7 +57,7 @@ class TurnChildren:
         if (recorded := journal.reach(name)) is not None:
             return str(recorded)
         if replay.is_cleaning:
-            if replay.is_clean_up(site):
+            if replay.is_clean_up(site._replace(catches_cancelled=False)):
                 advice = (
                     "a clean-up spawns no children; use ctx.run(), if need be with ctx.hw.start"
                 )

@@ -45,7 +45,8 @@ cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=
 
 class Cancelled(BaseException):
     """Raised in a function whose agent is cancelled, or fails as a child without attempts left.
-    From then on, only exception handlers and ``finally`` blocks make new calls, or wait.
+    From then on, only exception handlers and ``finally`` blocks make new calls. A handler's wait
+    continues if its clause names this class.
     """
 
 
@@ -94,9 +95,17 @@ class Replay:
 
     def note_halt(self, reason: BaseException | Suspension | timedelta) -> None:
         """:meth:`stop` at the function's next operation."""
+        if self.halt is None and self.branches.is_parallel:
+            self._end_main_later()
         is_worse = isinstance(reason, BaseException) and not isinstance(self.halt, BaseException)
         if self.halt is None or is_worse:
             self.halt = reason
+
+    def _end_main_later(self) -> None:
+        """The function may wait for a task that a halt ends, as in ``Queue.join``."""
+        if isinstance(current_caller(), asyncio.Task) and isinstance(self.main, asyncio.Task):
+            timer = self.main.get_loop().call_later(self.writer.wait_s, self.main.cancel)
+            self.main.add_done_callback(lambda _: timer.cancel())
 
     def check(self) -> None:
         """Raise if the function has to unwind. A new claim may have dropped changes."""
@@ -206,7 +215,8 @@ class Replay:
 
     def is_clean_up(self, site: CallSite) -> bool:
         """Whether a wait, child or saga belongs to the clean-up, and so gets no `Cancelled`."""
-        return site.in_main and (site.in_finally or (site.in_handler and self.was_cancelled))
+        is_handlers = site.in_handler and (self.was_cancelled or site.catches_cancelled)
+        return site.in_main and (site.in_finally or is_handlers)
 
     def has_noted_order(self, name: str, how: str) -> bool:
         """Whether an earlier run has noted this with :meth:`in_noted_order`."""

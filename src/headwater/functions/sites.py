@@ -35,6 +35,7 @@ class CallSite(NamedTuple):
     branch: int = 0
     in_handler: bool = False
     in_finally: bool = False
+    catches_cancelled: bool = False
     precedes_undo: bool = False
     precedes_handler: bool = False
     block: str = ""
@@ -180,6 +181,11 @@ def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:
     if isinstance(node, ast.Try | ast.TryStar):
         makes_calls = any(map(_is_operation, _all(ast.Call, node.finalbody)))
         clauses: list[Any] = [("except", node.handlers), ("finally", node.finalbody)]
+        clauses += [
+            ("except Cancelled", [each])
+            for each in node.handlers
+            if each.type and re.search(r"\bCancelled\b", ast.unparse(each.type))
+        ]
         return [*clauses, (OWES_FINALLY, [node] * makes_calls)]
     if isinstance(node, ast.With | ast.AsyncWith):
         return [("with", [each.context_expr, node]) for each in node.items]

@@ -13,6 +13,7 @@ from functools import partial
 from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
+from headwater.agent.call_errors import causes_of
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import block_of_turn
 from headwater.agent.steps import DONE, Wait
@@ -89,8 +90,10 @@ class FunctionTurn:
         self._outer_error = sys.exception()
         self._unstarted: dict[Coroutine[Any, Any, Any], CallSite] = {}
         self._last_wait: Coroutine[Any, Any, Any] | None = None
-        self._passing: tuple[Exception | None, str] = None, ""
-        """The last exception in a ``finally`` block, and the name of the note that it is caught."""
+        self._caught: dict[tuple[str, int], tuple[str, BaseException]] = {}
+        """For each exception in a ``finally`` block: the name of the note that it is caught."""
+        self._passing: tuple[str, BaseException | None] = "", None
+        """That name for the exception on trial, and the exception if it is another task's."""
         self._drafts: set[str] = set()
 
     # For the context.
@@ -103,7 +106,7 @@ class FunctionTurn:
                 f"the call {running_call.get()} uses ctx, and only ctx.stream() works there; call "
                 "a helper that takes ctx directly, and not through ctx.run()"
             )
-        if caller is replay.main and not replay.is_cleaning:
+        if not replay.is_cleaning and (caller is replay.main or isinstance(caller, asyncio.Task)):
             self._let_bug_pass(frame)
         replay.check()
         if caller is not replay.main and not (replay.is_async and isinstance(caller, asyncio.Task)):
@@ -117,6 +120,7 @@ class FunctionTurn:
             branch=0 if caller is replay.main else replay.tasks.branch(),
             in_handler=is_handlers or sys.exception() not in (None, self._outer_error),
             in_finally=runs_in(frame, "finally"),
+            catches_cancelled=replay.is_cleaning and runs_in(frame, "except Cancelled"),
         )
         return self._last_site
 
@@ -124,16 +128,29 @@ class FunctionTurn:
         """A bug is retried, so its ``finally`` blocks must make no call. An exception first passes
         them with all calls barred. If a handler then catches it, the next step makes them.
         """
-        error = sys.exception()
-        if not isinstance(error, Exception) or error is self._outer_error:
+        replay, error = self.replay, sys.exception()
+        if error is None or error is self._outer_error:
             return
-        if self.sagas.ends_turn(error) or runs_in(frame, "except") or not runs_in(frame, "finally"):
+        if runs_in(frame, "except") or not runs_in(frame, "finally"):
             return
-        if self._passing[0] is not error:
-            self._passing = error, self._journal.numbered("caught")
-        if not self._journal.get(self._passing[1]):
-            self.replay.note_halt(_TRIAL)
+        in_main, bug = current_caller() is replay.main, _without_unwinding(error)
+        if isinstance(error, asyncio.CancelledError):  # a TaskGroup passes a sibling's bug on
+            failed = (e.exception() for e in replay.tasks if e.done() and not e.cancelled())
+            bug = next(filter(self._is_bug, reversed([*failed])), None)
+        if bug is None or not self._is_bug(bug):
+            return
+        if replay.halt is _TRIAL:
             raise error
+        stem = "caught" if in_main else "caught from a task"
+        if (key := (stem, id(bug))) not in self._caught:
+            self._caught[key] = self._journal.numbered(stem), bug
+        if not self._journal.get(note := self._caught[key][0]):
+            self._passing = note, None if in_main else bug
+            replay.note_halt(_TRIAL)
+            raise error
+
+    def _is_bug(self, error: BaseException | None) -> bool:
+        return isinstance(error, Exception) and not self.sagas.ends_turn(error)
 
     def start(
         self, site: CallSite, work: Callable[[], Coroutine[Any, Any, T]], *, is_wait: bool = False
@@ -197,7 +214,7 @@ class FunctionTurn:
         if isinstance(halt, BaseException):
             raise halt
         if halt is _TRIAL:
-            self._journal.put(self._passing[1], True)
+            self._journal.put(self._passing[0], True)
             await replay.write(self._journal.write)
         if isinstance(halt, timedelta):
             return halt  # without its edits, which could commit a saga just before a cancellation
@@ -239,8 +256,13 @@ class FunctionTurn:
             await self._finish(outcome)
         except BaseException as error:  # noqa: BLE001 - the step raises it
             # After any other halt, a handler has raised it while the function unwound.
-            if replay.halt is None or (replay.halt is _TRIAL and isinstance(error, Exception)):
+            if replay.halt is None:
                 replay.halt = error
+            elif replay.halt is _TRIAL and isinstance(bug := _without_unwinding(error), Exception):
+                # With `return_exceptions`, the function may only have failed on an `Unwinding`.
+                on_trial = self._passing[1]
+                if on_trial is None or on_trial in causes_of(bug):
+                    replay.halt = bug
         await replay.branches.settle()
         for each in self._unstarted:
             each.close()
@@ -343,3 +365,10 @@ class FunctionTurn:
             set_runtime(state._recorder, UNDOES, None)  # its undo calls are made
         if outcome is not AGAIN:
             state.then(outcome)
+
+
+def _without_unwinding(error: BaseException) -> BaseException | None:
+    """A TaskGroup also reports the tasks that a halt has ended."""
+    if isinstance(error, BaseExceptionGroup) and not isinstance(error, Exception):
+        return error.split(Unwinding)[1]
+    return error

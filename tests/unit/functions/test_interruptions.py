@@ -547,3 +547,21 @@ def test_only_a_helper_that_has_returned_a_failure_undoes_its_saga(function, sho
     with Harness(trip) as h:
         h.start("t", kind=trip)
     assert shop.log == ["book a", *["refund a"] * (returns and helper is not returns_early)]
+
+
+def test_a_cancellation_does_not_interrupt_a_handler_that_also_catches_it(function, shop):
+    @function
+    async def trip(ctx, task):
+        await ctx.run(shop.book, "a")
+        try:
+            await ctx.run(shop.book, "sold out", raises=SoldOut)
+        except (SoldOut, headwater.Cancelled):
+            await ctx.sleep("1m")
+            await ctx.run(shop.refund, "a")
+            raise
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        h.advance("2m")
+        assert (h.status("t"), shop.log) == ("cancelled", ["book a", "refund a"])
