@@ -10,6 +10,7 @@ import linecache
 import re
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache, lru_cache
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ UNDO_AHEAD, HANDLER_AHEAD = "an undo", "a handler"
 """For `runs_in`: the lines before a clean-up that undoes them, and before one that may."""
 OWES_FINALLY = "owes finally"
 """For `awaits_in`: a ``try`` statement whose ``finally`` block makes a call."""
+_MOST_PARSES = 10
 _CONTEXTS = frozenset({"ctx", "context"})
 _LIBRARIES = ("asyncio.", "headwater.")
 _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
@@ -167,7 +169,7 @@ def clauses_of(file: str) -> dict[str, list[range]]:
     source = "".join(linecache.getlines(file))
     found: dict[str, list[range]] = defaultdict(list, exit=[])
     try:
-        for node in ast.walk(ast.parse(source)):
+        for node in ast.walk(_parse(source)):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 _look_ahead(node.body, set(), found)
             for clause, block in _clauses_in(node):
@@ -175,6 +177,16 @@ def clauses_of(file: str) -> dict[str, list[range]]:
     except SyntaxError:
         return {}
     return found if source else {}
+
+
+def _parse(source: str) -> ast.Module:
+    """Python 3.11 raises SystemError if a thread or a finalizer also parses (gh-106905), as it
+    does to log a traceback.
+    """
+    for _ in range(_MOST_PARSES - 1):
+        with suppress(SystemError):
+            return ast.parse(source)
+    return ast.parse(source)
 
 
 def _clauses_in(node: ast.AST) -> list[tuple[str, list[Any]]]:

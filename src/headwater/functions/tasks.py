@@ -25,6 +25,11 @@ class TaskNumbers:
     def __iter__(self) -> Iterator[Any]:
         return iter(self._arrivals)
 
+    def errors(self) -> list[BaseException]:
+        """Retrieve the exceptions of the tasks that have failed."""
+        ended = (each for each in self if each.done() and not each.cancelled())
+        return [error for each in ended if (error := each.exception()) is not None]
+
     def arrival(self) -> int:
         """The running task's place in the order of arrival."""
         return self._arrivals.setdefault(current_caller(), len(self._arrivals) + 1)

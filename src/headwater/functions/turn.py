@@ -135,8 +135,7 @@ class FunctionTurn:
             return
         in_main, bug = current_caller() is replay.main, _without_unwinding(error)
         if isinstance(error, asyncio.CancelledError):  # a TaskGroup passes a sibling's bug on
-            failed = (e.exception() for e in replay.tasks if e.done() and not e.cancelled())
-            bug = next(filter(self._is_bug, reversed([*failed])), None)
+            bug = next(filter(self._is_bug, reversed(replay.tasks.errors())), None)
         if bug is None or not self._is_bug(bug):
             return
         if replay.halt is _TRIAL:
@@ -264,6 +263,8 @@ class FunctionTurn:
                 if on_trial is None or on_trial in causes_of(bug):
                     replay.halt = bug
         await replay.branches.settle()
+        if replay.halt is not None:
+            replay.tasks.errors()  # or asyncio would log each `Unwinding` as never retrieved
         for each in self._unstarted:
             each.close()
         return outcome
