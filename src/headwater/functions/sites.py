@@ -124,6 +124,17 @@ def awaits_in(task: Any, clause: str, *, if_unknown: bool = True) -> bool:
     return False
 
 
+def errors_of_group(task: Any) -> list[BaseException]:
+    """What the TaskGroup that a suspended task is leaving will raise. asyncio has no API for it."""
+    work = task.get_coro()
+    while frame := getattr(work, "cr_frame", None):
+        if frame.f_code.co_qualname == "TaskGroup.__aexit__":
+            errors = getattr(frame.f_locals.get("self"), "_errors", None) or ()
+            return [each for each in (*errors, frame.f_locals.get("exc")) if each is not None]
+        work = work.cr_await
+    return []
+
+
 def _is_in(frame: FrameType, clause: str) -> bool:
     blocks = clauses_of(frame.f_code.co_filename).get(clause, ())
     return any(frame.f_lineno in b and frame.f_code.co_firstlineno not in b for b in blocks)

@@ -35,7 +35,7 @@ from headwater.functions.replay import (
     cancelled_in,
 )
 from headwater.functions.sagas import TurnSagas
-from headwater.functions.sites import CallSite, awaits_in, runs_in
+from headwater.functions.sites import CallSite, awaits_in, errors_of_group, runs_in
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -134,8 +134,9 @@ class FunctionTurn:
         if runs_in(frame, "except") or not runs_in(frame, "finally"):
             return
         in_main, bug = current_caller() is replay.main, _without_unwinding(error)
-        if isinstance(error, asyncio.CancelledError):  # a TaskGroup passes a sibling's bug on
-            bug = next(filter(self._is_bug, reversed(replay.tasks.errors())), None)
+        if replay.is_async and isinstance(error, asyncio.CancelledError):  # as by a TaskGroup
+            causes = [e for task in (replay.main, *replay.tasks) for e in errors_of_group(task)]
+            bug = next(filter(self._is_bug, (*causes, *reversed(replay.tasks.errors()))), None)
         if bug is None or not self._is_bug(bug):
             return
         if replay.halt is _TRIAL:

@@ -91,3 +91,29 @@ def test_an_outage_in_a_worker_is_retried_while_the_function_waits_for_its_queue
         shop.is_down.clear()
         h.advance("1m")
         assert (h.status("t"), {*map(type, h.errors)}) == ("done", {ConnectionError})
+
+
+@pytest.mark.parametrize("is_in_task", [False, True])
+def test_any_bug_in_a_task_group_makes_no_call_in_its_tasks_finally_blocks(shop, is_in_task):
+    meals = {}
+
+    async def choose():
+        await asyncio.sleep(0.01)
+        return meals["lunch"]
+
+    @headwater.function
+    async def trip(ctx):
+        async def rest():
+            await asyncio.sleep(0 if meals else 600)
+            await ctx.run(shop.book, "pillow")
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(holding(ctx, shop, "room", rest))
+            await (group.create_task(choose()) if is_in_task else choose())
+
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        assert "refund room" not in shop.log
+        meals["lunch"] = "soup"
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("done", ["book room", "book pillow", "refund room"])
