@@ -135,9 +135,10 @@ class Branches:
             busy.blocks = ()
 
     async def settle(self, *, undos: bool = True, blocks: Collection[object] = ()) -> None:
-        """Wait until no call runs, and no task is about to make one. A task that waits for
-        records does not count, since the caller may be the one to come to them. Nor does one
-        that waits for a permit outside of the caller's ``blocks``, which may have that permit.
+        """Wait until no call runs, and no task is about to make one.
+
+        It ignores the tasks that the caller may be blocking: a task that waits for records, and a
+        task outside of the caller's ``blocks`` that waits for a permit.
         """
         while self.is_parallel:
             await self.drain()

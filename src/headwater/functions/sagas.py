@@ -206,6 +206,10 @@ class TurnSagas:
         is_cancelled = any(isinstance(each, Cancelled) for each in causes_of(error))
         return is_cancelled or self._calls.refusal_in(error) is not None
 
+    def is_bug(self, error: BaseException | None) -> bool:
+        """Whether the step is retried if no handler catches this."""
+        return isinstance(error, Exception) and not self.ends_turn(error)
+
     async def finish(self, *, has_failed: bool) -> None:
         """The function has ended: wait for its tasks, and make the undo calls that are left."""
         for scope in self.last:

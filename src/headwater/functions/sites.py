@@ -114,9 +114,8 @@ def awaits_in(task: Any, clause: str, *, if_unknown: bool = True) -> bool:
     """Whether a suspended task is in a clause such as ``except`` or ``finally``. That is unknown
     in the exit of a context manager, or if the source is missing.
     """
-    work = task.get_coro()
-    while frame := getattr(work, "cr_frame", None):
-        code, work = frame.f_code, work.cr_await
+    for frame in suspended_frames(task):
+        code = frame.f_code
         if not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
             is_unknown = code.co_name == "__aexit__" or not clauses_of(code.co_filename)
             if (is_unknown and if_unknown) or _is_in(frame, clause):
@@ -124,15 +123,12 @@ def awaits_in(task: Any, clause: str, *, if_unknown: bool = True) -> bool:
     return False
 
 
-def errors_of_group(task: Any) -> list[BaseException]:
-    """What the TaskGroup that a suspended task is leaving will raise. asyncio has no API for it."""
+def suspended_frames(task: Any) -> Iterator[FrameType]:
+    """The frames of a waiting task's coroutines, the outermost first."""
     work = task.get_coro()
     while frame := getattr(work, "cr_frame", None):
-        if frame.f_code.co_qualname == "TaskGroup.__aexit__":
-            errors = getattr(frame.f_locals.get("self"), "_errors", None) or ()
-            return [each for each in (*errors, frame.f_locals.get("exc")) if each is not None]
+        yield frame
         work = work.cr_await
-    return []
 
 
 def _is_in(frame: FrameType, clause: str) -> bool:

@@ -21,18 +21,26 @@ class TaskNumbers:
         self._journal = journal
         self._arrivals: dict[object, int] = {}
         self._branches: dict[object, int] = {}
+        self.errors: list[BaseException] = []
+        """Of the tasks that have failed, in that order."""
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._arrivals)
 
-    def errors(self) -> list[BaseException]:
-        """Retrieve the exceptions of the tasks that have failed."""
-        ended = (each for each in self if each.done() and not each.cancelled())
-        return [error for each in ended if (error := each.exception()) is not None]
-
     def arrival(self) -> int:
         """The running task's place in the order of arrival."""
-        return self._arrivals.setdefault(current_caller(), len(self._arrivals) + 1)
+        task: Any = current_caller()
+        if task not in self._arrivals:
+            self._arrivals[task] = len(self._arrivals) + 1
+            task.add_done_callback(self._note_end)
+        return self._arrivals[task]
+
+    def _note_end(self, task: Any) -> None:
+        """Asyncio logs an exception that is never retrieved. That suits a bug, but not a halt."""
+        if isinstance(error := getattr(task, "_exception", None), Exception):
+            self.errors.append(error)
+        elif not task.cancelled():
+            task.exception()
 
     def branch(self) -> int:
         """The running task's number, from 1."""

@@ -35,7 +35,8 @@ from headwater.functions.replay import (
     cancelled_in,
 )
 from headwater.functions.sagas import TurnSagas
-from headwater.functions.sites import CallSite, awaits_in, errors_of_group, runs_in
+from headwater.functions.sites import CallSite, awaits_in, runs_in
+from headwater.functions.task_bugs import TaskBugs
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -86,6 +87,7 @@ class FunctionTurn:
         self.sagas = TurnSagas(replay, self.calls, self._limits)
         self.waits = TurnWaits(replay)
         self.children = TurnChildren(replay, self.waits, client)
+        self._task_bugs = TaskBugs(replay, self.sagas.is_bug)
         self._last_site = CallSite(f"{code.co_filename}:{code.co_firstlineno}")
         self._outer_error = sys.exception()
         self._unstarted: dict[Coroutine[Any, Any, Any], CallSite] = {}
@@ -135,9 +137,8 @@ class FunctionTurn:
             return
         in_main, bug = current_caller() is replay.main, _without_unwinding(error)
         if replay.is_async and isinstance(error, asyncio.CancelledError):  # as by a TaskGroup
-            causes = [e for task in (replay.main, *replay.tasks) for e in errors_of_group(task)]
-            bug = next(filter(self._is_bug, (*causes, *reversed(replay.tasks.errors()))), None)
-        if bug is None or not self._is_bug(bug):
+            bug = self._task_bugs.cause_of_cancellation(current_caller())
+        if bug is None or not self.sagas.is_bug(bug):
             return
         if replay.halt is _TRIAL:
             raise error
@@ -148,9 +149,6 @@ class FunctionTurn:
             self._passing = note, None if in_main else bug
             replay.note_halt(_TRIAL)
             raise error
-
-    def _is_bug(self, error: BaseException | None) -> bool:
-        return isinstance(error, Exception) and not self.sagas.ends_turn(error)
 
     def start(
         self, site: CallSite, work: Callable[[], Coroutine[Any, Any, T]], *, is_wait: bool = False
@@ -264,8 +262,6 @@ class FunctionTurn:
                 if on_trial is None or on_trial in causes_of(bug):
                     replay.halt = bug
         await replay.branches.settle()
-        if replay.halt is not None:
-            replay.tasks.errors()  # or asyncio would log each `Unwinding` as never retrieved
         for each in self._unstarted:
             each.close()
         return outcome
