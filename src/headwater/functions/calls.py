@@ -299,7 +299,11 @@ class TurnCalls:
                     block.error = error
                 replay.note_halt(self._after_error(call, error))
 
-        await replay.branches.complete(guarded())
+        try:
+            await replay.branches.complete(guarded())
+        except asyncio.CancelledError:  # the step has cancelled the call's task before it began
+            work.close()
+            raise
         replay.check()
 
     def _after_error(self, call: PlannedCall, error: BaseException) -> BaseException | Suspension:

@@ -89,8 +89,11 @@ class TurnSagas:
         ):
             async with self._proceeding:
                 self.last, owed, self.owed = [], self.owed, {}
-                if owed:
+                if owed and current_caller() is self._replay.main:
                     await self._undo(owed)
+                elif owed:
+                    with self._replay.branches.busy(undoes=True):  # or the turn could end first
+                        await self._undo(owed)
                 self._just_left = None
 
     async def run(self, call: PlannedCall) -> Any:
@@ -242,7 +245,7 @@ class TurnSagas:
             self._replay.journal.reach(call.name)
 
     async def _undo(self, undos: _Undos) -> None:
-        """In the function's own task, which also makes the undo calls that are owed."""
+        """Make these undo calls and the owed ones, before the function continues or ends."""
         await self._collect_undos(undos, SagaScope.is_aborted)
         if undos is not self.owed:
             undos |= self.owed

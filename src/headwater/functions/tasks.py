@@ -36,7 +36,7 @@ class TaskNumbers:
         return self._arrivals[task]
 
     def _note_end(self, task: Any) -> None:
-        """Asyncio logs an exception that is never retrieved. That suits a bug, but not a halt."""
+        """A bug stays unretrieved, so that asyncio logs it if the task is never awaited."""
         if isinstance(error := getattr(task, "_exception", None), Exception):
             self.errors.append(error)
         elif not task.cancelled():
