@@ -36,6 +36,7 @@ class TurnLimits:
         replay.note_caller()
         if caller is not replay.main:
             replay.tasks.arrival()
+            replay.admit_queued = self.admit
         if replay.journal.get(PARALLEL) is True:
             return None
         # Not by the limit's key, which may be the agent's id, and so differ in a fork.
@@ -46,7 +47,7 @@ class TurnLimits:
         """The blocks that tasks wait to enter, and the blocks around these."""
         return {each for block in self._open if block.is_queued for each in (block, *block.outer)}
 
-    async def admit(self, applies: Callable[[], bool]) -> bool:
+    async def admit(self, applies: Callable[[], bool] = lambda: True) -> bool:
         """Let queued tasks enter their blocks as in a replay, if that ``applies`` in their
         contexts. Returns whether there were any.
         """
@@ -145,7 +146,8 @@ class LimitBlock:
         if current_caller() is replay.main and (journal.unreached or journal.spare):
             return True
         awaits_cancelled = replay.is_cleaning and not replay.was_cancelled
-        return awaits_cancelled or replay.has_noted_order(self._name, GRANTED)
+        is_noted = replay.has_noted_order(self._name, GRANTED)
+        return awaits_cancelled or is_noted or replay.skips_queues
 
     async def take_permit(self) -> None:
         """After the permits of the blocks around it."""

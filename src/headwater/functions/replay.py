@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar, copy_context
 from datetime import timedelta
 from typing import Any, NamedTuple, NoReturn, TypeVar
@@ -86,6 +86,10 @@ class Replay:
         self.main = current_caller()
         """The function's own task or thread, which runs in ``context``."""
         self.records = 0
+        self.admit_queued: Callable[[], Awaitable[bool]] | None = None
+        """`TurnLimits.admit`, once a task has used a limit."""
+        self.skips_queues = False
+        """While it is true, a limit's block takes its permit only at its first new call."""
         self._slot, self._epoch = slot, session.epoch
 
     def stop(self, reason: BaseException | Suspension | timedelta) -> NoReturn:
@@ -165,6 +169,8 @@ class Replay:
             return 0 if is_moot else sum(map(len, (journal.unreached, repeated(), *more)))
 
         await self.branches.catch_up(missing)
+        if missing():
+            await self._catch_up_past_limits(missing)
         if not is_barred():
             self.check_reached(what, site, *more)
             if keys := sorted(map(journal.key, repeated())):
@@ -175,6 +181,15 @@ class Replay:
                     f"since then, or use `headwater {command}`"
                 )
                 self.stop(CodeMismatch(text))
+
+    async def _catch_up_past_limits(self, missing: Callable[[], int]) -> None:
+        """A restore drops the order of later permits, so a task may queue before a recorded call.
+        The permit may belong to the caller, or to another agent.
+        """
+        self.skips_queues = True
+        if self.admit_queued is not None and await self.admit_queued():
+            await self.branches.catch_up(missing)
+        self.skips_queues = False
 
     def check_reached(self, what: str, site: CallSite, *more: set[str]) -> None:
         """Stop a function that has skipped a record, or any of ``more``."""

@@ -308,3 +308,36 @@ def test_a_failed_saga_with_the_permit_does_not_wait_for_a_call_that_needs_it(sh
     with Harness(trip) as h:
         h.start("t", kind=trip)
         assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
+
+
+@pytest.mark.parametrize("newcomers", [1, 20])
+def test_a_restored_task_comes_to_its_records_while_a_new_call_has_the_permit(shop, newcomers):
+    lock, is_restored = Limit("account", concurrency=1), False
+
+    @headwater.function
+    async def trip(ctx):
+        async def book(items, *, is_slow):
+            await asyncio.sleep(0.01 * is_slow)
+            for item in items:
+                async with lock:
+                    await ctx.run(shop.book, item)
+
+        async def later(item):
+            if not is_restored:
+                await asyncio.sleep(600)
+            await book([item], is_slow=False)
+
+        tasks = [asyncio.create_task(later(str(each))) for each in range(newcomers)]
+        await asyncio.gather(book("abcde", is_slow=True))
+        if not is_restored:
+            await ctx.sleep("1h")
+        await asyncio.gather(*tasks)
+
+    with Harness(trip, effects_wait="100ms") as h:
+        h.start("t", kind=trip)
+        h.stop("t")
+        h.hw.restore("t", 1)
+        is_restored = True
+        h.start("t", kind=trip)
+        assert h.status("t") == "done"
+        assert len(shop.log) == len(set(shop.log)) == 5 + newcomers
