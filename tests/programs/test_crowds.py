@@ -55,6 +55,18 @@ CASES = {
         ),
         errors=(Error(REPEATED.name),),
     ),
+    "a fork's handler needs the permit for which a task with a recorded call queues": Case(
+        function(
+            caught(tasks(NO, A, Call("pay", how="unchecked")), B), permits=1, limits="all calls"
+        ),
+        kills=(10,),
+        script=(Act("fork with later effects", amount=0.2), CANCEL),
+    ),
+    "a deploy edits a booking between its result and its undo line": Case(
+        function(saga(tasks(Call("pay", how="idempotent", change="arguments"), NO))),
+        kills=(8,),
+        strikes=(Act("deploy", amount=5),),
+    ),
 }
 
 

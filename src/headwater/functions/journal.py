@@ -28,10 +28,11 @@ from headwater.state.journal import (
     WAITS_AT,
     begun_calls,
     is_function,
+    is_refusal,
     journal_of,
 )
 from headwater.state.ledger import LedgerEntries, RecordedEffect
-from headwater.state.life import CLEANS
+from headwater.state.life import CLEANS, is_cleaning
 from headwater.state.replies import CALLER
 from headwater.state.runtime import UNDOES, runtime_of, set_runtime
 from headwater.state.types import Stored
@@ -106,7 +107,7 @@ class TurnJournal:
                     self.unreached[name] = effect
             elif effect.key in later:
                 self.undoable.add(name)
-            elif name in self.unreached and not is_nested:  # an idempotent call with an undo
+            elif not is_nested and self._has_undo(effect):
                 self.unreached[name] = effect
             if entries.call_of(effect).idempotent or (effect.key in later and self.is_on_detour):
                 continue
@@ -116,6 +117,14 @@ class TurnJournal:
                 self.unreached[name] = effect
         if later:
             self._find_later(entries, later)
+
+    def _has_undo(self, call: RecordedEffect) -> bool:
+        """For an idempotent call. A step may end between its result and its ``undo`` line. A
+        clean-up may then skip it, since it is `undoable`.
+        """
+        is_booking = bool(self.get(BOOKS + call.name)) and not is_refusal(call.result)
+        is_required = is_booking and not is_cleaning(self._session._document)
+        return is_required or call.name in self.unreached
 
     def _find_later(self, entries: LedgerEntries, keys: set[str]) -> None:
         calls = {n: e for n in self.undoable if (e := self.call(n)) and e.key in keys}
