@@ -110,7 +110,7 @@ OF_FUNCTIONS = (
     Mutation(
         name="since-always-true",
         module="headwater.functions.context",
-        replace={"not (journal.unreached or journal.optional)": "True"},
+        replace={"not (journal.unreached or journal.optional or journal.undone)": "True"},
         seeds=1000,
         found_by=800_085,
     ),

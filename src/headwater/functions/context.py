@@ -167,7 +167,7 @@ class BaseFunctionContext:
         if journal.get(name) is None:
             if current_caller() is not self._turn.replay.main:
                 raise ConfigError(f"call ctx.since({change!r}) before the parallel tasks begin")
-            journal.put(name, not (journal.unreached or journal.optional))
+            journal.put(name, not (journal.unreached or journal.optional or journal.undone))
         return bool(journal.get(name))
 
     def saga(self) -> Saga:
