@@ -34,7 +34,7 @@ from headwater.errors import (
     Unavailable,
     describe,
 )
-from headwater.functions.journal import BOOKS, UNDO, VALUE
+from headwater.functions.journal import BOOKS, UNDO, UNDO_DUE, VALUE
 from headwater.functions.limits import open_blocks
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
@@ -211,6 +211,8 @@ class TurnCalls:
 
         await replay.branches.in_order((found.ended_at or 0, 0), missing)
         replay.check()
+        if call.idempotent and journal.get(UNDO_DUE + call.name):
+            journal.put(UNDO_DUE + call.name, False, is_urgent=False)
         return self._result(call, found)
 
     async def _obtain(
@@ -261,6 +263,8 @@ class TurnCalls:
         if in_saga and call.site.precedes_undo and not self._replay.is_cleaning:
             note = BOOKS + call.name
             self._journal.put(note, self._journal.get(note) or [self._replay.stamp()])
+            if call.site.precedes_undo_line:
+                self._journal.put(UNDO_DUE + call.name, True)
 
     async def _admit(self, call: PlannedCall, tries: int, is_barred: Callable[[], bool]) -> None:
         """Returns if the call may begin."""

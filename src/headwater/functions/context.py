@@ -26,6 +26,7 @@ from headwater.functions.signatures import label_of
 from headwater.functions.sites import (
     HANDLER_AHEAD,
     UNDO_AHEAD,
+    UNDO_LINE_AHEAD,
     CallSite,
     code_digests,
     has_returned_inside,
@@ -198,7 +199,9 @@ class BaseFunctionContext:
         if options.get("idempotent"):
             precedes = partial(runs_in, sys._getframe(2))
             site = site._replace(
-                precedes_undo=precedes(UNDO_AHEAD), precedes_handler=precedes(HANDLER_AHEAD)
+                precedes_undo=precedes(UNDO_AHEAD),
+                precedes_undo_line=precedes(UNDO_LINE_AHEAD),
+                precedes_handler=precedes(HANDLER_AHEAD),
             )
         return turn.start(site, partial(turn.sagas.run, turn.calls.plan(site, call, args, options)))
 

@@ -43,6 +43,8 @@ UNDO, VALUE = "undo:", "ctx."
 """Begin the names of an undo call, and of a value such as ``ctx.now()``."""
 BOOKS = "books "
 """Begins a note with the start time of a saga's idempotent call, if an undo follows that call."""
+UNDO_DUE = "undo due "
+"""Begins a note that is true until such a call's result has reached the function."""
 
 
 class TurnJournal:
@@ -122,7 +124,7 @@ class TurnJournal:
         """For an idempotent call. A step may end between its result and its ``undo`` line. A
         clean-up may then skip it, since it is `undoable`.
         """
-        is_booking = bool(self.get(BOOKS + call.name)) and not is_refusal(call.result)
+        is_booking = bool(self.get(UNDO_DUE + call.name)) and not is_refusal(call.result)
         is_required = is_booking and not is_cleaning(self._session._document)
         return is_required or call.name in self.unreached
 

@@ -18,6 +18,8 @@ from zlib import crc32
 
 UNDO_AHEAD, HANDLER_AHEAD = "an undo", "a handler"
 """For `runs_in`: the lines before a clean-up that undoes them, and before one that may."""
+UNDO_LINE_AHEAD = "an undo line"
+"""For `runs_in`: the lines of `UNDO_AHEAD` whose clean-up is a ``saga.undo``."""
 OWES_FINALLY = "owes finally"
 """For `awaits_in`: a ``try`` statement whose ``finally`` block makes a call."""
 _MOST_PARSES = 10
@@ -39,6 +41,7 @@ class CallSite(NamedTuple):
     in_finally: bool = False
     catches_cancelled: bool = False
     precedes_undo: bool = False
+    precedes_undo_line: bool = False
     precedes_handler: bool = False
     block: str = ""
     code: dict[str, int] | None = None
@@ -236,6 +239,8 @@ def _look_ahead(block: list[Any], ahead: set[str], found: dict[str, list[range]]
             is_for_effect = isinstance(node, ast.Expr) and _method_of(calls[0]) == "run"
             is_undone = is_for_effect or ahead & {UNDO_AHEAD, *results}
             found.setdefault(UNDO_AHEAD if is_undone else HANDLER_AHEAD, []).append(lines)
+            if UNDO_AHEAD in ahead:
+                found.setdefault(UNDO_LINE_AHEAD, []).append(lines)
         if any(map(_is_operation, calls)):
             ahead = set()
         if any(map(_is_operation, _all(ast.Call, clean_up := _clean_up_of(node)))):

@@ -380,3 +380,41 @@ def test_a_second_restore_forward_into_an_ended_turn_finds_its_calls(function, s
         h.start("l", kind=loop)
         h.send("l", None)
         assert (h.state("l").messages, len(shop.log)) == (["book 0", "book 1"], 4)
+
+
+def test_a_saga_whose_undo_has_begun_skips_a_call_that_a_deploy_adds(function, shop):
+    is_deployed = False
+
+    @function
+    async def trip(ctx, task):
+        async with ctx.saga() as saga:
+            await ctx.run(shop.book, "a")
+            saga.undo(shop.refund, "a", idempotent=True)
+            if is_deployed and ctx.since("b"):
+                await ctx.run(shop.book, "b")
+            return headwater.Failed("no")
+
+    shop.is_down.add("refund a")
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        is_deployed = True
+        shop.is_down.clear()
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
+
+
+def test_a_deploy_may_remove_an_idempotent_call_that_got_no_undo(function, shop):
+    is_deployed = False
+
+    @function
+    async def trip(ctx, task):
+        async with ctx.saga() as saga:
+            if not is_deployed and await ctx.run(str, "", idempotent=True):
+                saga.undo(shop.refund, "a")
+            await ctx.sleep("1h")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        is_deployed = True
+        h.advance("1h")
+        assert h.status("t") == "done"

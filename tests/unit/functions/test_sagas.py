@@ -662,24 +662,3 @@ def test_a_new_call_and_a_siblings_recorded_undo_do_not_wait_for_each_other(shop
         shop.is_down.clear()
         h.advance("1m")
         assert (h.status("t"), shop.log) == ("done", ["book a", "refund a", "book b"])
-
-
-def test_a_saga_whose_undo_has_begun_skips_a_call_that_a_deploy_adds(function, shop):
-    is_deployed = False
-
-    @function
-    async def trip(ctx, task):
-        async with ctx.saga() as saga:
-            await ctx.run(shop.book, "a")
-            saga.undo(shop.refund, "a", idempotent=True)
-            if is_deployed and ctx.since("b"):
-                await ctx.run(shop.book, "b")
-            return headwater.Failed("no")
-
-    shop.is_down.add("refund a")
-    with Harness(trip, retry=True) as h:
-        h.start("t", kind=trip)
-        is_deployed = True
-        shop.is_down.clear()
-        h.advance("1m")
-        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
