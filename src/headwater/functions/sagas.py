@@ -59,6 +59,10 @@ def _undecided(scope: SagaScope | None) -> SagaScope | None:
     return scope
 
 
+def _outermost(scope: SagaScope | None) -> SagaScope | None:
+    return scope and (_outermost(scope.outer) or scope)
+
+
 _scope: ContextVar[SagaScope | None] = ContextVar("headwater_saga", default=None)
 _follows: ContextVar[SagaScope | None] = ContextVar("headwater_after_saga", default=None)
 """The last block that the function's own task had left when it started this one."""
@@ -155,8 +159,9 @@ class TurnSagas:
 
     def register(self, scope: SagaScope | None, call: PlannedCall) -> None:
         """Add an undo call. If it began before a restore or deploy, the saga must not continue."""
-        scope = scope if call.site.in_main else _undecided(scope)
-        if scope is None or not (scope.is_open or scope.has_failed):
+        was_started_inside = scope is not None and scope.contains(_scope.get())
+        scope = scope if call.site.in_main else _undecided(scope) or _outermost(scope)
+        if scope is None or not (scope.is_open or scope.has_failed or was_started_inside):
             raise ConfigError("saga.undo() belongs inside the block of `with ctx.saga() as saga`")
         if not self._replay.is_cleaning:
             call.check_arguments()
@@ -168,7 +173,8 @@ class TurnSagas:
         elif journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
             journal.undone.add(call.name)
         self._count += 1
-        (scope.undos if scope.is_open else self.owed)[self._count] = call
+        is_owed = scope.has_failed and not scope.is_open
+        (self.owed if is_owed else scope.undos)[self._count] = call
 
     async def leave(self, scope: SagaScope, error: BaseException | None) -> None:
         """End a block. The change that follows it commits it, so a cancellation may come first."""
@@ -217,6 +223,7 @@ class TurnSagas:
         """The function has ended: wait for its tasks, and make the undo calls that are left."""
         for scope in self.last:
             if has_failed and scope.has_returned():
+                scope.has_failed = True
                 self.owed |= scope.undos
         await self._undo(self.owed)
         while self._replay.halt is None:

@@ -107,3 +107,28 @@ def test_a_failed_saga_undoes_an_inner_one_before_the_next_wait(shop, is_queued)
         assert shop.log == ["book a", "refund a"]
         h.send("t", None)
         assert (h.status("t"), shop.log) == ("done", ["book a", "refund a"])
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_task_registers_its_undo_after_its_sagas_block_has_ended(shop, fails):
+    @headwater.function
+    async def trip(ctx):
+        async def book(saga):
+            await ctx.run(shop.book, "a")
+            await asyncio.sleep(0.1)
+            saga.undo(shop.refund, "a")
+            await ctx.run(shop.book, "b")
+            saga.undo(shop.refund, "b")
+
+        async with ctx.saga() as saga:
+            try:
+                await asyncio.gather(book(saga), ctx.run(int, "no", raises=ValueError))
+            except ValueError:
+                if fails:
+                    return headwater.Failed("no")
+        return "booked"
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert h.status("t") == ("failed" if fails else "done")
+        assert shop.log == ["book a", "refund a" if fails else "book b"]
