@@ -1,6 +1,8 @@
 """Searches generated programs on the Harness: `./dev run python -m tests.programs`."""
 
 import argparse
+import asyncio
+import faulthandler
 import gc
 import random
 import signal
@@ -9,26 +11,30 @@ import traceback
 from functools import partial
 from multiprocessing import get_context
 
+from headwater.functions.sites import suspended_frames
 from tests.programs import drawing, language
 from tests.programs.drawing import shrink
 from tests.programs.functions.drawing import draw_crowd, draw_function
 from tests.programs.on_harness import run
 
-MOST_CPU_S = 120
+MOST_S = 240
 
 
 def fails(draw, seed):
-    signal.signal(signal.SIGVTALRM, give_up)
-    signal.setitimer(signal.ITIMER_VIRTUAL, MOST_CPU_S)
+    signal.signal(signal.SIGALRM, give_up)
+    signal.alarm(MOST_S)
     try:
         return f"Seed {seed}, shrunk: {report(draw(seed))}" if run(draw(seed))[0] else None
     except KeyboardInterrupt:
-        return f"Seed {seed} did not end, or its failure was not shrunk, in {MOST_CPU_S} s"
+        return f"Seed {seed} did not end, or its failure was not shrunk, in {MOST_S} s"
     finally:
-        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.alarm(0)
 
 
 def give_up(*_):
+    faulthandler.dump_traceback()
+    for task in asyncio.all_tasks() if asyncio._get_running_loop() else ():
+        print(task.get_name(), *suspended_frames(task), sep="\n  ", file=sys.stderr)
     raise KeyboardInterrupt  # a Harness would take another error for a failed step
 
 

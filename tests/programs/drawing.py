@@ -9,6 +9,7 @@ from tests.programs.language import (
     KEYLESS,
     QUERY,
     Act,
+    Await,
     Case,
     Child,
     Consult,
@@ -147,6 +148,7 @@ def _simpler(value):
         for field in reversed(fields(value)):
             now = getattr(value, field.name)
             is_needed = field.name == "is_async" and any(parts_of(value, Parallel))
+            is_needed |= field.name == "how" and isinstance(value, Await) and not value.days
             if field.default is not MISSING and now != field.default and not is_needed:
                 yield replace(value, **{field.name: field.default})
             yield from (replace(value, **{field.name: each}) for each in _simpler(now))

@@ -108,6 +108,8 @@ class FunctionJudge(Judge):
             return True  # a node also pauses an agent while it stops it for an unknown effect
         if account.may_lack_records and not (account.may_pause and account.release == "new"):
             return self._abandon(name, "is paused after its restore")
+        if account.redone and account.is_cancelled and account.release == "new":
+            account.may_pause = True  # an ended turn has no notes on which calls were clean-ups
         require(account.may_pause, f"{name} is paused, although it has not diverged")
         if account.release == "new":
             self.story.append(f"{name} is paused, so its deploy is rolled back")
