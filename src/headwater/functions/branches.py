@@ -46,7 +46,8 @@ class Branches:
 
     def __init__(self, patience_s: float, *, is_async: bool) -> None:
         self.is_parallel, self._is_async = False, is_async
-        self.running: set[asyncio.Task[Any]] = set()
+        self.running: dict[Any, object] = {}
+        """The tasks of :meth:`complete`, each with the task that awaits it."""
         self._busy: dict[object, _BusyTask] = {}
         self._patience_s = patience_s
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
@@ -66,9 +67,13 @@ class Branches:
         """Await a call. A failed sibling does not interrupt it."""
         if not self._is_async:
             return await work
-        self.running.add(task := asyncio.create_task(work))
-        task.add_done_callback(self.running.discard)
+        self.running[task := asyncio.create_task(work)] = asyncio.current_task()
+        task.add_done_callback(self.running.pop)
         return await uninterrupted(task)
+
+    def _owner(self) -> object:
+        """The function's task for which the running task works."""
+        return self.running.get(task := asyncio.current_task(), task)
 
     def next_order(self) -> DeliveryOrder:
         """The place of an event that happens now, other than a call's result."""
@@ -97,8 +102,8 @@ class Branches:
         await self.drain()
         if self.is_parallel and missing():
             waiting = asyncio.create_task(self._await_at_gate(missing))
-            self._idle |= (tasks := {waiting, asyncio.current_task()})
-            busy = self._busy.get(asyncio.current_task()) or _BusyTask(undoes=False)
+            self._idle |= (tasks := {waiting, asyncio.current_task(), self._owner()})
+            busy = self._busy.get(self._owner()) or _BusyTask(undoes=False)
             busy.wait_for(missing)
             await uninterrupted(waiting)
             busy.missing = int
@@ -124,7 +129,7 @@ class Branches:
     @contextmanager
     def awaiting_permit(self, blocks: Collection[object]) -> Iterator[None]:
         """Surrounds the wait of a call whose block was entered without a permit."""
-        if not (self._is_async and (busy := self._busy.get(asyncio.current_task()))):
+        if not (self._is_async and (busy := self._busy.get(self._owner()))):
             yield
             return
         busy.blocks = blocks

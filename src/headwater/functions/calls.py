@@ -35,7 +35,7 @@ from headwater.errors import (
     describe,
 )
 from headwater.functions.journal import BOOKS, UNDO, UNDO_DUE, VALUE
-from headwater.functions.limits import open_blocks
+from headwater.functions.limits import lacks_permit, open_blocks
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
@@ -45,6 +45,7 @@ from headwater.functions.signatures import (
     result_annotation,
 )
 from headwater.functions.sites import CallSite
+from headwater.functions.tasks import error_of
 from headwater.functions.uuids import TurnUuids
 from headwater.node.hosted import HostedAgent
 from headwater.state.draft import StateView
@@ -63,6 +64,7 @@ from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effect
 from headwater.state.ledger_notes import StepCall
 from headwater.state.types import Types, needs_format_3
 from headwater.text import Content, error_text
+from headwater.threads import current_caller
 
 log = logging.getLogger("headwater.effects")
 
@@ -100,6 +102,8 @@ class PlannedCall:
     check: Callable[..., Any] | None
     returns: Any
     types: Types
+    task: Any = field(default_factory=current_caller)
+    """Whose code has the call. With ``gather``, another task runs it."""
     errors: list[Exception] = field(default_factory=list)
     """What its own code has raised in this run, as ``ctx.hw.call`` may."""
 
@@ -124,6 +128,7 @@ class TurnCalls:
         self._uuids = TurnUuids(replay, body)
         self._keyed: dict[str, str] = {}
         self._in_flight: dict[str, asyncio.Lock] = {}
+        self._before_undo_line: dict[object, list[str]] = {}
         self.refusals: list[BaseException] = []
         self._declared: set[type[Exception]] = set()
         self._has_unconfirmed = False
@@ -199,8 +204,7 @@ class TurnCalls:
         replay.records += not call.is_undo
         journal.reach(call.name)
         if (found := journal.call(call.name)) is None or not found.finished:
-            async with self._in_flight.setdefault(call.name, asyncio.Lock()):  # for a shared key
-                found = await self._obtain(call, is_barred, in_saga)
+            found = await self._obtain(call, is_barred, in_saga)
         elif replay.is_async and not (replay.branches.is_parallel or replay.records % _YIELD_EVERY):
             await asyncio.sleep(0)  # a long replay must not block the node's event loop
         replay.writer.attempt().use(found.key)
@@ -212,12 +216,36 @@ class TurnCalls:
         await replay.branches.in_order((found.ended_at or 0, 0), missing)
         replay.check()
         if call.idempotent and journal.get(UNDO_DUE + call.name):
-            journal.put(UNDO_DUE + call.name, False, is_urgent=False)
+            self._expect_undo_line(call)
         return self._result(call, found)
+
+    def _expect_undo_line(self, call: PlannedCall) -> None:
+        """Its task may first await something else, such as the other calls of a ``gather``."""
+        if call.task not in self._before_undo_line and call.task is not self._replay.main:
+            call.task.add_done_callback(self._note_task_end)
+        self._before_undo_line.setdefault(call.task, []).append(call.name)
+
+    def _note_task_end(self, task: object) -> None:
+        if self._replay.halt is None and error_of(task) is None:
+            self.pass_undo_lines(task)
+
+    def pass_undo_lines(self, task: object) -> None:
+        """The task continues, so a deploy may remove its calls that have got no undo."""
+        while names := self._before_undo_line.get(task):
+            self._journal.put(UNDO_DUE + names.pop(), False, is_urgent=False)
 
     async def _obtain(
         self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool
     ) -> RecordedEffect:
+        while True:
+            async with self._in_flight.setdefault(call.name, asyncio.Lock()):  # for a shared key
+                if found := await self._obtain_if_permitted(call, is_barred, in_saga):
+                    return found
+            await self.await_permit(call)
+
+    async def _obtain_if_permitted(
+        self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool
+    ) -> RecordedEffect | None:
         replay, journal = self._replay, self._journal
         if uuids := call.idempotent and self._uuids.note_for(call.bound):
             self._uuids.check(call.name, uuids, call.site)
@@ -225,15 +253,16 @@ class TurnCalls:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = journal.get(call.name) or 0
             if found is not None or (tries and call.check):
-                if not (call.check and await self._await_permit(call)):
-                    await self._complete(call, self._settle(call, found))
+                if call.check and lacks_permit():
+                    return None
+                await self._complete(call, self._settle(call, found))
                 continue
             await self._admit(call, tries, bool if tries else is_barred)
             if uuids and await self._uuids.catch_up(call.name, uuids, call.site):
                 continue
             replay.give_way()
-            if await self._await_permit(call):
-                continue
+            if lacks_permit():
+                return None
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
                 if call.idempotent:
@@ -249,13 +278,11 @@ class TurnCalls:
             await self._complete(call, self._make(call))
         return found
 
-    async def _await_permit(self, call: PlannedCall) -> bool:
-        """Returns whether the call's block of a limit lacked its permit."""
-        if not (blocks := open_blocks()) or blocks[-1].has_permit:
-            return False
-        with self._replay.branches.awaiting_permit(blocks):
-            await self._complete(call, blocks[-1].take_permit())
-        return True
+    async def await_permit(self, call: PlannedCall) -> None:
+        """For a replayed block. The caller must hold no lock: the permit's holder may need it."""
+        if lacks_permit():
+            with self._replay.branches.awaiting_permit(blocks := open_blocks()):
+                await self._complete(call, blocks[-1].take_permit())
 
     def _note_start(self, call: PlannedCall, in_saga: bool) -> None:
         if in_saga or call.check or call.site.precedes_undo or call.site.precedes_handler:

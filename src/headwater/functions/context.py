@@ -198,9 +198,10 @@ class BaseFunctionContext:
             site = site._replace(code=code_digests(sys._getframe(2), turn.code))
         if options.get("idempotent"):
             precedes = partial(runs_in, sys._getframe(2))
+            precedes_undo = precedes(UNDO_AHEAD)
             site = site._replace(
-                precedes_undo=precedes(UNDO_AHEAD),
-                precedes_undo_line=precedes(UNDO_LINE_AHEAD),
+                precedes_undo=precedes_undo,
+                precedes_undo_line=precedes_undo and precedes(UNDO_LINE_AHEAD),
                 precedes_handler=precedes(HANDLER_AHEAD),
             )
         return turn.start(site, partial(turn.sagas.run, turn.calls.plan(site, call, args, options)))

@@ -44,7 +44,7 @@ UNDO, VALUE = "undo:", "ctx."
 BOOKS = "books "
 """Begins a note with the start time of a saga's idempotent call, if an undo follows that call."""
 UNDO_DUE = "undo due "
-"""Begins a note that is true until such a call's result has reached the function."""
+"""Begins a note that is true until such a call's task has passed its ``undo`` line."""
 
 
 class TurnJournal:
@@ -109,7 +109,7 @@ class TurnJournal:
                     self.unreached[name] = effect
             elif effect.key in later:
                 self.undoable.add(name)
-            elif not is_nested and self._has_undo(effect):
+            elif not is_nested and self._must_reach(effect):
                 self.unreached[name] = effect
             if entries.call_of(effect).idempotent or (effect.key in later and self.is_on_detour):
                 continue
@@ -120,7 +120,7 @@ class TurnJournal:
         if later:
             self._find_later(entries, later)
 
-    def _has_undo(self, call: RecordedEffect) -> bool:
+    def _must_reach(self, call: RecordedEffect) -> bool:
         """For an idempotent call. A step may end between its result and its ``undo`` line. A
         clean-up may then skip it, since it is `undoable`.
         """

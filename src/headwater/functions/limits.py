@@ -147,7 +147,7 @@ class LimitBlock:
             return True
         awaits_cancelled = replay.is_cleaning and not replay.was_cancelled
         is_noted = replay.has_noted_order(self._name, GRANTED)
-        return awaits_cancelled or is_noted or replay.skips_queues
+        return awaits_cancelled or is_noted or replay.catching_up > 0
 
     async def take_permit(self) -> None:
         """After the permits of the blocks around it."""
@@ -180,3 +180,8 @@ class LimitBlock:
 def open_blocks() -> list[LimitBlock]:
     """The blocks in which this task runs, or was started; the outermost first."""
     return [each for each in _blocks.get() if each.is_open]
+
+
+def lacks_permit() -> bool:
+    """Whether this task is in a block that was entered without its permit."""
+    return any(not each.has_permit for each in open_blocks()[-1:])

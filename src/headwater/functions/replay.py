@@ -88,8 +88,8 @@ class Replay:
         self.records = 0
         self.admit_queued: Callable[[], Awaitable[bool]] | None = None
         """`TurnLimits.admit`, once a task has used a limit."""
-        self.skips_queues = False
-        """While it is true, a limit's block takes its permit only at its first new call."""
+        self.catching_up = 0
+        """The number of tasks in `_catch_up_past_limits`. Meanwhile, no block queues."""
         self._slot, self._epoch = slot, session.epoch
 
     def stop(self, reason: BaseException | Suspension | timedelta) -> NoReturn:
@@ -186,10 +186,12 @@ class Replay:
         """A restore drops the order of later permits, so a task may queue before a recorded call.
         The permit may belong to the caller, or to another agent.
         """
-        self.skips_queues = True
-        if self.admit_queued is not None and await self.admit_queued():
-            await self.branches.catch_up(missing)
-        self.skips_queues = False
+        self.catching_up += 1
+        try:
+            if self.admit_queued is not None and await self.admit_queued():
+                await self.branches.catch_up(missing)
+        finally:
+            self.catching_up -= 1
 
     def check_reached(self, what: str, site: CallSite, *more: set[str]) -> None:
         """Stop a function that has skipped a record, or any of ``more``."""

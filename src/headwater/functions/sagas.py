@@ -15,7 +15,7 @@ from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.leftovers import await_leftovers
-from headwater.functions.limits import TurnLimits, open_blocks
+from headwater.functions.limits import TurnLimits, lacks_permit, open_blocks
 from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.sites import CallSite, awaits_in
 from headwater.state.journal import RECORDS
@@ -91,6 +91,8 @@ class TurnSagas:
         if not site.in_finally and (
             site.in_main or (is_later and not awaits_in(self._replay.main, "finally"))
         ):
+            if lacks_permit() and (undo := next(filter(self._is_due, self.owed.values()), None)):
+                await self._calls.await_permit(undo)
             async with self._proceeding:
                 self.last, owed, self.owed = [], self.owed, {}
                 if owed and current_caller() is self._replay.main:
@@ -99,6 +101,9 @@ class TurnSagas:
                     with self._replay.branches.busy(undoes=True):  # or the turn could end first
                         await self._undo(owed)
                 self._just_left = None
+
+    def _is_due(self, undo: PlannedCall) -> bool:
+        return (found := self._replay.journal.call(undo.name)) is None or not found.finished
 
     async def run(self, call: PlannedCall) -> Any:
         """Make a call of the function."""
@@ -114,6 +119,7 @@ class TurnSagas:
         with self._replay.branches.busy():
             if self._calls.is_overdue(call):
                 self._replay.journal.reach(call.name)
+                await self._calls.await_permit(call)
                 await self._replay.branches.complete(self._undo_ahead(call))
             return await self._calls.run(call, is_barred, scope is not None)
 

@@ -37,7 +37,7 @@ class TaskNumbers:
 
     def _note_end(self, task: Any) -> None:
         """A bug stays unretrieved, so that asyncio logs it if the task is never awaited."""
-        if isinstance(error := getattr(task, "_exception", None), Exception):
+        if isinstance(error := error_of(task), Exception):
             self.errors.append(error)
         elif not task.cancelled():
             task.exception()
@@ -59,3 +59,8 @@ class TaskNumbers:
         notes = self._journal.stored.get(NOTES, {})
         taken = {note[0] for name, note in notes.items() if name.startswith(BRANCH_OF)}
         return (each for each in count(1) if each not in taken)
+
+
+def error_of(task: object) -> BaseException | None:
+    """What a task has raised. Unlike ``exception()``, this leaves it unretrieved."""
+    return getattr(task, "_exception", None)

@@ -161,6 +161,7 @@ class FunctionTurn:
             await self.sagas.proceed(site)
             return await work()
 
+        self.calls.pass_undo_lines(current_caller())
         begun = operation()
         if not self.replay.is_async:
             return at_once(begun)

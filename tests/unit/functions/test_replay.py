@@ -418,3 +418,49 @@ def test_a_deploy_may_remove_an_idempotent_call_that_got_no_undo(function, shop)
         is_deployed = True
         h.advance("1h")
         assert h.status("t") == "done"
+
+
+def test_a_deploy_may_remove_a_tasks_last_call_if_it_got_no_undo(shop):
+    is_deployed = False
+
+    @headwater.function
+    async def trip(ctx):
+        async def offer():
+            if not is_deployed and await ctx.run(str, "", idempotent=True):
+                saga.undo(shop.refund, "a")
+
+        async with ctx.saga() as saga:
+            await asyncio.gather(offer())
+            await ctx.sleep("1h")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        is_deployed = True
+        h.advance("1h")
+        assert h.status("t") == "done"
+
+
+def test_a_deploy_cannot_change_a_booking_whose_undo_line_waits_for_a_sibling(shop):
+    flight = "early"
+
+    async def book_slowly(item):
+        await asyncio.sleep(0.05)
+        return shop.book(item)
+
+    @headwater.function
+    async def trip(ctx):
+        async def stay():
+            await ctx.run(book_slowly, "room")
+            await ctx.run(shop.book, "meal", check=shop.find_booking)
+
+        async with ctx.saga() as saga:
+            await asyncio.gather(ctx.run(shop.book, flight, idempotent=True), stay())
+            saga.undo(shop.refund, flight)
+
+    shop.is_down.add("book meal")
+    with Harness(trip, retry=True, effects_wait="10ms") as h:
+        h.start("t", kind=trip)
+        flight = "late"
+        shop.is_down.clear()
+        h.advance("1m")
+        assert (h.status("t"), sorted(shop.log)) == ("paused", ["book early", "book room"])

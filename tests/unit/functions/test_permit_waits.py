@@ -1,0 +1,94 @@
+"""A task that waits for a permit does not block the permit's holder."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import headwater
+from headwater import Limit
+from headwater.testing import Harness
+
+
+@pytest.mark.parametrize("cards", [["visa"], ["visa", "amex"]])
+def test_overdue_calls_do_not_block_a_task_that_leaves_its_saga_with_the_only_permit(shop, cards):
+    attempts = []
+
+    async def charge(item):
+        attempts.append(item)
+        await asyncio.sleep(0.05)
+        raise ConnectionError
+
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        is_overdue, is_first = attempts.count("visa") > 5, not attempts
+        limit = Limit("shop", concurrency=1 if is_overdue else 3)
+
+        async def pay(card):
+            async with limit:
+                await ctx.run(charge, card, idempotent=True)
+                saga.undo(shop.refund, card)
+
+        async def stay():
+            async with limit, ctx.saga():
+                await asyncio.sleep(0 if is_first or is_overdue else 600)
+                await ctx.run(charge, "room", idempotent=True, check=shop.find_booking)
+
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "flight")
+            await asyncio.gather(stay(), *map(pay, cards))
+
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        h.cancel("t")
+        h.advance("40s")
+        assert shop.log == ["book flight", "refund flight"]
+        assert {type(each).__name__ for each in h.errors} == {"ConnectionError", "UndoFailed"}
+
+
+def test_a_call_with_a_shared_key_is_made_by_the_task_with_the_only_permit(shop):
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        limit = Limit("shop", concurrency=2 if shop.is_down else 1)
+
+        async def book(*items):
+            async with limit:
+                await asyncio.sleep(0.01)
+                for item in items:
+                    await ctx.run(shop.book, item, key=item, idempotent=True)
+
+        await asyncio.gather(book("flight", "room"), book("room"))
+
+    shop.is_down |= {"book flight", "book room"}
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        shop.is_down.clear()
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("done", ["book flight", "book room"])
+        assert {*map(type, h.errors)} == {ConnectionError}
+
+
+def test_an_owed_undo_is_made_by_the_task_with_the_only_permit(shop):
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        limit = Limit("shop", concurrency=2 if shop.is_down else 1)
+
+        async def book(item, after_s):
+            async with limit:
+                await asyncio.sleep(after_s)
+                await ctx.run(shop.book, item)
+
+        with suppress(LookupError):
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "flight")
+                raise LookupError
+        await asyncio.gather(book("a", 0.1), book("b", 0.05), book("c", 0))
+
+    shop.is_down.add("refund flight")
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        shop.is_down.clear()
+        h.advance("1m")
+        assert shop.log[:2] == ["book flight", "refund flight"]
+        assert sorted(shop.log[2:]) == ["book a", "book b", "book c"]
+        assert {type(each).__name__ for each in h.errors} == {"UndoFailed"}
