@@ -171,6 +171,8 @@ class Function(Part):
     permits: int = 0
     limits: str = "calls"
     """What needs a permit: "calls" outside of handlers, "all calls", or whole "tasks"."""
+    limits_sagas: bool = False
+    """Whether each saga is within another limit, which has permits for all."""
 
 
 @part

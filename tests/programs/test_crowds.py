@@ -67,6 +67,15 @@ CASES = {
         kills=(8,),
         strikes=(Act("deploy", amount=5),),
     ),
+    "a task enters an inner limit while a replayed one lacks the outer permit": Case(
+        function(
+            tasks(saga(Call("model", how="query", ticks=25), saga()), saga(saga(A))),
+            permits=1,
+            limits="tasks",
+            limits_sagas=True,
+        ),
+        strikes=(Act("cancel", amount=2),),
+    ),
 }
 
 

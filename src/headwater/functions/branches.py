@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, TypeVar
@@ -33,8 +34,8 @@ class _BusyTask:
     changed: asyncio.Future[None] = field(default_factory=asyncio.Future)
     missing: Callable[[], int] = int
     """The records that it waits for, which other tasks have to come to."""
-    blocks: Collection[object] = ()
-    """Its open blocks of limits, while it waits for their permits."""
+    awaits_permit: bool = False
+    context: Context = field(default_factory=copy_context)
 
     def wait_for(self, missing: Callable[[], int]) -> None:
         self.changed.set_result(None)
@@ -127,28 +128,31 @@ class Branches:
             self._busy.pop(task).changed.set_result(None)
 
     @contextmanager
-    def awaiting_permit(self, blocks: Collection[object]) -> Iterator[None]:
+    def awaiting_permit(self) -> Iterator[None]:
         """Surrounds the wait of a call whose block was entered without a permit."""
         if not (self._is_async and (busy := self._busy.get(self._owner()))):
             yield
             return
-        busy.blocks = blocks
+        busy.awaits_permit = True
         busy.wait_for(int)
         try:
             yield
         finally:
-            busy.blocks = ()
+            busy.awaits_permit = False
 
-    async def settle(self, *, undos: bool = True, blocks: Collection[object] = ()) -> None:
+    async def settle(
+        self, *, undos: bool = True, ignores: Callable[[bool], bool] | None = None
+    ) -> None:
         """Wait until no call runs, and no task is about to make one.
 
-        It ignores the tasks that the caller may be blocking: a task that waits for records, and a
-        task outside of the caller's ``blocks`` that waits for a permit.
+        The caller may be blocking a task that waits for records, and any that it ``ignores``. That
+        function runs in the task's context, and gets whether the task waits for a permit.
         """
         while self.is_parallel:
             await self.drain()
             tasks = (each for each in self._busy.values() if undos or not each.undoes)
-            tasks = (each for each in tasks if not each.blocks or {*blocks} <= {*each.blocks})
+            if ignores is not None:
+                tasks = (e for e in tasks if not e.context.run(ignores, e.awaits_permit))
             if not (busy := [each.changed for each in tasks if not each.missing()]):
                 return
             for each in busy:

@@ -281,8 +281,8 @@ class TurnCalls:
     async def await_permit(self, call: PlannedCall) -> None:
         """For a replayed block. The caller must hold no lock: the permit's holder may need it."""
         if lacks_permit():
-            with self._replay.branches.awaiting_permit(blocks := open_blocks()):
-                await self._complete(call, blocks[-1].take_permit())
+            with self._replay.branches.awaiting_permit():
+                await self._complete(call, open_blocks()[-1].take_permit())
 
     def _note_start(self, call: PlannedCall, in_saga: bool) -> None:
         if in_saga or call.check or call.site.precedes_undo or call.site.precedes_handler:

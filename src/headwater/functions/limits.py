@@ -106,6 +106,9 @@ class LimitBlock:
         try:
             if self._is_replayed():
                 self._without_permit[self._name] = self
+                in_main = current_caller() is replay.main
+                if in_main and not replay.has_noted_order(self._name, GRANTED):
+                    return  # it entered before the turn was parallel, or does not wait at all
             else:
                 await replay.branches.drain()
                 if self._entered is None:
@@ -124,7 +127,8 @@ class LimitBlock:
         self._queueing = current_caller()
         try:
             for each in (*self._without_permit.values(), self):
-                await each.take_permit()
+                if not each._competes_with(self.outer):
+                    await each.take_permit()
         except asyncio.CancelledError:
             if not self._replay.branches.is_parallel or self._replay.halt is not None:
                 raise
@@ -132,6 +136,11 @@ class LimitBlock:
                 put_off_cancellation(self._queueing)
         finally:
             self._queueing = None
+
+    def _competes_with(self, held: list[LimitBlock]) -> bool:
+        """Whether a block around it lacks a permit that one of the ``held`` blocks may have."""
+        lacking = (each for each in self.outer if not (each.has_permit or each in held))
+        return any(a._limit._address == b._limit._address for a in lacking for b in held)
 
     def stop_waiting(self) -> asyncio.Future[None]:
         """Enter without a permit. The future is done when the task has continued."""

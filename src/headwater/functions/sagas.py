@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -69,6 +70,10 @@ _follows: ContextVar[SagaScope | None] = ContextVar("headwater_after_saga", defa
 _previous: ContextVar[PlannedCall | None] = ContextVar("headwater_previous_call", default=None)
 
 
+def _runs_in(is_affected: Callable[[SagaScope], bool]) -> bool:
+    return (own := _scope.get()) is not None and is_affected(own)
+
+
 class TurnSagas:
     """The sagas of one run."""
 
@@ -95,12 +100,15 @@ class TurnSagas:
                 await self._calls.await_permit(undo)
             async with self._proceeding:
                 self.last, owed, self.owed = [], self.owed, {}
-                if owed and current_caller() is self._replay.main:
-                    await self._undo(owed)
-                elif owed:
-                    with self._replay.branches.busy(undoes=True):  # or the turn could end first
-                        await self._undo(owed)
+                if owed:
+                    with self._undoing():
+                        await self._undo(owed, owed[min(owed)].name)
                 self._just_left = None
+
+    def _undoing(self) -> AbstractContextManager[None]:
+        """The turn must not end before the undo calls of another task."""
+        in_main = current_caller() is self._replay.main
+        return nullcontext() if in_main else self._replay.branches.busy(undoes=True)
 
     def _is_due(self, undo: PlannedCall) -> bool:
         return (found := self._replay.journal.call(undo.name)) is None or not found.finished
@@ -189,9 +197,8 @@ class TurnSagas:
         if in_main := current_caller() is replay.main:
             self._just_left = scope
             _follows.set(scope)
-            if error is None:  # a failed `gather` leaves tasks that have yet to register an undo
-                await pass_ticks(2 * replay.is_async)
-                await replay.branches.settle(blocks=open_blocks())
+            if error is None:
+                await self._await_tasks(scope)
         if replay.halt is not None:
             return
         is_late = self._is_late(scope)
@@ -202,7 +209,8 @@ class TurnSagas:
         else:
             scope.has_failed = True
             if error is None or replay.was_cancelled or self.ends_turn(error):
-                await (self._undo(scope.undos) if in_main else self._undo_in_task(scope))
+                with self._undoing():
+                    await self._undo(scope.undos, scope.name, None if in_main else scope)
             self._reach(scope.undos)
             self.owed |= scope.undos
         scope.is_open = False
@@ -257,40 +265,54 @@ class TurnSagas:
         for call in undos.values():
             self._replay.journal.reach(call.name)
 
-    async def _undo(self, undos: _Undos) -> None:
-        """Make these undo calls and the owed ones, before the function continues or ends."""
-        await self._collect_undos(undos, SagaScope.is_aborted)
-        if undos is not self.owed:
+    async def _await_tasks(self, scope: SagaScope) -> None:
+        """A failed ``gather`` leaves tasks that have yet to register an undo."""
+        replay, name = self._replay, f"end of {scope.name}"
+        await pass_ticks(2 * replay.is_async)
+        if not (is_noted := replay.has_noted_order(name, LEFT)):
+            await self._settle(scope.contains)
+        if is_noted or open_blocks():
+            await replay.in_noted_order(name, LEFT)
+
+    async def _undo(self, undos: _Undos, name: str = "", only: SagaScope | None = None) -> None:
+        """Make these undo calls and the owed ones, or ``only`` those of a task's block.
+
+        A task, or the holder of a permit, does not wait for all other tasks. So a replay continues
+        at the point that is noted under ``name``, and not after all known results.
+        """
+        replay, is_affected = self._replay, only.contains if only else SagaScope.is_aborted
+        if is_noted := replay.has_noted_order(name, LEFT):
+            self._reach(undos)
+            await replay.in_noted_order(name, LEFT)
+            self._take_inner(undos, is_affected)
+        else:
+            await self._collect_undos(undos, is_affected)
+        if only is None and undos is not self.owed:
             undos |= self.owed
             self.owed.clear()
         await self._make_undos(undos)
-
-    async def _undo_in_task(self, scope: SagaScope) -> None:
-        """A replayed task leaves its block at the noted point, and not after all known results."""
-        replay = self._replay
-        with replay.branches.busy(undoes=True):
-            if replay.has_noted_order(scope.name, LEFT):
-                self._reach(scope.undos)
-                await replay.in_noted_order(scope.name, LEFT)
-                self._take_inner(scope.undos, scope.contains)
-                await self._make_undos(scope.undos)
-            else:
-                await self._collect_undos(scope.undos, scope.contains)
-                await self._make_undos(scope.undos)
-                await replay.in_noted_order(scope.name, LEFT)
+        if name and not is_noted and (only or open_blocks()):
+            await replay.in_noted_order(name, LEFT)
 
     async def _collect_undos(self, undos: _Undos, is_affected: Callable[[SagaScope], bool]) -> None:
         """Running calls end first, and their tasks register what undoes them. The tasks within a
         failed block stop waiting for permits, since only their handlers can still make calls.
         """
-        branches, in_main = self._replay.branches, current_caller() is self._replay.main
-        settle = partial(branches.settle, undos=in_main, blocks=open_blocks())
-        await branches.drain()
+        await self._replay.branches.drain()
         self._reach(undos)
-        await settle()
-        while await self._limits.admit(lambda: bool((own := _scope.get()) and is_affected(own))):
-            await settle()
+        await self._settle(is_affected)
+        while await self._limits.admit(partial(_runs_in, is_affected)):
+            await self._settle(is_affected)
         self._take_inner(undos, is_affected)
+
+    async def _settle(self, is_affected: Callable[[SagaScope], bool]) -> None:
+        """A task outside of the caller's limits may need their permits, even within its call."""
+        held, in_main = set(open_blocks()), current_caller() is self._replay.main
+
+        def may_be_blocked(awaits_permit: bool) -> bool:
+            return (awaits_permit or not _runs_in(is_affected)) and not held <= set(open_blocks())
+
+        await self._replay.branches.settle(undos=in_main, ignores=may_be_blocked if held else None)
 
     def _take_inner(self, undos: _Undos, is_affected: Callable[[SagaScope], bool]) -> None:
         """Add the undo calls of the blocks in which tasks still sleep."""

@@ -183,6 +183,7 @@ class CrowdAuthor(FunctionAuthor):
         limits = rng.choice(["calls", "all calls", "tasks"])
         program = replace(case.program, permits=rng.choice([0, 1, 1, 2]), limits=limits)
         script = case.script[: rng.choice([0, 1, 2])] + (Act("cancel"),) * (rng.random() < 0.7)
+        program = replace(program, limits_sagas=rng.random() < 0.5)
         return replace(case, program=program, script=script)
 
     def function(self, place):

@@ -18,11 +18,12 @@ from tests.programs.language import (
 
 
 def source_of(function, *, is_new):
+    writer = _Writer(is_new, function.limits_sagas, function.permits, function.limits)
     lines = [
         "plan = None",
         "ctx.messages.append(shop.turn)",
         "ctx.data['turn'] = shop.turn + 1",
-        *_Writer(is_new, function.permits, function.limits).block(function.body, 0),
+        *writer.block(function.body, 0),
         f"return AGAIN if shop.turn < {function.turns - 1} else [shop.name, ctx.messages]",
     ]
     text = "\n".join(_suite("async def body(ctx, shop):", lines)) + "\n"
@@ -36,8 +37,12 @@ def _suite(head, lines):
 class _Writer:
     """`saga` is the number of sagas around a statement."""
 
-    def __init__(self, is_new, permits=0, limits="calls"):
+    def __init__(self, is_new, limits_sagas, permits=0, limits="calls"):
         self.is_new, self.permits, self.limits = is_new, permits, limits
+        self.limits_sagas = limits_sagas
+
+    def unlimited(self):
+        return _Writer(self.is_new, self.limits_sagas)
 
     def limited(self, lines):
         limit = f"async with Limit(shop.name, concurrency={self.permits}):"
@@ -46,7 +51,7 @@ class _Writer:
     def task(self, statements, saga):
         if self.limits != "tasks":
             return self.block(statements, saga)
-        return self.limited(_Writer(self.is_new).block(statements, saga))
+        return self.limited(self.unlimited().block(statements, saga))
 
     def block(self, statements, saga):
         return [line for each in statements for line in self.statement(each, saga)]
@@ -56,13 +61,13 @@ class _Writer:
             case Call() | Reordered():
                 yield from self.calls(list(parts_of(statement, Call)), saga)
             case Saga(body):
-                yield from _suite(
-                    f"async with ctx.saga() as saga{saga + 1}:", self.block(body, saga + 1)
-                )
+                limit = f"Limit(shop.name + '{saga}', concurrency=99), " * self.limits_sagas
+                head = f"async with {limit}ctx.saga() as saga{saga + 1}:"
+                yield from _suite(head, self.block(body, saga + 1))
             case Try(body, handler, catches, reraises):
                 star = "*" * any(each.by == "group" for each in parts_of(body, Parallel))
                 yield from _suite("try:", self.block(body, saga))
-                writer = self if self.limits == "all calls" else _Writer(self.is_new)
+                writer = self if self.limits == "all calls" else self.unlimited()
                 if catches == "finally":  # the same calls on each way that leads there
                     yield from _suite("finally:", ["plan = None", *writer.block(handler, 0)])
                 else:

@@ -1,13 +1,14 @@
 """A task that waits for a permit does not block the permit's holder."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 
 import headwater
 from headwater import Limit
 from headwater.testing import Harness
+from tests.support.suppliers import SoldOut
 
 
 @pytest.mark.parametrize("cards", [["visa"], ["visa", "amex"]])
@@ -92,3 +93,69 @@ def test_an_owed_undo_is_made_by_the_task_with_the_only_permit(shop):
         assert shop.log[:2] == ["book flight", "refund flight"]
         assert sorted(shop.log[2:]) == ["book a", "book b", "book c"]
         assert {type(each).__name__ for each in h.errors} == {"UndoFailed"}
+
+
+@pytest.mark.parametrize("is_in_task", [False, True])
+@pytest.mark.parametrize("item", ["meal", "sold out"])
+def test_a_saga_with_the_only_permit_ends_while_a_call_queues_for_it(shop, item, is_in_task):
+    limit = Limit("shop", concurrency=1)
+
+    def book_room():
+        with limit:
+            return shop.book("room")
+
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        has_permit = asyncio.Event()
+
+        async def stay():
+            await has_permit.wait()
+            await ctx.run(book_room)
+
+        async def fly():
+            with suppress(SoldOut):
+                async with limit, ctx.saga() as saga:
+                    has_permit.set()
+                    await shop.reserve(ctx, saga, "flight")
+                    await shop.reserve(ctx, saga, item)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(stay())
+            await (group.create_task(fly()) if is_in_task else fly())
+        await ctx.sleep("1s")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        h.advance("1s")
+        second = "book meal" if item == "meal" else "refund flight"
+        assert (h.status("t"), shop.log) == ("done", ["book flight", second, "book room"])
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("item", ["meal", "sold out"])
+def test_a_replay_leaves_a_saga_within_a_limit_at_the_same_point(shop, item, is_queued):
+    limit, orders = Limit("shop", concurrency=1), set()
+
+    @headwater.function
+    async def trip(ctx):
+        order = []
+
+        async def stay():
+            async with limit if is_queued else nullcontext():
+                await ctx.run(asyncio.sleep, 0.1)
+            order.append("room")
+
+        staying = asyncio.create_task(stay())
+        with suppress(SoldOut):
+            async with limit, ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "flight")
+                await shop.reserve(ctx, saga, item)
+        order.append("flight")
+        await staying
+        orders.add(tuple(order))
+        await ctx.sleep("1s")
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        h.advance("1s")
+        assert (h.status("t"), len(orders)) == ("done", 1)
