@@ -41,8 +41,8 @@ class BlockOfTurn(Protocol):
         """For the end of both."""
 
 
-block_of_turn: ContextVar[Callable[[Limit], BlockOfTurn | None]] = ContextVar(
-    "headwater_limits", default=lambda _: None
+block_of_turn: ContextVar[Callable[[Limit, Ticket], BlockOfTurn | None]] = ContextVar(
+    "headwater_limits", default=lambda *_: None
 )
 """Each run of a function sets this."""
 
@@ -169,7 +169,7 @@ class Limit:
         else:
             context = session._context
         ticket = Ticket(self._address, self._allowance, notify, session)
-        of_turn = None if self._is_direct else block_of_turn.get()(self)
+        of_turn = None if self._is_direct else block_of_turn.get()(self, ticket)
         return _OpenBlock(current_caller(), context.permits, ticket, of_turn)
 
     @contextmanager

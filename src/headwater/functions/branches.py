@@ -10,10 +10,12 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from typing import Any, TypeVar
+
+from headwater.agent.tickets import Ticket
 
 T = TypeVar("T")
 
@@ -29,17 +31,34 @@ _put_off: set[object] = set()
 
 
 @dataclass(slots=True)
-class _BusyTask:
+class BusyTask:
+    """A task during its call, or during all its undo calls."""
+
     undoes: bool
     changed: asyncio.Future[None] = field(default_factory=asyncio.Future)
     missing: Callable[[], int] = int
     """The records that it waits for, which other tasks have to come to."""
     awaits_permit: bool = False
+    tickets: list[Ticket] = field(default_factory=list)
+    """Of the limits that the called code itself uses."""
     context: Context = field(default_factory=copy_context)
 
     def wait_for(self, missing: Callable[[], int]) -> None:
-        self.changed.set_result(None)
-        self.changed, self.missing = asyncio.Future(), missing
+        """Let `Branches.settle` look at it again."""
+        if not self.changed.done():
+            self.changed.set_result(None)
+            self.changed, self.missing = asyncio.Future(), missing
+
+
+_own: ContextVar[BusyTask | None] = ContextVar("headwater_busy_task", default=None)
+"""Also for the tasks and threads that work for it."""
+
+
+def note_ticket(ticket: Ticket) -> None:
+    """A running call asks for a permit, on any thread."""
+    if (busy := _own.get()) and not busy.changed.get_loop().is_closed():
+        busy.tickets.append(ticket)
+        busy.changed.get_loop().call_soon_threadsafe(lambda: busy.wait_for(busy.missing))
 
 
 class Branches:
@@ -47,9 +66,8 @@ class Branches:
 
     def __init__(self, patience_s: float, *, is_async: bool) -> None:
         self.is_parallel, self._is_async = False, is_async
-        self.running: dict[Any, object] = {}
-        """The tasks of :meth:`complete`, each with the task that awaits it."""
-        self._busy: dict[object, _BusyTask] = {}
+        self.running: set[asyncio.Task[Any]] = set()
+        self._busy: dict[object, BusyTask] = {}
         self._patience_s = patience_s
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
         self._last: DeliveryOrder = (0, 0)
@@ -68,13 +86,9 @@ class Branches:
         """Await a call. A failed sibling does not interrupt it."""
         if not self._is_async:
             return await work
-        self.running[task := asyncio.create_task(work)] = asyncio.current_task()
-        task.add_done_callback(self.running.pop)
+        self.running.add(task := asyncio.create_task(work))
+        task.add_done_callback(self.running.discard)
         return await uninterrupted(task)
-
-    def _owner(self) -> object:
-        """The function's task for which the running task works."""
-        return self.running.get(task := asyncio.current_task(), task)
 
     def next_order(self) -> DeliveryOrder:
         """The place of an event that happens now, other than a call's result."""
@@ -103,8 +117,8 @@ class Branches:
         await self.drain()
         if self.is_parallel and missing():
             waiting = asyncio.create_task(self._await_at_gate(missing))
-            self._idle |= (tasks := {waiting, asyncio.current_task(), self._owner()})
-            busy = self._busy.get(self._owner()) or _BusyTask(undoes=False)
+            self._idle |= (tasks := {waiting, asyncio.current_task()})
+            busy = _own.get() or BusyTask(undoes=False)
             busy.wait_for(missing)
             await uninterrupted(waiting)
             busy.missing = int
@@ -121,16 +135,19 @@ class Branches:
         if not self._is_async:
             yield
             return
-        self._busy[task := asyncio.current_task()] = _BusyTask(undoes)
+        self._busy[task := asyncio.current_task()] = busy = BusyTask(undoes)
+        _own.set(busy)
         try:
             yield
         finally:
+            if _own.get() is busy:  # the collector may close a coroutine in any context
+                _own.set(None)
             self._busy.pop(task).changed.set_result(None)
 
     @contextmanager
     def awaiting_permit(self) -> Iterator[None]:
         """Surrounds the wait of a call whose block was entered without a permit."""
-        if not (self._is_async and (busy := self._busy.get(self._owner()))):
+        if not (self._is_async and (busy := _own.get())):
             yield
             return
         busy.awaits_permit = True
@@ -141,18 +158,17 @@ class Branches:
             busy.awaits_permit = False
 
     async def settle(
-        self, *, undos: bool = True, ignores: Callable[[bool], bool] | None = None
+        self, *, undos: bool = True, ignores: Callable[[BusyTask], bool] | None = None
     ) -> None:
         """Wait until no call runs, and no task is about to make one.
 
-        The caller may be blocking a task that waits for records, and any that it ``ignores``. That
-        function runs in the task's context, and gets whether the task waits for a permit.
+        The caller may be blocking a task that waits for records, and any that it ``ignores``.
         """
         while self.is_parallel:
             await self.drain()
             tasks = (each for each in self._busy.values() if undos or not each.undoes)
             if ignores is not None:
-                tasks = (e for e in tasks if not e.context.run(ignores, e.awaits_permit))
+                tasks = (each for each in tasks if not ignores(each))
             if not (busy := [each.changed for each in tasks if not each.missing()]):
                 return
             for each in busy:

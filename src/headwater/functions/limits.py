@@ -11,7 +11,8 @@ from typing import Any
 from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
-from headwater.functions.branches import put_off_cancellation, uninterrupted
+from headwater.agent.tickets import Ticket
+from headwater.functions.branches import BusyTask, note_ticket, put_off_cancellation, uninterrupted
 from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
 from headwater.threads import current_caller
 
@@ -26,10 +27,11 @@ class TurnLimits:
         self._without_permit: defaultdict[object, dict[str, LimitBlock]] = defaultdict(dict)
         self._open: dict[LimitBlock, None] = {}
 
-    def block_of(self, limit: Limit) -> LimitBlock | None:
+    def block_of(self, limit: Limit, ticket: Ticket) -> LimitBlock | None:
         """The next block of a limit; None within a call, and in other code than the function's."""
         replay, caller = self._replay, current_caller()
         if running_call.get() or current_agent() is not replay.session:
+            note_ticket(ticket)
             return None
         if not (caller is replay.main or (replay.is_async and isinstance(caller, asyncio.Task))):
             return None
@@ -77,6 +79,7 @@ class LimitBlock:
     ) -> None:
         self._replay, self._limit, self._name = replay, limit._direct(), name
         self._without_permit, self.outer = without_permit, open_blocks()
+        self.address = limit._address
         self._asking = asyncio.Lock()
         self._all_open, self.context = all_open, copy_context()
         self._queueing: Any = None
@@ -140,7 +143,7 @@ class LimitBlock:
     def _competes_with(self, held: list[LimitBlock]) -> bool:
         """Whether a block around it lacks a permit that one of the ``held`` blocks may have."""
         lacking = (each for each in self.outer if not (each.has_permit or each in held))
-        return any(a._limit._address == b._limit._address for a in lacking for b in held)
+        return any(a.address == b.address for a in lacking for b in held)
 
     def stop_waiting(self) -> asyncio.Future[None]:
         """Enter without a permit. The future is done when the task has continued."""
@@ -194,3 +197,10 @@ def open_blocks() -> list[LimitBlock]:
 def lacks_permit() -> bool:
     """Whether this task is in a block that was entered without its permit."""
     return any(not each.has_permit for each in open_blocks()[-1:])
+
+
+def may_wait_for(held: list[LimitBlock], task: BusyTask) -> bool:
+    """Whether a task outside of these blocks waits for a permit that they may have."""
+    wanted = (each.address for each in task.tickets if each.is_waiting)
+    waits = task.awaits_permit or any(a == b.address for a in wanted for b in held)
+    return waits and not {*held} <= {*task.context.run(open_blocks)}

@@ -16,7 +16,7 @@ from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
 from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.leftovers import await_leftovers
-from headwater.functions.limits import TurnLimits, lacks_permit, open_blocks
+from headwater.functions.limits import TurnLimits, lacks_permit, may_wait_for, open_blocks
 from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.sites import CallSite, awaits_in
 from headwater.state.journal import RECORDS
@@ -68,10 +68,6 @@ _scope: ContextVar[SagaScope | None] = ContextVar("headwater_saga", default=None
 _follows: ContextVar[SagaScope | None] = ContextVar("headwater_after_saga", default=None)
 """The last block that the function's own task had left when it started this one."""
 _previous: ContextVar[PlannedCall | None] = ContextVar("headwater_previous_call", default=None)
-
-
-def _runs_in(is_affected: Callable[[SagaScope], bool]) -> bool:
-    return (own := _scope.get()) is not None and is_affected(own)
 
 
 class TurnSagas:
@@ -270,7 +266,7 @@ class TurnSagas:
         replay, name = self._replay, f"end of {scope.name}"
         await pass_ticks(2 * replay.is_async)
         if not (is_noted := replay.has_noted_order(name, LEFT)):
-            await self._settle(scope.contains)
+            await self._settle()
         if is_noted or open_blocks():
             await replay.in_noted_order(name, LEFT)
 
@@ -300,19 +296,15 @@ class TurnSagas:
         """
         await self._replay.branches.drain()
         self._reach(undos)
-        await self._settle(is_affected)
-        while await self._limits.admit(partial(_runs_in, is_affected)):
-            await self._settle(is_affected)
+        await self._settle()
+        while await self._limits.admit(lambda: bool((own := _scope.get()) and is_affected(own))):
+            await self._settle()
         self._take_inner(undos, is_affected)
 
-    async def _settle(self, is_affected: Callable[[SagaScope], bool]) -> None:
-        """A task outside of the caller's limits may need their permits, even within its call."""
-        held, in_main = set(open_blocks()), current_caller() is self._replay.main
-
-        def may_be_blocked(awaits_permit: bool) -> bool:
-            return (awaits_permit or not _runs_in(is_affected)) and not held <= set(open_blocks())
-
-        await self._replay.branches.settle(undos=in_main, ignores=may_be_blocked if held else None)
+    async def _settle(self) -> None:
+        held, in_main = open_blocks(), current_caller() is self._replay.main
+        ignores = partial(may_wait_for, held) if held else None
+        await self._replay.branches.settle(undos=in_main, ignores=ignores)
 
     def _take_inner(self, undos: _Undos, is_affected: Callable[[SagaScope], bool]) -> None:
         """Add the undo calls of the blocks in which tasks still sleep."""

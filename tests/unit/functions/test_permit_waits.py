@@ -159,3 +159,31 @@ def test_a_replay_leaves_a_saga_within_a_limit_at_the_same_point(shop, item, is_
         h.start("t", kind=trip)
         h.advance("1s")
         assert (h.status("t"), len(orders)) == ("done", 1)
+
+
+def test_a_saga_within_a_limit_waits_for_the_booking_of_an_earlier_task(shop):
+    async def book_slowly(item):
+        await asyncio.sleep(0.1)
+        return shop.book(item)
+
+    @headwater.function
+    async def trip(ctx):
+        items = asyncio.Queue()
+
+        async def work():
+            item = await items.get()
+            await ctx.run(book_slowly, item)
+            saga.undo(shop.refund, item)
+
+        worker = asyncio.create_task(work())
+        with suppress(SoldOut):
+            async with Limit("trips", concurrency=1), ctx.saga() as saga:
+                items.put_nowait("room")
+                await shop.reserve(ctx, saga, "flight")
+                await shop.reserve(ctx, saga, "sold out")
+        await ctx.sleep("1d")
+        await worker
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert sorted(shop.log) == ["book flight", "book room", "refund flight", "refund room"]

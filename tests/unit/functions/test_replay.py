@@ -9,7 +9,7 @@ import pytest
 import headwater
 from headwater import AGAIN, ChangeRejected, CodeMismatch, ConfigError, HostedAgent, Wait
 from headwater.testing import Harness, crash_at_every_point
-from tests.support.suppliers import SoldOut
+from tests.support.suppliers import SoldOut, as_plain
 
 
 def version(function, shop, item="a", prompt="p", key=None, added=None, pay="book"):
@@ -403,34 +403,21 @@ def test_a_saga_whose_undo_has_begun_skips_a_call_that_a_deploy_adds(function, s
         assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
 
 
-def test_a_deploy_may_remove_an_idempotent_call_that_got_no_undo(function, shop):
+@pytest.mark.parametrize(
+    ("function", "is_in_task"),
+    [(as_plain, False), (headwater.function, False), (headwater.function, True)],
+)
+def test_a_deploy_may_remove_an_idempotent_call_that_got_no_undo(function, shop, is_in_task):
     is_deployed = False
 
     @function
     async def trip(ctx, task):
-        async with ctx.saga() as saga:
-            if not is_deployed and await ctx.run(str, "", idempotent=True):
-                saga.undo(shop.refund, "a")
-            await ctx.sleep("1h")
-
-    with Harness(trip) as h:
-        h.start("t", kind=trip)
-        is_deployed = True
-        h.advance("1h")
-        assert h.status("t") == "done"
-
-
-def test_a_deploy_may_remove_a_tasks_last_call_if_it_got_no_undo(shop):
-    is_deployed = False
-
-    @headwater.function
-    async def trip(ctx):
         async def offer():
             if not is_deployed and await ctx.run(str, "", idempotent=True):
                 saga.undo(shop.refund, "a")
 
         async with ctx.saga() as saga:
-            await asyncio.gather(offer())
+            await (asyncio.gather(offer()) if is_in_task else offer())
             await ctx.sleep("1h")
 
     with Harness(trip) as h:
