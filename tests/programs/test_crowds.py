@@ -76,6 +76,11 @@ CASES = {
         ),
         strikes=(Act("cancel", amount=2),),
     ),
+    "a deploy changes the order in which two sagas begin": Case(
+        function(tasks((REMOVED, saga(A, B)), saga(C, D))),
+        errors=(Error(f"refund_{A.name}"),),
+        strikes=(Act("deploy", amount=16), Act("cancel", amount=10)),
+    ),
 }
 
 

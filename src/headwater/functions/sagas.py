@@ -18,6 +18,7 @@ from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.leftovers import await_leftovers
 from headwater.functions.limits import TurnLimits, lacks_permit, may_wait_for, open_blocks
 from headwater.functions.replay import LEFT, Cancelled, Replay
+from headwater.functions.saga_names import SagaNames
 from headwater.functions.sites import CallSite, awaits_in
 from headwater.state.journal import RECORDS
 from headwater.threads import current_caller
@@ -36,13 +37,23 @@ _Undos = dict[int, PlannedCall]
 class SagaScope:
     """One ``with ctx.saga()`` block."""
 
-    name: str
+    place: str
+    names: SagaNames
     outer: SagaScope | None
     is_clean_up: bool
     has_returned: Callable[[], bool]
     undos: _Undos = field(default_factory=dict)
     is_open: bool = True
     has_failed: bool = False
+
+    @property
+    def name(self) -> str:
+        """Its name in the journal."""
+        return self.names.at(self.place)
+
+    def places(self) -> list[str]:
+        """Its place, and the places of the blocks around it."""
+        return [self.place, *(self.outer.places() if self.outer else ())]
 
     def is_aborted(self) -> bool:
         """Whether it has failed, or a block around it."""
@@ -75,7 +86,7 @@ class TurnSagas:
 
     def __init__(self, replay: Replay, calls: TurnCalls, limits: TurnLimits) -> None:
         self._replay, self._calls, self._limits = replay, calls, limits
-        self._count = 0
+        self._count, self._names = 0, SagaNames(replay.journal)
         self._just_left: SagaScope | None = None
         self._proceeding, self._ahead = asyncio.Lock(), asyncio.Lock()
         self._open: dict[str, SagaScope] = {}
@@ -154,13 +165,13 @@ class TurnSagas:
 
     def enter(self, site: CallSite, has_returned: Callable[[], bool]) -> SagaScope:
         """Begin a block."""
-        name = self._replay.journal.numbered("saga")
+        place = self._replay.journal.numbered("saga")
         _previous.set(None)
         if site.in_main and not site.in_finally:
             self.last = []
         is_clean_up = self._replay.is_clean_up(site)
-        _scope.set(scope := SagaScope(name, _scope.get(), is_clean_up, has_returned))
-        self._open[name] = scope
+        _scope.set(scope := SagaScope(place, self._names, _scope.get(), is_clean_up, has_returned))
+        self._open[place] = scope
         return scope
 
     def _is_late(self, scope: SagaScope) -> bool:
@@ -182,6 +193,9 @@ class TurnSagas:
             journal.reach(call.name)
         elif journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
             journal.undone.add(call.name)
+        if not (scope.undos or scope.has_failed):
+            is_parallel = self._replay.branches.is_parallel
+            self._names.identify(scope.places(), call.name, is_parallel=is_parallel)
         self._count += 1
         is_owed = scope.has_failed and not scope.is_open
         (self.owed if is_owed else scope.undos)[self._count] = call
@@ -210,7 +224,7 @@ class TurnSagas:
             self._reach(scope.undos)
             self.owed |= scope.undos
         scope.is_open = False
-        self._open.pop(scope.name, None)
+        self._open.pop(scope.place, None)
         if error is None and is_late:
             await replay.cancel(scope.name, partial(is_cancelled, current_caller()))
 
@@ -247,8 +261,8 @@ class TurnSagas:
     def _end_open_blocks(self) -> None:
         """Their tasks outlive the turn, as in ``asyncio.sleep``."""
         while self._open:
-            name, scope = self._open.popitem()
-            if not self._replay.journal.get(name):  # else an earlier run has completed it
+            _, scope = self._open.popitem()
+            if not self._replay.journal.get(scope.name):  # else an earlier run has completed it
                 scope.has_failed = True
                 self.owed |= scope.undos
             elif scope.outer is not None:

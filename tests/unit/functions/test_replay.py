@@ -1,5 +1,6 @@
 import asyncio
 import time
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
@@ -451,3 +452,55 @@ def test_a_deploy_cannot_change_a_booking_whose_undo_line_waits_for_a_sibling(sh
         shop.is_down.clear()
         h.advance("1m")
         assert (h.status("t"), sorted(shop.log)) == ("paused", ["book early", "book room"])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("is_slow", [False, True])
+def test_a_completed_saga_stays_if_a_deploy_lets_another_begin_first(shop, is_slow, is_nested):
+    is_deployed = False
+
+    @headwater.function
+    async def trip(ctx):
+        async def fly():
+            if not is_deployed:
+                await ctx.run(asyncio.sleep, 0.01, idempotent=True)
+            async with ctx.saga() as saga:
+                await shop.reserve(ctx, saga, "flight")
+                await has_room.wait()
+                await shop.reserve(ctx, saga, "meal")
+
+        async def stay():
+            if is_deployed and is_slow:
+                await asyncio.sleep(0.05)
+            async with ctx.saga() as outer, ctx.saga() if is_nested else nullcontext(outer) as saga:
+                await shop.reserve(ctx, saga, "room")
+            has_room.set()
+
+        has_room = asyncio.Event()
+        await asyncio.gather(fly(), stay())
+
+    shop.is_down.add("book meal")
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        is_deployed = True
+        h.cancel("t")
+        assert h.status("t") == "cancelled"
+    assert sorted(shop.log) == ["book flight", "book room", "refund flight"]
+
+
+def test_a_saga_is_not_taken_for_a_completed_one_that_shares_an_undo_key(shop):
+    def book(item):
+        if item == "room":
+            h.cancel("t", run=False)
+        return shop.book(item)
+
+    @headwater.function
+    async def trip(ctx):
+        for item in ("flight", "room"):
+            async with ctx.saga() as saga:
+                saga.undo(shop.refund, "fee", key="fee")
+                await asyncio.gather(ctx.run(book, item))
+
+    with Harness(trip) as h:
+        h.start("t", kind=trip)
+        assert (h.status("t"), shop.log[2:]) == ("cancelled", ["refund fee"])
