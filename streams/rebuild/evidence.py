@@ -5,24 +5,23 @@ A hash chain proves that a state is right, but not that it is the newest.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from hashlib import sha256
-from itertools import chain
 from typing import NamedTuple
 
-from confluent_kafka import Message
 from msgspec.structs import replace
 
-from headwater.errors import UndecodableRecord, UnsupportedFormat
+from headwater.backup.mends import unknown_hash, unknown_head
+from headwater.errors import UnsupportedFormat
 from headwater.kafka.reader import Topic
-from headwater.log.chain import NO_RECORD, partition_of
-from headwater.log.checkpoints import decode_checkpoint, is_state_key
-from headwater.log.deletions import Deletion, is_deletion_key
-from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
+from headwater.log.chain import partition_of
+from headwater.log.checkpoints import checkpoint_key, decode_checkpoint, is_state_key
+from headwater.log.deletions import DELETED, Deletion, decode_deletion, is_deletion_key
+from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance
+from headwater.log.inboxes import is_inbox
 from headwater.log.life_table import life_in
 from headwater.log.lives import LIFE_KEY, after_missed_deletion, encode_life
-from headwater.log.records import SKIPPED, StateChange, parse
+from headwater.log.records import SKIPPED, StateChange
 from headwater.log.snapshots import (
     PROOF_ERRORS,
     IndexEntry,
@@ -34,6 +33,7 @@ from headwater.log.snapshots import (
 )
 from headwater.wire import codec
 
+from .junctions import UNKNOWN_VERSION, Junction, PartitionHistory
 from .scratch import ScratchStore
 
 _UNREADABLE = (*PROOF_ERRORS, UnsupportedFormat)
@@ -54,12 +54,16 @@ class ReplayEvidence:
     evidence. If the events ``have_gap``, an agent also needs a record that confirms its head.
     """
 
-    def __init__(self, store: ScratchStore, partitions: int, *, have_gap: bool) -> None:
+    def __init__(
+        self, store: ScratchStore, partitions: int, history: PartitionHistory, *, have_gap: bool
+    ) -> None:
+        self.history, self._head = history, store.head
+        self.forgetful: set[str] = set()
+        """The deleted inboxes that no longer know which records of sources they have had."""
         self._store, self._partitions, self._have_gap = store, partitions, have_gap
         self._ahead: dict[bytes, _Sighting] = {}
         self._confirmed: set[bytes] = set()
         self._forked: set[bytes] = set()
-        self._deleted: set[bytes] = set()
 
     def read_fork(self, start: int, until: int) -> None:
         """Find the agents that an earlier rebuild gave another head than they have now. Call it
@@ -70,17 +74,9 @@ class ReplayEvidence:
         """
         heads: dict[bytes, list[Head]] = {}
         fits: dict[bytes, bool] = {}
-        skipped = frozenset(skip.digest for skip in self._store.skips.values())
-        for message in chain.from_iterable(self._store.events.batches(start, until)):
-            if not (key := message.key()) or fits.get(key):
-                continue
-            try:
-                change = parse(key, message.value(), skipped)
-            except UndecodableRecord:
-                continue
-            except UnsupportedFormat:
-                break  # it parks the replay
-            if change.kind in OUTSIDE:
+        for _, change in self._store.changes(start, until):
+            key = change.agent_id.encode()
+            if fits.get(key) or change.kind in OUTSIDE or change.digest in self.history.mends:
                 continue
             known = heads.get(key) or heads.setdefault(key, [self._head(key)])
             if change.kind in ("CLAIM", SKIPPED):
@@ -92,6 +88,40 @@ class ReplayEvidence:
                     del heads[key]
         self._forked.update(key for key, is_fitting in fits.items() if not is_fitting)
 
+    def join(self, junction: Junction) -> bool:
+        """Call it when the replay is there. Moves the agent to the junction's head, and returns
+        whether it did. A replay that has found the lost events keeps its own head, unless
+        acknowledged changes extend the other one.
+        """
+        head, key = junction.head, junction.head.agent_id.encode()
+        found = self._head(key)
+        is_there = (found.hash, found.sequence) == (head.hash, head.sequence)
+        is_behind = (found.epoch, found.sequence) < (head.epoch, head.sequence)
+        if not (is_there or is_behind or key in self._forked):
+            self._withdraw(junction)
+            return False
+        if head.version == UNKNOWN_VERSION:
+            unversioned = found.sequence - found.version if is_behind else 0
+            head = replace(head, version=head.sequence - unversioned)
+        self._forked.discard(key)
+        if is_there:
+            return False
+        snapshots = self._store.snapshots
+        for each in [e for e in snapshots.records.of_agent(key) if e.value]:
+            if version_in(each.key) > head.version:
+                snapshots.put(each.key, None)
+        if junction.deletion is None:
+            self._move(key, head)
+        else:
+            self._delete(junction.deletion)
+        return True
+
+    def _withdraw(self, junction: Junction) -> None:
+        """An agent that a rebuild took for lost is not deleted, now that its events were found."""
+        key, marks = checkpoint_key(junction.head.agent_id, DELETED), self._store.checkpoints
+        if (value := marks.get(key)) and decode_deletion(value).hash == junction.mend:
+            marks.put(key, None)
+
     def read_checkpoints(self) -> None:
         """Call it first after the replay, because it also applies missed deletions."""
         for key, value in self._store.checkpoints.items():
@@ -102,12 +132,16 @@ class ReplayEvidence:
                     self._delete(Deletion.of(found))
 
     def _delete(self, deletion: Deletion) -> None:
-        key, index, head = deletion.agent_id.encode(), self._store.index, deletion.head
-        self._deleted.add(key)
-        life = life_in(index.get(LIFE_KEY + key))
-        life = after_missed_deletion(life, deletion.version, deletion.epoch, deletion.at)
+        key, index = deletion.agent_id.encode(), self._store.index
+        head = replace(deletion.head, request_id=self.history.request_ids.get(deletion.hash))
+        self._forked.discard(key)
         index.put(key, encode_entry(IndexEntry(head, head.hash, ())))
-        index.put(LIFE_KEY + key, encode_life(life))
+        if not is_inbox(key):
+            life = life_in(index.get(LIFE_KEY + key))
+            life = after_missed_deletion(life, deletion.version, deletion.epoch, deletion.at)
+            index.put(LIFE_KEY + key, encode_life(life))
+        elif head.request_id is None:
+            self.forgetful.add(head.agent_id)
 
     def read_index(self, topic: Topic, *, is_recent: bool) -> None:
         """Compare with the former index, which ``is_recent`` if it includes the deleted events."""
@@ -115,8 +149,10 @@ class ReplayEvidence:
             with suppress(*_UNREADABLE):
                 check_head(entry := decode_entry(value))
                 head = entry.head
-                if head.agent_id.encode() == key and head.hash != _unknown_hash(key):
-                    self._note(key, head.epoch, head.sequence, head.version, "index")
+                if head.agent_id.encode() == key and head.record not in self.history.mends:
+                    # The version of a blocked head is only an upper bound.
+                    version = 0 if head.hash == unknown_hash(key) else head.version
+                    self._note(key, head.epoch, head.sequence, version, "index")
                     self._confirm(key, head.record if is_recent else None)
 
     def read_snapshots(self, topic: Topic) -> None:
@@ -143,20 +179,14 @@ class ReplayEvidence:
         store = self._store
         suspects = store.with_letters | self._forked
         if self._have_gap or suspects:
-            for batch in store.events.batches(store.events.first, store.position.next_offset):
-                self._take_events(batch, None if self._have_gap else suspects)
-
-    def _take_events(self, batch: list[Message], keys: Container[bytes] | None) -> None:
-        for message in batch:
-            if (key := message.key()) and (keys is None or key in keys):
-                with suppress(*_UNREADABLE):
-                    if (change := parse(key, message.value())).kind not in OUTSIDE:
-                        self._note(key, change.epoch, change.sequence, 0, "events")
-                        self._confirm(key, change.digest)
-
-    def _head(self, key: bytes) -> Head:
-        entry = self._store.entry(key)
-        return entry.head if entry else genesis(key.decode(errors="replace"))
+            keys = None if self._have_gap else suspects
+            for _, change in store.changes(store.events.first, store.position.next_offset, keys):
+                key = change.agent_id.encode()
+                if change.kind not in OUTSIDE and change.digest not in self.history.mends:
+                    self._note(key, change.epoch, change.sequence, 0, "events")
+                self._confirm(key, change.digest)
+        for key, (_, block) in self.history.blocks.items():
+            self._note(key, block.epoch, block.sequence, 0, "events")
 
     def _note(self, key: bytes, epoch: int, sequence: int, version: int, topic: str) -> bool:
         seen = _Sighting(epoch, sequence, version, topic)
@@ -183,38 +213,46 @@ class ReplayEvidence:
             if not is_known and self._head(key).exists:
                 yield key.decode(errors="replace")
 
-    def block_outdated(self) -> dict[str, str]:
-        """Give the agents that lack changes a head that nothing proves, so that they wait for a
-        repair instead of repeating their work. Returns the reasons by agent id.
-        """
+    def outdated(self) -> dict[str, str]:
+        """The ids that lack changes, each with the reason."""
         reasons = {}
         for key, seen in self._ahead.items():
             head = self._head(key)
-            if key in self._forked and key not in self._deleted:
+            if key in self._forked:
                 cause = "it continued from another state after an earlier rebuild"
             elif _is_ahead(seen, head):
                 cause = f"the topic {seen.topic} shows later records"
             else:
                 continue
             reasons[head.agent_id] = f"its replay ends at version {head.version}, but {cause}"
-            self._block(key, head, seen)
         return reasons
 
-    def _block(self, key: bytes, head: Head, seen: _Sighting) -> None:
+    def block(self, key: bytes) -> None:
+        """Give an outdated agent a head that nothing proves, so that it waits for a repair instead
+        of repeating its work.
+        """
+        head, seen = self._head(key), self._ahead[key]
+        sequence = max(seen.sequence, seen.version, head.sequence + 1)
+        epoch, version = max(seen.epoch, head.epoch), self._version_at(key, sequence)
+        _, noted = self.history.blocks.get(key, (0, None))
+        if noted is not None and noted.sequence == sequence:
+            version = noted.version
+        version = max(version, seen.version, head.version)
+        self._move(key, unknown_head(head, epoch=epoch, sequence=sequence, version=version))
+
+    def _version_at(self, key: bytes, sequence: int) -> int:
         """Events have no versions, so this takes an upper bound: no version may be used twice. A
         version never exceeds its sequence number, which is the only bound after a fork.
         """
-        sequence, unknown = max(seen.sequence, seen.version, head.sequence + 1), _unknown_hash(key)
-        unversioned = 0 if key in self._forked else head.sequence - head.version
-        version = max(seen.version, sequence - unversioned)
-        numbers = {"epoch": max(seen.epoch, head.epoch), "sequence": sequence, "version": version}
-        lost = replace(head, hash=unknown, record=NO_RECORD, nonce=None, deleted=False, **numbers)
+        head = self._head(key)
+        return sequence - (0 if key in self._forked else head.sequence - head.version)
+
+    def _move(self, key: bytes, head: Head) -> None:
+        """Its earlier versions stay readable."""
         entry = self._store.entry(key)
-        pointers = (
-            *(entry.snapshots if entry else ()),
-            Pointer(_NOWHERE, head.version, version, 0),
-        )
-        self._store.index.put(key, encode_entry(IndexEntry(lost, unknown, pointers)))
+        kept = [p for p in (entry.snapshots if entry else ()) if p.to_version <= head.version]
+        lost = Pointer(_NOWHERE, min(self._head(key).version, head.version), head.version, 0)
+        self._store.index.put(key, encode_entry(IndexEntry(head, head.hash, (*kept, lost))))
 
 
 def _extends(change: StateChange, head: Head) -> bool:
@@ -224,7 +262,3 @@ def _extends(change: StateChange, head: Head) -> bool:
 
 def _is_ahead(seen: _Sighting, head: Head) -> bool:
     return seen.version > head.version or (seen.epoch, seen.sequence) > (head.epoch, head.sequence)
-
-
-def _unknown_hash(key: bytes) -> bytes:
-    return sha256(b"unknown head\0" + key).digest()

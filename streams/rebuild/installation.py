@@ -14,6 +14,8 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import Conflict, TopicsReplaced
+from headwater.fleet.records import Route
+from headwater.fleet.routes import RouteTable
 from headwater.kafka import binding, clients, topics
 from headwater.kafka.guard import RECOVER, TABLES, guard_topics
 from headwater.kafka.headers import first_data_key
@@ -27,18 +29,24 @@ from headwater.kafka.layout import (
 from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.positions import PositionCheck, lacks_markers, last_position, next_offset_in
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.source_groups import source_lags
 from headwater.log.lists import decode_rows
+from headwater.log.progress import progress_id
+from headwater.log.skips import encode_skip
 from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
 from headwater.upgrade.lock import UpgradeLock
 from headwater.upgrade.spool import LogRecord
-from headwater.upgrade.topic_set import TopicSet
+from headwater.upgrade.topic_set import Ranges, TopicSet
 from headwater.wire import OLDEST_FORMAT, codec
 
 from ..snapshots.store import KafkaStore, Readers
 from .staging import StagedPartition
+from .tables import NewTable, check_limits, check_rights, new_tables
 
 _INSPECTED = 500
 _CHECK_S = 0.5
+_PAGE_BYTES = 32 << 10
+"""More than any page of the index has."""
 _SCANS = clients.SCANS | {"queued.max.messages.kbytes": 16 << 10, "queued.min.messages": 20_000}
 
 
@@ -71,6 +79,10 @@ class Installation:
         guard_topics(config, {config.topic("events"): here.ids["events"]})
         self.committed = ReaderPool(config, _SCANS)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
+        self.checkpoints, self.firsts = self._offsets()
+        """The ranges of ``checkpoints``, and the first offsets of ``events``."""
+        self._tables: list[NewTable] = []
+        self._has_begun = False
 
     def close(self) -> None:
         """Disconnect."""
@@ -108,6 +120,52 @@ class Installation:
                 return next_offset_in(position)
         return 0
 
+    def check_unchanged(self) -> None:
+        """Raise :class:`Conflict` if a process has started or worked since the rebuild began."""
+        self.check_stopped()
+        if self._offsets() != (self.checkpoints, self.firsts):
+            raise Conflict(
+                f"another process has changed {self.config.prefix}* during the rebuild; stop it, "
+                "and run `headwater rebuild` again. No data was changed"
+            )
+
+    def _offsets(self) -> tuple[Ranges, list[int]]:
+        firsts = [first for first, _ in self.topics.ranges("events", self.partitions)]
+        return self.topics.ranges("checkpoints", self.partitions), firsts
+
+    def routes(self) -> list[Route]:
+        """The routes, which may tell of lost events."""
+        table = RouteTable()
+        for number in range(self.existing.get("routes", 0)):
+            for message in self.undecided.topic("routes").scan(number):
+                table.take_message(message)
+        return table.all()
+
+    def source_states(self) -> list[str]:
+        """The ids of the progress that the sources' consumer groups should have."""
+        timeout_s = self.config.read_timeout.total_seconds()
+        lags = source_lags(clients.admin(self.config), self.config, timeout_s).lags
+        return [progress_id(kind, topic, n) for (kind, topic), each in lags.items() for n in each]
+
+    def check_limits(self, staged: Sequence[StagedPartition], warn: Callable[[str], None]) -> None:
+        """Raise :class:`ConfigError` unless the brokers will take these records."""
+        sizes = {
+            name: max(getattr(part, name.removeprefix("dead-")).largest_bytes() for part in staged)
+            for name in (*TABLES, "checkpoints", "dead-letters")
+        }
+        sizes["index"] = max(sizes["index"], _PAGE_BYTES)
+        if not sizes["dead-letters"]:
+            del sizes["dead-letters"]
+        self._tables = new_tables(self.topics, self.partitions)
+        self.config = check_limits(self.topics, self._tables, sizes, warn)
+
+    def begin(self, lock: UpgradeLock) -> None:
+        """From now on until the last step, no other process can connect."""
+        if not self._has_begun:
+            self.identities.add(max(wall_ms(), max(self.identities) + 1))
+            self._set_layout(lock, is_rebuilding=True)
+        self._has_begun = True
+
     def replace_tables(
         self,
         staged: Sequence[StagedPartition],
@@ -115,8 +173,12 @@ class Installation:
         lock: UpgradeLock,
         advance: Callable[[str], None],
     ) -> None:
-        """From the deletion of the tables to the last step, no other process can connect."""
+        """Call it after :meth:`check_limits`."""
         advance("replacing the topics")
+        skips = (
+            (p.number, LogRecord(0, 0, s.key, encode_skip(s))) for p in staged for s in p.skips
+        )
+        self.topics.append("checkpoints", skips)
         self._empty_tables(lock)
         there = TopicSet(self.config, _paced_check(lock))
         _complete_others(staged, there, pins)
@@ -133,32 +195,24 @@ class Installation:
         self._set_layout(lock, is_rebuilding=False)
 
     def _empty_tables(self, lock: UpgradeLock) -> None:
-        """A table keeps its settings. One that an administrator has just created is used as is."""
+        """One after the other, so that a refusal which no trial has shown leaves the second."""
         config, there = self.config, TopicSet(self.config, lock.check)
-        existing = there.existing()
-        shapes = {name: there.shape(name) for name in TABLES if name in existing}
-        fitting = {
-            name: shape
-            for name, shape in shapes.items()
-            if len(shape.ranges) >= self.partitions
-            and shape.settings.get("cleanup.policy") == "compact"
-        }
-        used = {name: s for name, s in fitting.items() if any(end for _, end in s.ranges)}
-        unfit = sorted(shapes.keys() - fitting.keys())
-        # Trials first: a missing right must show before anything is deleted.
-        topics.check_creatable(config, [n for n in TABLES if n in used or n not in fitting])
         first, timeout_s = offset_of(self._layout[0]), config.send_timeout.total_seconds()
+        # A trial, for brokers that do not report rights.
         delete_before(clients.admin(config), config.topic("layout"), {0: first}, timeout_s)
         self.close()
-        there.delete([*used, *unfit])
-        crash_point("rebuild.deleted")
-        self.identities.add(max(wall_ms(), max(self.identities) + 1))
-        self._set_layout(lock, is_rebuilding=True)
-        if used:
-            there.recreate(used)
+        others = (s for s in topics.ALL if s.name not in (*TABLES, *self.existing))
         replication = config.replication or there.shape("events").replication
-        absent = [s for s in topics.ALL if s.name in unfit or s.name not in existing]
-        topics.create(config.with_(partitions=self.partitions, replication=replication), absent)
+        topics.create(config.with_(partitions=self.partitions, replication=replication), [*others])
+        for table in (each for each in self._tables if not each.is_kept):
+            if table.exists:
+                check_rights(config, self._tables, {})  # also for a table that was missing
+                there.delete([table.name])
+            if table is self._tables[-1]:
+                crash_point("rebuild.deleted")
+                self.begin(lock)
+            there.create({table.name: table.shape(config)})
+        self.begin(lock)
         there.await_empty(dict.fromkeys(TABLES, self.partitions))
 
     def _set_layout(self, lock: UpgradeLock, *, is_rebuilding: bool) -> None:

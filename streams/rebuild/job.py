@@ -1,31 +1,29 @@
-"""The steps of a rebuild. Every run begins anew: it changes neither the events nor the backup."""
+"""The steps of a rebuild. Every run begins anew, from the events and the backup.
+
+A partial one appends its mends to the events, and then replays them as any later run will.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
-from itertools import pairwise
 
-from headwater.backup.archive import Archive
+from headwater.backup.losses import Losses
 from headwater.backup.pin import read_pin
 from headwater.config import Config
 from headwater.crash import crash_point
-from headwater.errors import Conflict
-from headwater.kafka.positions import PositionCheck
 from headwater.log.inboxes import is_inbox
 from headwater.upgrade.lock import locked
-from headwater.upgrade.spool import Spool, open_spool
+from headwater.upgrade.spool import open_spool
 from headwater.upgrade.stopped import abort_transactions
 
-from .evidence import ReplayEvidence
+from .derivation import Derivation, DerivedPartition
 from .installation import Installation
-from .loading import load_backup, load_checkpoints, load_letters
-from .replaying import TableReplay
-from .scratch import ScratchStore, scratch_store
-from .sources import PartitionEvents, backup_of, last_location
-from .staging import StagedPartition, stage
+from .mending import MendingPlan
+from .notes import append_events
+from .sources import backup_of, last_location, mark_backups
 
 LEASE_S = 2.0
 """Of the lock that lets one rebuild run at a time."""
@@ -37,8 +35,10 @@ class RebuiltTables:
 
     ``agents`` were proved, by replaying ``events``. The partitions ``from_backup`` started from the
     backup. ``gaps`` describe events that neither Kafka nor the backup has, in which the agents that
-    are ``uncertain`` may have changed. ``unprovable`` has reasons by agent id. ``refused`` says why
-    the tables were not replaced, or would not be.
+    are ``uncertain`` may have changed, and the ones in ``uncertain_inboxes`` may have got messages.
+    ``unprovable`` has reasons by agent id. ``losses`` are known from other records. If it
+    ``is_whole``, every state was proved at its newest version. ``refused`` says why the tables were
+    not replaced, or would not be.
     """
 
     partitions: int
@@ -48,16 +48,14 @@ class RebuiltTables:
     from_backup: list[int] = field(default_factory=list)
     gaps: list[str] = field(default_factory=list)
     uncertain: list[str] = field(default_factory=list)
+    uncertain_inboxes: list[str] = field(default_factory=list)
     unprovable: dict[str, str] = field(default_factory=dict)
+    losses: Losses = field(default_factory=Losses)
     warnings: list[str] = field(default_factory=list)
+    is_whole: bool = True
     refused: str | None = None
     replaced: bool = False
     seconds: float = 0.0
-
-    @property
-    def is_whole(self) -> bool:
-        """Whether every agent was proved at its newest version."""
-        return not (self.gaps or self.unprovable)
 
 
 def rebuild(
@@ -71,7 +69,8 @@ def rebuild(
     """Derive and prove both tables, and replace them if they are whole or ``partial`` is set.
 
     Raises :class:`Conflict` if another process runs, :class:`TopicsReplaced` if more than the
-    tables was lost, and the errors of a backup that is needed and cannot be read.
+    tables was lost, :class:`ConfigError` if the brokers would refuse the new tables, and the errors
+    of a backup that is needed and cannot be read.
     """
     began_s = time.monotonic()
     with ExitStack() as stack:
@@ -80,28 +79,62 @@ def rebuild(
         target.check_stopped()
         lock = None if dry_run else stack.enter_context(locked(config, LEASE_S, "rebuild"))
         if lock is not None:
+            abort_transactions(config, target.partitions)
             target.close()  # another rebuild may have ended meanwhile
             target = stack.enter_context(closing(Installation(config)))
-            abort_transactions(config, target.partitions)
-        numbers = range(target.partitions)
-        logs = [PartitionEvents(target.committed.topic("events"), p) for p in numbers]
-        pins = {p: pin for p in numbers if (pin := read_pin(target.undecided, p))}
-        archive = None
-        if with_backup and any(each.first for each in logs):
-            archive = stack.enter_context(
-                backup_of(config, pins.values(), target.cluster, target.identities)
-            )
-        work = _Derivation(target, archive, stack.enter_context(open_spool(config)), advance)
-        staged, result = [work.derive(each) for each in logs], work.result
+        pins = {p: pin for p in range(target.partitions) if (pin := read_pin(target.undecided, p))}
+        backups = config, pins.values(), target.cluster, set(target.identities)
+        needs_backup = with_backup and any(target.firsts)
+        archive = stack.enter_context(backup_of(*backups)) if needs_backup else None
+        derivation, files = Derivation(target, archive, advance), stack.enter_context(ExitStack())
+        parts, plan = derivation.run(files.enter_context(open_spool(config))), None
+        if any(part.gap or part.unprovable for part in parts):
+            advance("looking for what is lost")
+            plan = MendingPlan(target, archive, parts)
+        result = _findings(parts, plan, has_backup=archive is not None)
         result.refused = _refusal(target, result, partial, last_location(pins.values()))
+        if result.refused is None:
+            target.check_limits([part.staged for part in parts], result.warnings.append)
         if lock is not None and result.refused is None:
-            work.check_unchanged()
+            target.check_unchanged()
             crash_point("rebuild.proved")
             if target.forks or not result.is_whole:
-                target.forks.add(tuple(each.end for each in logs))
-            target.replace_tables(staged, pins, lock, advance)
+                target.forks.add(tuple(part.events.end for part in parts))
+            for events in plan.steps() if plan else ():
+                target.begin(lock)
+                append_events(target.config, events, lock.check)
+            if plan and plan.events:
+                files.close()
+                parts = derivation.run(files.enter_context(open_spool(config)))
+                result.unprovable = {n: why for p in parts for n, why in p.unprovable.items()}
+                target.check_limits([part.staged for part in parts], lambda _: None)
+            target.replace_tables([part.staged for part in parts], pins, lock, advance)
             result.replaced = True
+            result.warnings += mark_backups(*backups)
     result.seconds = time.monotonic() - began_s
+    return result
+
+
+def _findings(
+    parts: Sequence[DerivedPartition], plan: MendingPlan | None, *, has_backup: bool
+) -> RebuiltTables:
+    result = RebuiltTables(partitions=len(parts), losses=plan.losses if plan else Losses())
+    why = "this backup lacks them" if has_backup else "no backup was read"
+    for number, part in enumerate(parts):
+        result.agents += part.agents
+        result.events += part.replayed
+        result.snapshots += part.staged.snapshots.end - 1
+        result.from_backup += [number] * (has_backup and part.events.first > 0)
+        result.warnings += part.warnings
+        result.uncertain += [name for name in part.uncertain if not is_inbox(name)]
+        result.uncertain_inboxes += plan.owners(part.uncertain) if plan else []
+        result.unprovable |= {n: text for n, text in part.unprovable.items() if not is_inbox(n)}
+        if part.gap is not None:
+            offsets = f"offsets {part.gap[0]} to {part.gap[1] - 1}"
+            result.gaps.append(
+                f"{part.events.topic.name}[{number}]: {offsets} were deleted, and {why}"
+            )
+    result.is_whole = plan is None
     return result
 
 
@@ -119,106 +152,3 @@ def _refusal(target: Installation, result: RebuiltTables, partial: bool, hint: s
             "be proved. To accept their loss, delete that topic, and run the command again"
         )
     return None
-
-
-class _Derivation:
-    """Derives one partition after the other into ``spool``."""
-
-    def __init__(
-        self,
-        target: Installation,
-        archive: Archive | None,
-        spool: Spool,
-        advance: Callable[[str], None],
-    ) -> None:
-        self.result = RebuiltTables(partitions=target.partitions)
-        self._target, self._archive, self._spool, self._advance = target, archive, spool, advance
-        self._checkpoints = target.topics.ranges("checkpoints", target.partitions)
-        self._firsts: list[int] = []
-
-    def derive(self, events: PartitionEvents) -> StagedPartition:
-        target, result, number = self._target, self.result, events.partition
-        self._firsts.append(events.first)
-
-        def show(text: str) -> None:
-            self._advance(f"partition {number + 1} of {target.partitions}: {text}")
-
-        show("reading")
-        former_position = target.check_events(number)
-        with scratch_store(target.config, events) as store:
-            evidence = ReplayEvidence(store, target.partitions, have_gap=self._load(store))
-            replay = self._replay(
-                store, evidence, lambda at: show(f"replayed to offset {at:,} of {events.end:,}")
-            )
-            show("proving the states")
-            self._compare(evidence, number, is_index_recent=former_position >= events.first)
-            staged = stage(store, self._spool, target.partitions, replay.last)
-        for agent_id, problem in staged.prove():
-            if problem is not None:
-                result.unprovable.setdefault(agent_id, problem)
-            result.agents += problem is None and not is_inbox(agent_id)
-        result.events += replay.replayed
-        result.snapshots += staged.snapshots.end - 1
-        return staged
-
-    def _load(self, store: ScratchStore) -> bool:
-        """Returns whether events are missing between what was loaded and the oldest in Kafka."""
-        target, events, reached = self._target, store.events, 0
-        number, read = events.partition, target.committed.topic
-        if events.first and self._archive is not None:
-            load_backup(store, self._archive, self.result.warnings.append)
-            position = store.position.next_offset
-            PositionCheck(target.committed, target.undecided).require("events", number, position)
-            reached = events.extend_back(self._archive, position)
-            self.result.from_backup.append(number)
-        if reached < events.first:
-            why = "this backup lacks them" if self._archive else "no backup was read"
-            self.result.gaps.append(
-                f"{events.topic.name}[{number}]: offsets {reached} to {events.first - 1} were "
-                f"deleted, and {why}"
-            )
-        load_checkpoints(store, read("checkpoints"), self._checkpoints[number][1])
-        if target.has("dead-letters", 0):
-            load_letters(store, read("dead-letters"), target.undecided.topic("dead-letters").end(0))
-        return reached < events.first
-
-    def _replay(
-        self, store: ScratchStore, evidence: ReplayEvidence, advance: Callable[[int], None]
-    ) -> TableReplay:
-        target, number, end = self._target, store.events.partition, store.events.end
-        replay = TableReplay(target.config, target.partitions, store)
-        forks = {ends[number] for ends in target.forks}
-        ahead = sorted(at for at in forks if store.position.next_offset <= at < end)
-        for fork, following in pairwise([*ahead, end]):
-            if replay.run(fork, advance) is None:
-                evidence.read_fork(fork, following)
-        if parked := replay.run(end, advance):
-            self.result.warnings.append(
-                f"events[{number}] is parked at offset {parked.offset}: {parked.reason}; "
-                f"{parked.remedy}"
-            )
-        return replay
-
-    def _compare(self, evidence: ReplayEvidence, number: int, *, is_index_recent: bool) -> None:
-        target = self._target
-        evidence.read_checkpoints()
-        if target.has("index", number):
-            evidence.read_index(target.committed.topic("index"), is_recent=is_index_recent)
-        if target.has("snapshots", number):
-            evidence.read_snapshots(target.committed.topic("snapshots"))
-        evidence.read_events()
-        self.result.uncertain += evidence.unconfirmed()
-        self.result.unprovable |= evidence.block_outdated()
-
-    def check_unchanged(self) -> None:
-        """Raise :class:`Conflict` if a process has started or worked since the derivation began."""
-        target = self._target
-        target.check_stopped()
-        checkpoints, events = (
-            target.topics.ranges(name, target.partitions) for name in ("checkpoints", "events")
-        )
-        if (checkpoints, [first for first, _ in events]) != (self._checkpoints, self._firsts):
-            raise Conflict(
-                f"another process has changed {target.config.prefix}* during the rebuild; stop it, "
-                "and run `headwater rebuild` again. No data was changed"
-            )

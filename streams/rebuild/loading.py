@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
+from confluent_kafka import Message
+
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Kept
 from headwater.backup.names import SegmentName
@@ -17,17 +19,38 @@ from headwater.log.chain import record_digest
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_held_key, is_state_key
 from headwater.log.deadletters import DeadLetter, decode_letter
 from headwater.log.records import parse
-from headwater.log.skips import Skip
-from headwater.log.snapshots import version_in
+from headwater.log.skips import SKIP_KEY, Skip, decode_skip
+from headwater.log.snapshots import PROOF_ERRORS, version_in
 
 from .scratch import ScratchStore
 
 
 def load_checkpoints(store: ScratchStore, topic: Topic, end: int) -> None:
-    """Take the partition's checkpoints and deletions, up to offset ``end``."""
-    messages = topic.scan(store.events.partition, None, end)
-    records = (Kept(0, offset_of(m), 0, m.key() or b"!", m.value()) for m in messages)
-    store.checkpoints.load(filter(_is_readable, records), end)
+    """Take the partition's checkpoints, deletions and skips, up to offset ``end``."""
+
+    def records() -> Iterator[Kept]:
+        for message in topic.scan(store.events.partition, None, end):
+            if skip := _take_skip(store, message):
+                store.copied_skips.add(skip.offset)
+            yield Kept(0, offset_of(message), 0, message.key() or b"!", message.value())
+
+    store.checkpoints.load(filter(_is_readable, records()), end)
+
+
+def load_skips(store: ScratchStore, index: Topic) -> None:
+    """Take the skips in the former index, where alone releases before 0.11.0 wrote them."""
+    with suppress(*PROOF_ERRORS):
+        for message in index.scan(store.events.partition):
+            _take_skip(store, message)
+
+
+def _take_skip(store: ScratchStore, message: Message) -> Skip | None:
+    if (message.key() or b"").startswith(SKIP_KEY):
+        with suppress(UndecodableRecord, UnsupportedFormat):
+            skip = decode_skip(message.value() or b"")
+            store.skips[skip.offset] = skip
+            return skip
+    return None
 
 
 def _is_readable(record: Kept) -> bool:
@@ -43,7 +66,7 @@ def _is_readable(record: Kept) -> bool:
 
 def load_letters(store: ScratchStore, topic: Topic, end: int) -> None:
     """Note which events have a dead letter. These also show the operators' decisions to skip an
-    event, which only the index had.
+    event.
     """
     events = store.events
 

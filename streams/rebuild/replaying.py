@@ -38,21 +38,31 @@ class TableReplay:
         self._settings = offline_settings("rebuild", _CACHE_BYTES)
         self._window = self._agents = 0
         self._ledger = self._new_ledger()
+        batches = store.events.batches(self._ledger.next_offset, store.events.end)
+        self._batches, self._fetched = filter(None, batches), list[Message]()
 
     def run(self, until: int, advance: Callable[[int], None]) -> Parked | None:
         """Replay to offset ``until``, or up to the record that parks the partition. ``advance`` is
         called with the offset that was reached.
         """
-        events = self._store.events
-        for batch in events.batches(self._ledger.next_offset, until):
+        while self._ledger.parked is None and (batch := self._next_batch(until)):
             while batch and self._ledger.parked is None:
                 batch = batch[self._take(batch) :]
             advance(self._ledger.next_offset)
-            if self._ledger.parked is not None:
-                break
         self._ledger.end_at(until)
         self._commit()
         return self._ledger.parked
+
+    def reload(self) -> None:
+        """After a run: read the index entries again, because some were replaced."""
+        self._agents, self._ledger = 0, self._new_ledger()
+
+    def _next_batch(self, until: int) -> list[Message]:
+        """All runs share one scan, since there may be one for each agent."""
+        fetched = self._fetched or next(self._batches, [])
+        count = bisect_left(fetched, until, key=offset_of)
+        self._fetched = fetched[count:]
+        return fetched[:count]
 
     def _take(self, batch: list[Message]) -> int:
         """Process the records that belong into the next commit; returns their number."""
@@ -75,7 +85,7 @@ class TableReplay:
         Commit(self._store.events.partition, self._store, self._settings, batch, now_ms).run()
         self._agents += len(batch.agents) + len(batch.records)
         if self._agents >= KEPT_AGENTS and self._ledger.parked is None:
-            self._agents, self._ledger = 0, self._new_ledger()
+            self.reload()
 
     def _new_ledger(self) -> Ledger:
         store, policies = self._store, self._config.checkpoints

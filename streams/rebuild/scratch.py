@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 
 from confluent_kafka import Message
 
@@ -12,11 +13,13 @@ from headwater.backup.newest import NewestRecords, newest_records
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.encryption.local import temporary_cipher
-from headwater.errors import UndecodableRecord
+from headwater.errors import UndecodableRecord, UnsupportedFormat
 from headwater.log.checkpoints import checkpoint_key, decode_checkpoint
 from headwater.log.deadletters import decode_letter
 from headwater.log.deletions import ERASED, decode_deletion, is_deletion_key
+from headwater.log.fold import Head, genesis
 from headwater.log.lists import Rows
+from headwater.log.records import StateChange, parse
 from headwater.log.skips import Skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 
@@ -66,6 +69,8 @@ class ScratchStore:
         self.index, self.snapshots = new_table(), new_table()
         self.checkpoints, self.letters = new_table(), new_table()
         self.skips: dict[int, Skip] = {}
+        self.copied_skips: set[int] = set()
+        """The offsets of the skips that ``checkpoints`` has."""
         self.with_letters: set[bytes] = set()
         """The keys of the replayed events that were dead letters."""
 
@@ -79,6 +84,25 @@ class ScratchStore:
         with suppress(UndecodableRecord):
             return decode_entry(value) if (value := self.index.get(key)) else None
         return None
+
+    def head(self, key: bytes) -> Head:
+        """An agent's head as of the last commit."""
+        entry = self.entry(key)
+        return entry.head if entry else genesis(key.decode(errors="replace"))
+
+    def changes(
+        self, start: int, until: int, keys: Container[bytes | None] | None = None
+    ) -> Iterator[tuple[Message, StateChange]]:
+        """The readable events of a range, up to one that would park the replay."""
+        skipped = frozenset(skip.digest for skip in self.skips.values())
+        for event in chain.from_iterable(self.events.batches(start, until)):
+            try:
+                if keys is None or event.key() in keys:
+                    yield event, parse(event.key(), event.value(), skipped)
+            except UndecodableRecord:
+                continue
+            except UnsupportedFormat:
+                return
 
     def erased_below(self, key: bytes) -> int:
         """The first version that is not erased, of the agent with whose id a key begins."""

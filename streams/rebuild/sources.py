@@ -9,10 +9,10 @@ from confluent_kafka import Message
 
 from headwater.backup.archive import Archive
 from headwater.backup.moment import EventTail, PartitionCut, gaps, load_tail, tail_names
-from headwater.backup.names import START
+from headwater.backup.names import START, Manifest
 from headwater.backup.pin import BackupPin
 from headwater.config import Config
-from headwater.errors import ConfigError, CorruptData, PointNotFound, Unavailable
+from headwater.errors import ConfigError, CorruptData, HeadwaterError, PointNotFound, Unavailable
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Topic
 from headwater.text import without_password
@@ -84,11 +84,31 @@ def backup_of(
                 f"old events were deleted, so the backup is needed, but {cause}. Mount it, or pass "
                 f"its location with --from URL.{last_location(pins)}"
             ) from error
-        is_here = (manifest.prefix, manifest.cluster_id) == (config.prefix, cluster)
-        if not is_here or manifest.created_at not in identities:
+        if not _is_ours(manifest, config, cluster, identities):
             raise ConfigError(
                 f"{without_password(address)} has the backup of other topics ({manifest.prefix}* "
                 f"in cluster {manifest.cluster_id}), which the events of {config.prefix}* do not "
                 "continue: pass the backup of these with --from URL"
             )
         yield archive
+
+
+def _is_ours(manifest: Manifest, config: Config, cluster: str, identities: Collection[int]) -> bool:
+    is_here = (manifest.prefix, manifest.cluster_id) == (config.prefix, cluster)
+    return is_here and manifest.created_at in identities
+
+
+def mark_backups(
+    config: Config, pins: Collection[BackupPin], cluster: str, identities: Collection[int]
+) -> Iterator[str]:
+    """Mark the known backups with any of these identities as outdated. Yields warnings."""
+    pinned = {pin.address for pin in pins}
+    for address in sorted(filter(None, {config.backup, *pinned})):
+        try:
+            with open_tier(address, config, must_exist=True) as tier:
+                if _is_ours((archive := Archive(tier)).manifest(), config, cluster, identities):
+                    archive.mark_outdated()
+        except HeadwaterError as error:
+            cause = str(error).partition("; ")[0]
+            if address in pinned or "" in pinned:  # otherwise it may be the new location
+                yield f"backup {without_password(address)} is not marked as outdated: {cause}"

@@ -24,12 +24,13 @@ from headwater.log.checkpoints import (
     is_state_key,
 )
 from headwater.log.deletions import copy_key, is_deletion_key
+from headwater.log.fold import Agent
 from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.lists import encode_rows
 from headwater.log.lives import LIFE_KEY
 from headwater.log.sealing import is_chunk_key
-from headwater.log.skips import encode_skip
-from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS, decode_entry, version_in
+from headwater.log.skips import Skip, encode_skip
+from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS, IndexEntry, decode_entry, version_in
 from headwater.recovery.chains import SnapshotReader
 from headwater.upgrade.spool import Spool, SpooledLog
 
@@ -47,7 +48,8 @@ _HOLE = 0
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StagedPartition:
     """The new ``snapshots`` and ``index``, and what ``checkpoints`` and dead ``letters`` lack. A
-    record of ``index`` without a key has rows of the lists, and ends a transaction.
+    record of ``index`` without a key has rows of the lists, and ends a transaction. ``skips`` are
+    the ones that ``checkpoints`` lacks.
     """
 
     number: int
@@ -55,13 +57,22 @@ class StagedPartition:
     index: SpooledLog
     checkpoints: SpooledLog
     letters: SpooledLog
+    skips: list[Skip]
     position: bytes
     anchor: Anchor
 
+    def entries(self) -> Iterator[tuple[bytes, bytes]]:
+        """The keys and values of the index."""
+        return ((key, value) for _, _, key, value in self.index if key and value)
+
+    def agent(self, entry: IndexEntry) -> Agent | HeadwaterError:
+        """The agent of an entry, or why its snapshots do not prove it."""
+        return agent_at(SnapshotReader(self.number, self.snapshots.fetch), entry)
+
     def prove(self) -> Iterator[tuple[str, str | None]]:
         """Each existing agent and inbox, with the reason if its snapshots do not prove it."""
-        for _, _, key, value in self.index:
-            if not key or not value or key.startswith(b"!"):
+        for key, value in self.entries():
+            if key.startswith(b"!"):
                 continue
             try:
                 entry = decode_entry(value)
@@ -69,7 +80,7 @@ class StagedPartition:
                 yield key.decode(errors="replace"), str(error)
                 continue
             if entry.head.exists:
-                found = agent_at(SnapshotReader(self.number, self.snapshots.fetch), entry)
+                found = self.agent(entry)
                 yield entry.head.agent_id, str(found) if isinstance(found, HeadwaterError) else None
 
 
@@ -96,7 +107,8 @@ def stage(
             logs[name].append(0, *record)
     anchor = Anchor(*last_event, logs["snapshots"].end)
     position = store.index.get(POSITION_KEY)
-    return StagedPartition(number=number, position=position, anchor=anchor, **logs)
+    skips = [skip for at, skip in store.skips.items() if at not in store.copied_skips]
+    return StagedPartition(number=number, skips=skips, position=position, anchor=anchor, **logs)
 
 
 def _index(
@@ -133,12 +145,14 @@ def _checkpoints(store: ScratchStore, places: Places) -> Iterator[tuple[bytes, b
     """The references to checkpoints' own snapshots, then the new records. Where a reference is
     removed, retention writes the snapshot again.
     """
-    for key, value in store.checkpoints.items():
+    table = store.checkpoints
+    for key, value in table.items():
         if is_state_key(key):
             state = decode_state(value)
             held = store.snapshots.records.get(held_id(state.agent_id, state.version).encode())
             offset = places.find(held.offset) if held else None
             yield key, None if offset is None else encode_state(replace(state, offset=offset))
-    for key, value in store.checkpoints.items(store.checkpoints.added):
-        if is_deletion_key(key) or decode_checkpoint(value).version >= store.erased_below(key):
-            yield key, value
+    for key, new in ((e.key, e.value) for e in table.records.between(table.added, table.end)):
+        is_mark = new is None or is_deletion_key(key)
+        if is_mark or decode_checkpoint(new or b"").version >= store.erased_below(key):
+            yield key, new

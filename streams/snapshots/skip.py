@@ -91,5 +91,6 @@ def skip_records(
             )
         for skip in skips:
             store.put_index(skip.key, encode_skip(skip))
+            store.put_checkpoint(skip.key, encode_skip(skip))  # for a rebuild of the index
 
     take_over_and_write(config, partition, write)

@@ -16,6 +16,7 @@ from tests.simulation.runner import Finished
 from tests.simulation.scenario import (
     ACTIVITIES,
     BACKLOG,
+    DISASTERS,
     FAULTS,
     LIVES,
     PROGRAMS,
@@ -27,12 +28,14 @@ from tests.simulation.scenario import (
     draw_backlog,
     draw_programs,
     draw_silence,
+    with_disaster,
 )
 
 STORY_LINES = 60
-MODES = ("lives", "backlog", "silence", "programs", "functions")
+MODES = ("lives", "backlog", "silence", "programs", "functions", "disasters")
 NAMES = (
     *{**FAULTS, **ACTIVITIES, **LIVES, **SOURCES, **STEADY, **BACKLOG, **SILENCE, **PROGRAMS},
+    *DISASTERS,
     "cancellations",
     "functions",
 )
@@ -58,6 +61,9 @@ def arguments() -> argparse.Namespace:
     mode.add_argument("--silence", action="store_true", help="only runs with lasting losses")
     mode.add_argument("--programs", action="store_true", help="only runs of generated programs")
     mode.add_argument("--functions", action="store_true", help="only runs of generated functions")
+    parser.add_argument(
+        "--disasters", action="store_true", help="rebuild or restore each run of lives or programs"
+    )
     parser.add_argument(
         "--focus",
         metavar="TARGET",
@@ -179,7 +185,8 @@ def main() -> int:
         scenario_of = draw_programs
     if given.functions or "functions" in (given.only or ()):
         scenario_of = partial(draw_programs, form="functions")
-    return search((scenario_of(seed, given.only, without, given.focus) for seed in seeds), given)
+    scenarios = (scenario_of(seed, given.only, without, given.focus) for seed in seeds)
+    return search(map(with_disaster, scenarios) if given.disasters else scenarios, given)
 
 
 if __name__ == "__main__":

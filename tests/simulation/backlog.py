@@ -417,10 +417,10 @@ class BacklogWorld(LivesWorld):
             if proc.alive and proc.name != "judge":
                 self.sim.kill(proc)
         self.busy &= {"producer"}
-        self._prefix = f"{RESTORED}disturbed."
+        self.prefix = f"{RESTORED}disturbed."
         restore(archive, self.config("judge"), plan)
         self.model = Biographies(self.scenario.partitions)
-        self.model.continue_in(f"{self._prefix}events", load_moment(archive).cuts)
+        self.model.continue_in(f"{self.prefix}events", load_moment(archive).cuts)
         self._begun.clear()
         for call in self.cancellations.values():
             call.has_returned = False

@@ -15,7 +15,7 @@ import headwater
 import headwater.node.reclaim
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
-from headwater.errors import AgentNotFound, PointNotFound
+from headwater.errors import AgentExists, AgentNotFound, PointNotFound, RetryableError
 from headwater.fleet.deriving import labels_in
 from headwater.fleet.feed import decoded
 from headwater.fleet.records import HOLDS, Route
@@ -28,6 +28,7 @@ from headwater.tiers import open_tier
 from tests.simulation import callers, family, services
 from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.disasters import Disaster
 from tests.simulation.keys import decrypted
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.listed import mislisted
@@ -61,12 +62,9 @@ class LivesWorld(World):
         self.model = Biographies(scenario.partitions)
         self.busy: set[str] = set()
         """The callers that may be within a call, or are about to be replaced."""
-        self._prefix = "headwater."
+        self._is_recovered = False
         callers.LoopBoss.world = self
         headwater.node.reclaim.ORPHANED_AFTER_S = 5.0  # idle time costs as much as any
-
-    def config(self, name):
-        return super().config(name).with_(prefix=self._prefix)
 
     def restart(self, name):
         """No strategy moves agents here, so a node keeps its name."""
@@ -76,7 +74,7 @@ class LivesWorld(World):
     @contextmanager
     def call(self, what, agent_id, value=None, refusals=()):
         """Tell the model of a call. After an error other than ``refusals``, its outcome is open."""
-        if self._prefix.startswith(RESTORED):  # the model is that of the first cluster
+        if self._is_recovered or self.prefix.startswith(RESTORED):  # the model is that of the first cluster
             yield
             return
         who, call = self.sim.running().proc.name, self.model.begin(what, agent_id, value)
@@ -95,7 +93,7 @@ class LivesWorld(World):
             self.start("client", lambda world, name: callers.Caller(world, name).run())
         if self.scenario.has("pauses"):
             self.sim.process("client-rival", lambda: callers.Rival(self, "client-rival").run())
-        if self.scenario.has("backup"):
+        if self.scenario.has("backup") or self.scenario.has_disaster:
             self.start("backup", services.run_backup)
             moment_s = self.scenario.length_s * (0.2 + 0.8 * self.sim.rnd())
             self.sim.after(moment_s, self._copy_backup)
@@ -120,6 +118,9 @@ class LivesWorld(World):
         self.faults.stop()
         self.closing = True
         self.say("judge", "all faults have ended")
+        if self.scenario.has_disaster:
+            self._judge_disaster()
+            return
         self._await(lambda: (f"{n} does not end" for n in sorted(self.busy)), 0)
         self.model.check()
         with headwater.connect(self.config("judge")) as hw:
@@ -136,6 +137,42 @@ class LivesWorld(World):
             self._judge_restored(copy)
         self.sim.done = True
 
+    def _judge_disaster(self):
+        """It strikes within the callers' acts. Every agent finishes, or was named."""
+        self.model.check()
+        self._check_rights()
+        self._is_recovered, disaster = True, Disaster(self)
+        nodes = {name: job for name, job in self.jobs.items() if name.startswith("node-")}
+        disaster.strike()
+        with headwater.connect(self.config("judge")) as hw:
+            disaster.check_messages(hw)
+            self._start_services(1, nodes=0)
+            for name, job in nodes.items():
+                self._launch(name, job)
+            self._await(partial(self._stalled, hw, disaster))
+            disaster.check_proofs(hw)
+        disaster.rebuild_again()
+        self.sim.done = True
+
+    def _stalled(self, hw, disaster):
+        agents, unfinished = self._look(hw), []
+        for name, found in agents.items():
+            if (start := start_of(found.document)) and outcome_of(found.document) is None:
+                with suppress(AgentNotFound, AgentExists, RetryableError):
+                    self._resume(hw, name, start)
+                unfinished.append(name)
+        excused = disaster.rewound.intersection(unfinished) if False else set()
+        for name in sorted(unfinished, reverse=True):  # a parent waits for its children
+            if not any(f"{each}/".startswith(f"{name}/") for each in excused):
+                yield f"{name} does not finish: {hw.locate(name)}; {agents[name]}"
+        if not disaster.is_partial:
+            yield from (*_impossible(agents), *_incomplete(agents))
+        for name in agents.keys() - disaster.rewound if not disaster.is_uncertain else ():
+            found = agents[name]
+            reports = [*reports_in(found.document), *found.unread.get("children", ())]
+            if len(reports) > len(found.reported):
+                yield f"{name} has a report twice: {reports}"
+
     def _keep_whole_backup(self, copy):
         """After a long wait for a deleted topic, a pass copies everything again."""
         for _ in range(5):
@@ -151,7 +188,7 @@ class LivesWorld(World):
         for proc in self.sim.processes:
             if proc.alive and proc.name != "judge":
                 self.sim.kill(proc)
-        self._prefix = f"{RESTORED}{copy}."
+        self.prefix = f"{RESTORED}{copy}."
         archive = Archive(open_tier(f"memory:{copy}"))
         try:
             plan = plan_restore(archive)
@@ -203,7 +240,7 @@ class LivesWorld(World):
 
     def _unsettled(self, hw, *, is_exact):
         """Unless the cluster ``is_exact``, it may lack any of the acts in the model."""
-        if not self._prefix.startswith(RESTORED):
+        if not self.prefix.startswith(RESTORED):
             yield from self.model.leftovers(is_disturbed=self.faults.count or self.scenario.delays)
         agents = self._look(hw)
         self.model.read()
@@ -229,7 +266,7 @@ class LivesWorld(World):
     def _routes(self):
         """Routes and labels by agent: as readers resolve them, and as compaction leaves them."""
         table, last = RouteTable(), {}
-        for log in brokers.cluster.topics.get(f"{self._prefix}routes", ()):
+        for log in brokers.cluster.topics.get(f"{self.prefix}routes", ()):
             messages, _ = log.read(log.start, log.high, committed=True, max_bytes=1 << 40)
             for message in decrypted(messages):
                 last[key := message.key().decode()] = decoded(Route, message)

@@ -48,6 +48,7 @@ from tests.programs.functions.drawing import OUTAGE
 from tests.programs.judging import CLEAN_UP, KEEP_DAYS, Judge
 from tests.programs.language import IDEMPOTENT, QUERY
 from tests.simulation import family, fleet, kernel, services
+from tests.simulation.disasters import OLD, Disaster
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.world import World
 
@@ -63,6 +64,7 @@ class ProgramWorld(World):
     def __init__(self, scenario):
         super().__init__(scenario)
         self.kinds, self.is_calm = {}, False
+        self.disaster, self._disaster_s = None, kernel.FOREVER_S
         self._stops: dict[kernel.Process, threading.Event] = {}
         headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
         headwater.node.agent_slot._FIRST_BACK_OFF_S = 0.15
@@ -73,10 +75,17 @@ class ProgramWorld(World):
         return super().config(name).with_(effects_keep=keep, max_inbox_messages=1000)
 
     def _populate(self):
+        self._start_services()
+        if self.scenario.has_disaster:
+            self.start("backup", services.run_backup)
+            self._disaster_s = self.sim.now + (after_s := self.sim.rng.uniform(3, 9))
+            self.sim.after(after_s * self.sim.rng.uniform(0.4, 1), services.keep_backup, OLD)
+        self.sim.process("judge", self._judge)
+
+    def _start_services(self):
         self.start("compactor", services.run_compactor)
         self.start("detector", fleet.run_detector)
         self.start("strategies", fleet.run_strategies)
-        self.sim.process("judge", self._judge)
 
     def start_nodes(self, kinds):
         self.kinds = {each.__name__: each for each in kinds}
@@ -140,10 +149,55 @@ class ProgramWorld(World):
         self.sim.after(self.scenario.length_s, self.end_faults)
         if self.scenario.has("deploys"):
             self.sim.process("deployer", self._deploy)
-        judge.run()
-        judge.stage.check_desk()
-        self._check_rights()
+        try:
+            judge.run()
+            judge.stage.check_desk()
+            self.strike_if_due(kernel.FOREVER_S - 1)
+        except AccountsLost:
+            self._finish_unnamed()
+        if self.disaster is None:
+            self._check_rights()
+        else:
+            self.disaster.check_proofs(judge.hw.client)
+            judge.hw.client.close()
+            self.disaster.rebuild_again()
         self.sim.done = True
+
+    def strike_if_due(self, now_s):
+        """After a whole rebuild or restore, the accounts must stay exact."""
+        if self.disaster is not None or now_s < self._disaster_s:
+            return
+        self.end_faults()
+        self._check_rights()
+        stage, self.disaster = self.judge.stage, Disaster(self)
+        stage.hw.client.close()
+        self.disaster.strike()
+        stage.reconnect()
+        self.disaster.check_messages(stage.hw.client)
+        self._start_services()
+        self.start_nodes(self.kinds.values())
+        if self.disaster.is_partial:
+            raise AccountsLost
+
+    def _finish_unnamed(self):
+        """The operator cancels the agents that lack changes. All others have to finish."""
+        judge, hw, disaster = self.judge, self.judge.hw, self.disaster
+        judge._check = judge.calls.clear
+        accounts, existing = judge.bank.accounts, set(hw.agents())
+        for name in sorted(accounts.keys() & existing):
+            if name in disaster.rewound or disaster.is_uncertain or not hw.locate(name):
+                with suppress(HeadwaterError):  # nodes never ran what is left of it
+                    hw.cancel(name, clean_up=False)
+                existing.remove(name)
+        if judge.stage.has_desk:
+            hw.start(DESK, kind=Desk)
+        statuses = judge._statuses
+        judge._statuses = lambda: {n: s for n, s in statuses().items() if n in existing}
+        judge._finish()
+
+
+class AccountsLost(Exception):
+    """Ends a case's script after a partial rebuild or restore."""
 
 
 class PersistentClient:
@@ -155,10 +209,13 @@ class PersistentClient:
 
     def __init__(self, world):
         self._world = world
-        self.client = self.persist(headwater.Client, world.config("judge"))
-        self.agent = self.client.agent  # only its user can repeat a block
+        self.connect()
         self.first_versions: dict[str, int] = {}
         """Of copies. Earlier versions belong to failed attempts."""
+
+    def connect(self):
+        self.client = self.persist(headwater.Client, self._world.config("judge"))
+        self.agent = self.client.agent  # only its user can repeat a block
 
     def __getattr__(self, name):
         return partial(self.persist, getattr(self.client, name))
@@ -226,7 +283,7 @@ class NodeStage:
 
     def __init__(self, world, case):
         self.world, self.sim = world, world.sim
-        self._has_desk = "Consult(" in repr(case)
+        self.has_desk = "Consult(" in repr(case)
         has_outage = any(each.times >= OUTAGE for each in case.errors)
         self._patience_s = PATIENCE_S + back_off_s(OUTAGE) * has_outage
         self._kills, self._calls = case.kills, count()
@@ -245,9 +302,13 @@ class NodeStage:
         self.world.start_nodes([*map(self._observed, kinds), Desk])
         self.hw = PersistentClient(self.world)
         self._feed = None
-        if self._has_desk:
+        if self.has_desk:
             self.hw.start(DESK, kind=Desk)
         self.sim.sleep(1.5)  # faults begin after a second or more
+
+    def reconnect(self):
+        self.hw.connect()
+        self._feed, self.active_s = None, self.sim.now
 
     def now_s(self):
         return kernel.wall()
@@ -257,6 +318,7 @@ class NodeStage:
 
     def let_run(self):
         """Longer while nothing happens, so that the judge's rounds outlast a recovery."""
+        self.world.strike_if_due(self.sim.now)
         if (idle_s := self.sim.now - self.active_s) > self._patience_s:
             raise BrokenPromise(f"nothing has happened for {idle_s:.0f} s")
         longest_s = 1.0 if self._patience_s == PATIENCE_S else 10.0
@@ -336,7 +398,8 @@ class NodeStage:
             yield
         except Exception as error:
             self.say(f"a step of {name} raises {error!r:.160}")
-            if not self._expects(name, error):
+            is_rewound = self.world.disaster and self.world.disaster.is_partial
+            if not (is_rewound or self._expects(name, error)):
                 self.sim.fail(self.sim.running(), error)
             raise
 

@@ -92,6 +92,7 @@ CANCELLATIONS_SHARE = 0.15
 """Of the runs of lives. These have the activity "cancellations" in place of the others."""
 EXPIRIES_SHARE = 0.1
 """Of the runs of lives."""
+_OTHER_LIVES = frozenset({"cancellations", "reopening", "expiries"})
 SOURCES: Mapping[str, float] = {"sources": 0.07}
 """A run of sources, and its share of the seeds that are no run of lives."""
 STEADY: Mapping[str, float] = {"steady": 0.03}
@@ -124,6 +125,10 @@ PROGRAMS: Mapping[str, float] = {
     "deploys": 0.4,  # a fault: nodes drain, and start again
 }
 """What a run of a program has besides the usual faults. No seed is one unless it is asked for."""
+DISASTERS = ("rebuilds", "restored", "losses")
+"""The tables are lost, or else the cluster; with "losses", also events or parts of the backup."""
+DISASTERS_SHARE = 0.3
+"""Of the plain runs of lives, and of the runs of programs."""
 
 _LATER = (
     "splits",
@@ -174,9 +179,27 @@ class Scenario:
         return name in self.active
 
     @property
+    def has_disaster(self) -> bool:
+        """Whether the installation is rebuilt or restored while agents work."""
+        return self.has("rebuilds") or self.has("restored")
+
+    @property
     def delays(self) -> bool:
         """Whether threads or requests take so long that a healthy process can lose its lease."""
         return not self.active.isdisjoint({"stalls", "slow", "lost"})
+
+
+def draw_disaster(seed: int, share: float = DISASTERS_SHARE) -> set[str]:
+    """Some of `DISASTERS`, for that share of the seeds."""
+    rng = random.Random(f"disasters {seed}")
+    has_one, how = rng.random() < share, rng.choice(["rebuilds"] * 3 + ["restored"])
+    return {how, *["losses"] * (rng.random() < 0.7)} if has_one else set()
+
+
+def with_disaster(scenario: Scenario) -> Scenario:
+    """A run of lives or of a program that has one in any case."""
+    plain = scenario.active - _OTHER_LIVES
+    return replace(scenario, active=plain | draw_disaster(scenario.seed, 1.0))
 
 
 def draw_backlog(
@@ -226,6 +249,7 @@ def draw_programs(
     rng = random.Random(f"programs {seed}")
     drawn = {name for name, share in {**FAULTS, **PROGRAMS}.items() if rng.random() < share}
     drawn -= {"tiers", "rules", "signals", "cancels", "archives", "clocks"}
+    drawn |= draw_disaster(seed)
     return replace(
         draw(seed, {*(drawn if only is None else only), "programs", "nodes", form}, without, focus),
         length_s=rng.choice([5.0, 9.0, 15.0]),
@@ -263,6 +287,8 @@ def draw(
             drawn -= {"routes", "backup", "cancellations"}
         if random.Random(f"expiries {seed}").random() < EXPIRIES_SHARE:
             drawn = drawn & (FAULTS.keys() - {"clocks"}) | {"lives", "expiries"}
+        if drawn.isdisjoint(_OTHER_LIVES):
+            drawn |= draw_disaster(seed)
     elif random.Random(f"sources {seed}").random() < SOURCES["sources"]:
         drawn &= FAULTS.keys() - {"splits", "tiers", "rules", "signals", "cancels"} | {"sleep"}
         drawn.add("sources")

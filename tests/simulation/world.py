@@ -97,6 +97,7 @@ class World:
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
+        self.prefix = "headwater."
         random.seed(scenario.seed)
         self.sim = kernel.start(
             kernel.Simulation(
@@ -166,6 +167,7 @@ class World:
         own = self.scenario.has("leases")
         return Config(
             bootstrap_servers="simulated:9092",
+            prefix=self.prefix,
             partitions=self.scenario.partitions,
             node_id=name,
             profile=self.scenario.profile,
@@ -240,7 +242,8 @@ class World:
 
     def restart(self, name: str) -> None:
         """Start a process in place of one that died: under its name, or as another one."""
-        job = self.jobs.pop(name)
+        if (job := self.jobs.pop(name, None)) is None:
+            return  # a disaster has ended all
         if name != family.NODE and self.sim.rnd() < 0.5:
             self.start(name.rpartition("-")[0], job)
         else:

@@ -19,6 +19,7 @@ from headwater.backup.format import (
 )
 from headwater.backup.names import (
     MANIFEST_KEY,
+    ROOT,
     START,
     Manifest,
     Offsets,
@@ -37,6 +38,8 @@ from headwater.errors import CorruptData, KeyNotFound, PointNotFound, Unavailabl
 from headwater.log.snapshots import POSITION_KEY
 from headwater.tiers import Tier
 from headwater.wire import codec
+
+_OUTDATED = f"{ROOT}/outdated/"
 
 
 class Archive:
@@ -62,6 +65,18 @@ class Archive:
         except PointNotFound:
             self.tier.save(MANIFEST_KEY, encode_manifest(manifest))
             return manifest
+
+    def mark_outdated(self) -> None:
+        """Note that a rebuild has replaced the tables, so that the backup gets no more changes."""
+        self.tier.save(self._outdated_key(), b"rebuild")
+
+    def is_outdated(self) -> bool:
+        """Whether it has that mark."""
+        key = self._outdated_key()
+        return any(entry.key == key for entry in self.tier.list(_OUTDATED))
+
+    def _outdated_key(self) -> str:
+        return f"{_OUTDATED}{self.manifest().created_at}"
 
     def all(self, partition: int) -> list[SegmentName]:
         """Every segment of a partition, superseded ones included."""

@@ -42,6 +42,10 @@ class NewestRecords:
         """The records from offset ``start`` to before ``end``, in order."""
         return self._select("at >= ? AND at < ? ORDER BY at", start, end)
 
+    def of_agent(self, key: bytes) -> Iterator[Kept]:
+        """The records whose keys begin with an agent's id and a null byte."""
+        return self._select("key >= ? AND key < ?", key + b"\0", key + b"\1")
+
     def __iter__(self) -> Iterator[Kept]:
         return self.between(0, _NO_END)
 

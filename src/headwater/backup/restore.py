@@ -29,7 +29,8 @@ from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item
 from headwater.backup.hosted import HostedRoute, load_hosted
 from headwater.backup.live import Live, values
 from headwater.backup.lives import complete_lives, has_fleet, routes_of, write_routes
-from headwater.backup.losses import Losses, LossSurvey
+from headwater.backup.losses import Losses
+from headwater.backup.partial import mend_backup
 from headwater.backup.relocate import Lost, Relocation, pointed_to
 from headwater.backup.view import BackupView
 from headwater.clock import wall_ms
@@ -42,7 +43,7 @@ from headwater.kafka.layout import check_format
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topics import ALL, connect_topics
+from headwater.kafka.topics import ALL, connect_topics, takes_old_timestamps
 from headwater.kafka.writer import open_writer
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, is_state_key
@@ -137,9 +138,7 @@ def plan_restore(
         plan.partitions.append(part)
     if partial:
         advance("looking for what is lost")
-        survey = LossSurvey(view, plan.partitions, hosted)
-        plan.losses = survey.losses()
-        survey.mend()
+        plan.losses = mend_backup(view, plan.partitions, hosted)
         plan.partitions = [view.again(part) for part in plan.partitions]
     _plan_lives(plan, hosted, advance)
     return plan
@@ -245,6 +244,8 @@ class _Writing:
         self._relocations: list[Relocation] = []
         self._lines: dict[int, list[Line]] = {}
         self._positions: dict[int, bytes] = {}
+        is_dated = all(takes_old_timestamps(target.config, name) for name in TOPICS)
+        self._newest_ms = wall_ms() if is_dated else 0
 
     def run(self) -> None:
         """Write all records. ``records`` and ``lost`` then have the result."""
@@ -305,7 +306,7 @@ class _Writing:
                     yield part.partition, [(item, v) for item, v in found if v is not None]
 
     def _put(self, line: Line, item: Item, value: bytes) -> None:
-        self._target.put(line, item.key, value, item.timestamp)
+        self._target.put(line, item.key, value, min(item.timestamp, self._newest_ms) or None)
         self.records += 1
 
     def _snapshot(self, line: Line, item: Item, value: bytes) -> None:

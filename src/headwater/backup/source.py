@@ -20,7 +20,8 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
-from headwater.kafka.layout import topics_created_at
+from headwater.kafka.binding import identities_in
+from headwater.kafka.layout import read_layout, topics_created_at
 from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import partition_of
 from headwater.log.sealing import decode_snapshot, is_chunk_key
@@ -101,7 +102,9 @@ class BackupSource:
             raise min(damage, key=is_answer)
 
     def _check_whole(self, created_at: int, reached: int, pin: BackupPin) -> None:
-        if created_at != topics_created_at(self._readers):
+        # A rebuild resets the pin. Until a new backup has begun, the former one is all there is.
+        is_former = not pin.snapshots and created_at in identities_in(read_layout(self._config))
+        if not is_former and created_at != topics_created_at(self._readers):
             raise ConfigError("this is the backup of other topics; check HEADWATER_BACKUP")
         if reached < pin.snapshots:
             raise Unavailable(

@@ -17,6 +17,7 @@ from headwater.cli.connection import (
     silence_client_logs,
 )
 from headwater.cli.errors import Exit
+from headwater.cli.losses import print_losses
 from headwater.cli.options import (
     dry_run_option,
     json_option,
@@ -41,7 +42,6 @@ from headwater.errors import ConfigError, CorruptData, HeadwaterError, Unavailab
 
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
-    from headwater.backup.losses import Losses
     from headwater.backup.prove import Proved
     from headwater.config import Config
 
@@ -50,17 +50,12 @@ _VERIFY_CACHE_BYTES = 128 << 20
 _RESTORE_CACHE_BYTES = 256 << 20
 _FORMER = (
     "this backup is from before `headwater rebuild`, and gets no further changes. Keep it until a "
-    "backup at a new location has been verified"
+    "backup at a new location has passed `headwater backup verify --compare`"
 )
+_UNCOMPARED = "it may be outdated; pass --compare to fail unless the cluster confirms it"
+_LOST = "the backup does not have all of its snapshots; it is restored as deleted"
 _MAX_LISTED = 10
 _EMPTY = "the backup is EMPTY: it has no agents; run `headwater backup once`"
-_LOSSES = {
-    "lost": "the backup does not have all of its snapshots; it is restored as deleted",
-    "outdated": "its newest changes; it is restored at an earlier version",
-    "lost_inboxes": "messages in its inbox",
-    "lost_labels": "its last labels and status, so it runs even if it was stopped",
-    "lost_history": "earlier versions or checkpoints",
-}
 
 _to_option = service_option(services.BACKUP_TO, "url")
 
@@ -245,6 +240,8 @@ def verify(url: str | None, compare: bool, as_json: bool) -> Exit:
     if compare and (obstacle or view.warnings):
         say("FAILED: --compare needs a comparison with the cluster, and a backup without warnings")
         return Exit.TIMEOUT if isinstance(obstacle, Unavailable) else Exit.FAILED
+    if obstacle:
+        say(_UNCOMPARED)
     return Exit.OK
 
 
@@ -255,6 +252,8 @@ def _cluster_versions(
     from headwater.backup.discover import precedes_rebuild
     from headwater.kafka.clients import is_absent
 
+    if archive.is_outdated():
+        return {}, ConfigError(_FORMER)
     if config.bootstrap_servers == NO_SERVER:
         return {}, ConfigError("no Kafka is configured")
     brief = min(config.read_timeout, _PROBE_TIMEOUT)
@@ -370,8 +369,10 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         result: dict[str, Any] = record_json(found)
         for each in found.damaged:
             say(f"damaged: {each}")
-        _print_losses(found)
-        for each in found.warnings:
+        print_losses(found, lost=_LOST)
+        for number in found.uncertain:
+            say(f"partition {number} may have lost more: a damaged part has unknown contents")
+        for each in (*found.warnings, *[_FORMER] * archive.is_outdated()):
             say(f"warning: {each}")
         what = (
             f"write {counted(found.agents, 'agent')} ({size(found.size_bytes)}, "
@@ -384,7 +385,7 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
             done = restore(archive, config, plan, partial=partial, advance=advance)
             result = record_json(done)
             for lost in done.lost[len(found.lost) :]:
-                say(f"lost: agent {lost}: {_LOSSES['lost']}")
+                say(f"lost: agent {lost}: {_LOST}")
             say(f"{counted(done.records, 'record')} written in {done.seconds:.1f} s")
     if as_json:
         emit_json({"dry_run": dry_run, **result})
@@ -393,13 +394,3 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         if found.hosted:
             say(f"then start nodes, under any names, for {counted(found.hosted, 'agent')}")
     return Exit.FAILED if result.get("lost") or found.damaged else Exit.OK
-
-
-def _print_losses(found: Losses) -> None:
-    for field, text in _LOSSES.items():
-        for name in getattr(found, field):
-            say(f"lost: agent {name}: {text}")
-    for name, children in found.lost_children.items():
-        say(f"lost: agent {name}: its children {', '.join(children)}; awaited ones report an error")
-    for partition in found.uncertain:
-        say(f"partition {partition} may have lost more: the contents of a damaged part are unknown")

@@ -7,6 +7,7 @@ import click
 from headwater.cli import apps
 from headwater.cli.connection import load_config, record_in_audit, silence_client_logs
 from headwater.cli.errors import Exit
+from headwater.cli.losses import print_losses
 from headwater.cli.options import dry_run_option, json_option, reason_option, yes_option
 from headwater.cli.output import confirm, counted, emit_json, progress, record_json, say
 
@@ -63,6 +64,7 @@ def rebuild(
         record_in_audit(config, "tables.rebuilt", "fleet", f"rebuilt {tables}: {summary}", reason)
         say(f"{tables} are rebuilt")
         say("next: start the services and nodes. If you have set a backup location, set a new one")
+        say("keep the former backup until `headwater backup verify --compare` passes the new one")
         if done.unprovable:
             say("then, for each unprovable agent: `headwater repair AGENT --dry-run`")
     else:
@@ -78,8 +80,13 @@ def _report(done: apps.rebuild.RebuiltTables) -> str:
         say(f"warning: {each}")
     for each in done.gaps:
         say(f"missing: {each}")
+    if done.gaps:
+        say("missing: any agent, message, label or cancellation that only those events had")
     for name in done.uncertain:
         say(f"uncertain: agent {name}: it may have changed in the missing events")
+    for name in done.uncertain_inboxes:
+        say(f"uncertain: agent {name}: it may have been sent messages in the missing events")
+    print_losses(done.losses, lost="its state; it counts as deleted")
     for name, problem in done.unprovable.items():
         say(f"unprovable: agent {name}: {problem}")
     source = "the backup and " * bool(done.from_backup) + counted(done.events, "event")

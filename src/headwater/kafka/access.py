@@ -288,19 +288,25 @@ def _held(
     config: Config, role: Role, rights: Sequence[AccessRight]
 ) -> dict[str, dict[str, frozenset[str]]]:
     """The allowed operations on each resource, by kind and name."""
-    client, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
     named = [name for r in rights if r.resource == TOPIC and not r.prefixed for name in r.names]
-    topics = TopicCollection(list(dict.fromkeys([*_names(config, (*ALL, *FLEET)), *named])))
+    held = {TOPIC: topic_operations(config, [*_names(config, (*ALL, *FLEET)), *named])}
     with mapped("asking for access rights"):
-        asked = client.describe_topics(
-            topics, include_authorized_operations=True, request_timeout=timeout_s
-        )
-        held = {TOPIC: _operations({name: each.result for name, each in asked.items()})}
         held[GROUP] = _group_operations(config, role.group_id(config)) if role.group else {}
     # Kafka has no other way to ask. No writer uses these ids, so none is fenced.
     ids = [f"{name}-doctor" for r in rights if r.resource == TRANSACTIONAL_ID for name in r.names]
     held[TRANSACTIONAL_ID] = {name: _transactional(config, name) for name in ids}
     return held
+
+
+def topic_operations(config: Config, names: Sequence[str]) -> dict[str, frozenset[str]]:
+    """What this login may do with each of these topics that exists."""
+    client, timeout_s = clients.admin(config), config.read_timeout.total_seconds()
+    topics = TopicCollection(list(dict.fromkeys(names)))
+    with mapped("asking for access rights"):
+        asked = client.describe_topics(
+            topics, include_authorized_operations=True, request_timeout=timeout_s
+        )
+        return _operations({name: each.result for name, each in asked.items()})
 
 
 _DENIED = (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.GROUP_AUTHORIZATION_FAILED)

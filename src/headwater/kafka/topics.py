@@ -22,6 +22,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, RetryableError, TopicMismatch, TopicsReplaced, Unavailable
 from headwater.kafka import binding, clients
@@ -93,7 +94,6 @@ __all__ = [
     "TopicProblem",
     "TopicSpec",
     "accept_topics",
-    "check_creatable",
     "check_not_deleted",
     "check_topics",
     "connect_fleet",
@@ -101,13 +101,17 @@ __all__ = [
     "correct_settings",
     "create",
     "create_missing",
+    "described_settings",
     "find_problems",
+    "is_own",
     "key_topics",
     "new_topics",
     "partition_counts",
     "present_binding",
+    "refusal_of",
     "replicas",
     "settings_of",
+    "takes_old_timestamps",
 ]
 
 log = logging.getLogger("headwater.topics")
@@ -121,6 +125,7 @@ _LAGGING_S = 1.0
 # The client declares the member, and returns its number.
 _OWN = (ConfigSource.DYNAMIC_TOPIC_CONFIG, ConfigSource.DYNAMIC_TOPIC_CONFIG.value)
 _REFUSALS = (KafkaError.POLICY_VIOLATION, KafkaError.INVALID_CONFIG, KafkaError.INVALID_REQUEST)
+_TIMESTAMP_LIMITS = ("message.timestamp.before.max.ms", "message.timestamp.difference.max.ms")
 _LARGEST_BATCH = "1000012"
 """A producer's 1,000,000 bytes and the log's header."""
 
@@ -250,11 +255,33 @@ def create(config: Config, specs: list[TopicSpec]) -> None:
         _create(clients.admin(config), config, specs)
 
 
-def check_creatable(config: Config, names: Iterable[str]) -> None:
-    """Raise :class:`ConfigError` without the right to create these topics. They may exist."""
+def refusal_of(config: Config, topic: NewTopic) -> str | None:
+    """Why the brokers would refuse a topic's settings. Creates nothing, and raises other errors.
+    For a topic that exists, they check only the right to create it.
+    """
     admin = clients.admin(config)
-    if trials := [NewTopic(config.topic(name), 1, 1) for name in names]:
-        _insist(admin, config, lambda: _request_topics(admin, trials, trial=True))
+    refusals = _insist(admin, config, lambda: _request_topics(admin, [topic], trial=True))
+    return refusals.get(topic.topic)
+
+
+def described_settings(config: Config, name: str) -> dict[str, ConfigEntry]:
+    """All settings of a topic, also the ones that it inherits from the brokers."""
+    return _describe(clients.admin(config), config, [config.topic(name)])[0]
+
+
+def is_own(setting: ConfigEntry) -> bool:
+    """Whether a topic has a setting of its own, and does not inherit it."""
+    return setting.source in _OWN
+
+
+def takes_old_timestamps(config: Config, name: str) -> bool:
+    """Whether a topic is known to accept records of any age."""
+    try:
+        found = described_settings(config, name)
+    except TopicMismatch:  # this broker does not know the new topic yet
+        return False
+    limits = [int(found[key].value or 0) for key in _TIMESTAMP_LIMITS if key in found]
+    return min(limits, default=0) > wall_ms()
 
 
 def create_missing(
@@ -543,19 +570,23 @@ def _problems(
             problems.append(
                 TopicProblem(topic=name, setting=None, found=str(found), needed=str(needed))
             )
-    resources = [ConfigResource(ResourceType.TOPIC, config.topic(spec.name)) for spec in specs]
+    names = [config.topic(spec.name) for spec in specs]
+    for spec, name, settings in zip(specs, names, _describe(admin, config, names), strict=True):
+        placed = cluster.topics[name].partitions.values()
+        replication = min((len(each.replicas) for each in placed), default=1)
+        problems += _wrong_settings(name, settings_of(config, spec, replication), settings)
+    return problems
+
+
+def _describe(admin: AdminClient, config: Config, names: list[str]) -> list[dict[str, ConfigEntry]]:
+    resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
 
     def describe() -> list[dict[str, ConfigEntry]]:
         described = admin.describe_configs(resources, request_timeout=_ASK_S)
         with mapped("reading the topics' settings"):
             return [described[resource].result() for resource in resources]
 
-    described = _insist(admin, config, describe)
-    for spec, resource, settings in zip(specs, resources, described, strict=True):
-        placed = cluster.topics[resource.name].partitions.values()
-        replication = min((len(each.replicas) for each in placed), default=1)
-        problems += _wrong_settings(resource.name, settings_of(config, spec, replication), settings)
-    return problems
+    return _insist(admin, config, describe)
 
 
 def _wrong_settings(
@@ -564,7 +595,7 @@ def _wrong_settings(
     for setting in wanted:
         entry = described.get(setting.key)
         found = None if entry is None else entry.value
-        own = entry is not None and entry.source in _OWN
+        own = entry is not None and is_own(entry)
         if not setting.accepts(found, inherited=not own):
             yield TopicProblem(
                 topic=topic,

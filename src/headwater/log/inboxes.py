@@ -189,6 +189,11 @@ def id_of_key(inbox: Document, key: str) -> int | None:
     return next((each[0] for each in inbox["messages"] if each[3] == key), None)
 
 
+def key_entries(keys: Iterable[str], message_id: int, sent_at: int) -> dict[str, list[int]]:
+    """The entries of ``data`` by which an inbox takes these keys as sent."""
+    return {_digest(key): [message_id, sent_at] for key in keys}
+
+
 def predates(inbox: Agent, version: int) -> bool:
     """Whether an inbox exists, and was created before this version of its agent."""
     return inbox.head.exists and bool(inbox.document["step"] < version)

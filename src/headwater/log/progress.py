@@ -35,6 +35,13 @@ def progress_id(kind: str, topic: str, partition: int) -> str:
     return prefixed_id(f"{PROGRESS_PREFIX}{partition}:", f"{topic}:{kind}")
 
 
+def describe_source(state_id: str) -> str:
+    """The topic, partition and kind in a :func:`progress_id`."""
+    partition, _, rest = state_id.removeprefix(PROGRESS_PREFIX).partition(":")
+    topic, _, kind = rest.partition(":")
+    return f"{topic}[{partition}] for {kind}"
+
+
 class RecordMark(NamedTuple):
     """The fingerprint of a record, and the range of the timestamps after the previous mark. If
     those records were passed over unread, `earliest_ms` is null and `latest_ms` is when.

@@ -9,8 +9,9 @@ from itertools import chain
 
 import msgspec
 from confluent_kafka import KafkaError
-from confluent_kafka.admin import ConfigResource, ConfigSource, NewTopic, ResourceType
+from confluent_kafka.admin import NewTopic
 
+from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import Conflict, RetryableError, TopicMismatch, Unavailable
@@ -19,7 +20,12 @@ from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topics import partition_counts
+from headwater.kafka.topics import (
+    described_settings,
+    is_own,
+    partition_counts,
+    takes_old_timestamps,
+)
 from headwater.kafka.writer import Writer, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES
 from headwater.threads import wait_until
@@ -61,15 +67,12 @@ class TopicSet:
     def shape(self, name: str) -> TopicShape:
         """A topic as it is now, with the settings that it does not inherit from the brokers."""
         admin, topic = self._admin.client, self.config.topic(name)
-        resource = ConfigResource(ResourceType.TOPIC, topic)
         with mapped(f"describing topic {topic}"):
             found = admin.list_topics(topic, timeout=self._timeout_s).topics[topic]
-            asked = admin.describe_configs([resource], request_timeout=self._timeout_s)
-            entries = asked[resource].result().values()
-        own = [e for e in entries if ConfigSource(e.source) is ConfigSource.DYNAMIC_TOPIC_CONFIG]
+        own = filter(is_own, described_settings(self.config, name).values())
         return TopicShape(
             replication=min(len(each.replicas) for each in found.partitions.values()),
-            settings={entry.name: entry.value for entry in own},
+            settings={entry.name: entry.value or "" for entry in own},
             ranges=self.ranges(name, len(found.partitions)),
         )
 
@@ -105,7 +108,13 @@ class TopicSet:
 
     def recreate(self, shapes: Shapes) -> None:
         """Replace topics by empty ones."""
-        self._until(lambda: self._recreated(shapes))
+        self.delete(shapes)
+        crash_point("upgrade.deleted")
+        self.create(shapes)
+
+    def create(self, shapes: Shapes) -> None:
+        """Create topics that do not exist."""
+        self._until(lambda: self._created(shapes))
         self.await_empty({name: len(shape.ranges) for name, shape in shapes.items()})
 
     def await_empty(self, partitions: Mapping[str, int]) -> None:
@@ -113,16 +122,16 @@ class TopicSet:
         self._admin.close()  # that client remembers the deleted topics and their leaders
         self._until(lambda: self._are_empty(partitions))
 
-    def _recreated(self, shapes: Shapes) -> bool:
-        self.delete(shapes)
-        crash_point("upgrade.deleted")
+    def _created(self, shapes: Shapes) -> bool:
         wanted = [
             NewTopic(self.config.topic(name), len(s.ranges), s.replication, config=s.settings)
             for name, s in shapes.items()
         ]
         answers = self._admin.client.create_topics(wanted, request_timeout=self._timeout_s)
         # A process that starts now creates missing topics before it finds the upgrade.
-        return _succeeded(answers, "creating", KafkaError.TOPIC_ALREADY_EXISTS)
+        if not (is_new := _succeeded(answers, "creating", KafkaError.TOPIC_ALREADY_EXISTS)):
+            self.delete(shapes)
+        return is_new
 
     def _are_empty(self, partitions: Mapping[str, int]) -> bool:
         with suppress(RetryableError, TopicMismatch):  # a broker does not know the topic yet
@@ -152,7 +161,9 @@ class TopicSet:
             raise Conflict(f"another process wrote to {topic}: stop it, and run the command again")
 
     def append(self, name: str, records: Iterable[tuple[int, LogRecord]]) -> None:
-        """Write each record at the end of its partition. A timestamp of 0 means now."""
+        """Write each record at the end of its partition. A timestamp of 0 means now, and so does
+        any that the topic might refuse.
+        """
         rest = iter(records)
         if (first := next(rest, None)) is None:
             return
@@ -162,17 +173,19 @@ class TopicSet:
         with closing(writer):
             with mapped(f"asking for the leaders of {topic}"):  # unasked, that can take a second
                 writer.producer.list_topics(topic, timeout=timeout_s)
-            self._write(writer, topic, chain([first], rest))
+            self._write(writer, name, chain([first], rest))
 
-    def _write(self, writer: Writer, topic: str, records: Iterable[tuple[int, LogRecord]]) -> None:
+    def _write(self, writer: Writer, name: str, records: Iterable[tuple[int, LogRecord]]) -> None:
         """In portions, so that a slow broker neither fills the memory nor lets records expire."""
-        left_bytes = 0
+        topic, left_bytes = self.config.topic(name), 0
+        newest_ms = wall_ms() if takes_old_timestamps(self.config, name) else 0
         for partition, record in records:
             if left_bytes <= 0:
                 writer.settle()
                 left_bytes = _PORTION_BYTES
             self._guard()
-            writer.put(topic, partition, record.key, record.value, timestamp_ms=record.timestamp)
+            at_ms = min(record.timestamp, newest_ms)
+            writer.put(topic, partition, record.key, record.value, timestamp_ms=at_ms)
             left_bytes -= len(record.value or b"") + _RECORD_BYTES
         writer.settle()
 

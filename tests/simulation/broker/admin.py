@@ -62,11 +62,13 @@ class AdminClient(Client):
     # Topics.
 
     def create_topics(
-        self, topics: Iterable[Any], request_timeout: float = _TIMEOUT_S, **_: Any
+        self, topics: Iterable[Any], request_timeout: float = _TIMEOUT_S, **options: Any
     ) -> dict[str, Future[Any]]:
         def create(new: Any) -> KafkaError | None:
             if new.topic in self.cluster.topics:
                 return KafkaError(KafkaError.TOPIC_ALREADY_EXISTS)
+            if options.get("validate_only"):
+                return None
             settings = {str(k): str(v) for k, v in (new.config or {}).items()}
             self.cluster.create(new.topic, new.num_partitions, settings, new.replication_factor)
             return None
@@ -95,7 +97,7 @@ class AdminClient(Client):
         def describe(name: str) -> Any:
             if name not in self.cluster.topics:
                 raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
-            return SimpleNamespace(topic_id=self.cluster.topic_ids[name])
+            return SimpleNamespace(topic_id=self.cluster.topic_ids[name], authorized_operations=[])
 
         return {name: self._future(partial(describe, name)) for name in topics.topic_names}
 

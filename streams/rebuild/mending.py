@@ -1,0 +1,164 @@
+"""Surveys the losses of a derivation, as a partial restore does, and plans the events to append."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from headwater.backup.archive import Archive
+from headwater.backup.losses import Losses, LossSurvey, Remnants
+from headwater.backup.mends import Mend
+from headwater.backup.partial import remnants_in
+from headwater.backup.view import BackupView
+from headwater.errors import UndecodableRecord
+from headwater.fleet.deriving import status_note
+from headwater.fleet.records import Route, RouteStatus
+from headwater.log.chain import partition_of
+from headwater.log.fold import Agent, genesis
+from headwater.log.inboxes import is_inbox
+from headwater.log.lives import LIFE_KEY, NO_LIFE, life_in
+from headwater.log.progress import PROGRESS_PREFIX, SourceProgress
+from headwater.log.records import READERS
+from headwater.log.snapshots import IndexEntry, decode_entry
+from headwater.state.model import Document
+
+from .derivation import DerivedPartition
+from .installation import Installation
+from .notes import NotedEvent, RebuildNote, loss_notes, merged
+
+
+class MendingPlan:
+    """``losses`` are those that ``events`` mend, and the ones of an interrupted run."""
+
+    def __init__(
+        self, target: Installation, archive: Archive | None, parts: Sequence[DerivedPartition]
+    ) -> None:
+        self._parts = parts
+        self._states = {n: s.document for part in parts for n, s in part.salvaged.items()}
+        """In place of the staged ones."""
+        self._remnants = [self._remnants_of(part) for part in parts]
+        if any(part.has_new_gap for part in parts):
+            self._rewind_sources(archive, target.source_states())
+        self._routes = {each.agent_id: each for each in self._in_doubt(target.routes())}
+        epochs = {name: route.epoch for name, route in self._routes.items()}
+        self._survey = LossSurvey(self._remnants, epochs, keeps_routes=True)
+        self.events = [each for number in range(len(parts)) for each in self._events_of(number)]
+        earlier = parts[0].history.losses if target.was_interrupted else []
+        self.losses = merged([*earlier, *self._losses()])
+
+    def owners(self, names: Iterable[str]) -> list[str]:
+        """The agents of the inboxes among these ids."""
+        return sorted(self._survey.owners[name] for name in names if name in self._survey.owners)
+
+    def steps(self) -> Iterator[Iterable[NotedEvent]]:
+        """The events in the order in which they have to be stored, in case of an interruption."""
+        if self.events:
+            yield (NotedEvent(0, READERS, note) for note in loss_notes(self.losses))
+            yield (each for each in self.events if is_inbox(each.agent_id))
+            yield (each for each in self.events if not is_inbox(each.agent_id))
+        gaps = {n: part.gap for n, part in enumerate(self._parts) if part.has_new_gap}
+        if gaps:
+            yield (NotedEvent(n, READERS, RebuildNote(gap=gap)) for n, gap in gaps.items())
+
+    def _remnants_of(self, part: DerivedPartition) -> Remnants:
+        entries, lives = dict[str, IndexEntry](), {}
+        for key, value in part.staged.entries():
+            name = key.removeprefix(LIFE_KEY).decode(errors="replace")
+            if key.startswith(LIFE_KEY):
+                lives[name] = life_in(value)
+            elif not key.startswith(b"!"):
+                with suppress(UndecodableRecord):  # it is among the unprovable ones
+                    entries[name] = decode_entry(value)
+
+        def states(names: Iterable[str]) -> Iterator[tuple[str, Document | None]]:
+            for name in names:
+                if name in self._states:
+                    yield name, self._states[name]
+                else:
+                    found = part.staged.agent(entries[name]) if name in entries else None
+                    yield name, found.document if isinstance(found, Agent) else None
+
+        heads = {name: entry.head for name, entry in entries.items()}
+        heads |= {n: replace(genesis(n), sequence=1) for n in part.unprovable.keys() - heads.keys()}
+        deleted = {name for name, each in part.salvaged.items() if each.deletion}
+        return Remnants(
+            heads=heads | {name: replace(heads[name], deleted=True) for name in deleted},
+            lives=lives,
+            states=states,
+            is_damaged=bool(part.gap or part.unprovable),
+            is_loss_known=not part.gap,
+            behind=part.salvaged.keys() - deleted,
+            blocked={name for name in part.unprovable.keys() - deleted if not is_inbox(name)},
+        )
+
+    def _number(self, name: str) -> int:
+        return partition_of(name.encode(), len(self._parts))
+
+    def _in_doubt(self, routes: Iterable[Route]) -> Iterator[Route]:
+        """The routes of the agents that are not known to be at their newest version."""
+        unsure = {name for part in self._parts for name in (*part.uncertain, *part.unprovable)}
+        for route in routes:
+            head = self._remnants[self._number(route.agent_id)].heads.get(route.agent_id)
+            if route.kind and (route.agent_id in unsure or head is None or not head.exists):
+                yield route
+
+    def _rewind_sources(self, archive: Archive | None, expected: Iterable[str]) -> None:
+        """Return each source to its progress in the backup, or else to its first record. A gap in
+        any partition may have had its messages, and inboxes drop the records that they have had.
+        """
+        for name in expected:
+            remnants = self._remnants[self._number(name)]
+            if remnants.is_damaged and name not in remnants.heads:
+                remnants.behind.add(name)
+        for number, remnants in enumerate(self._remnants):
+            names = {name for name in remnants.heads if name.startswith(PROGRESS_PREFIX)}
+            earlier = _states_in(archive, number, names) if archive and names else {}
+            for name, document in list(remnants.states(names)):
+                if rewound := earlier.get(name) or (document and _from_the_start(document)):
+                    self._states[name] = rewound
+                    remnants.behind.add(name)
+
+    def _losses(self) -> Iterator[Losses]:
+        yield (found := self._survey.losses())
+        if any(offset is not None for offset in found.lost_progress.values()):
+            forgetful = (name for part in self._parts for name in part.forgetful)
+            yield Losses(lost_inboxes=tuple(self.owners(forgetful)))
+
+    def _events_of(self, number: int) -> Iterator[NotedEvent]:
+        part, remnants = self._parts[number], self._remnants[number]
+        mends = {mend.head.agent_id: mend for mend in self._survey.mends[number]}
+        for name, state in part.salvaged.items():
+            head = self._survey.newest_head(name)
+            if (deletion := state.deletion) is not None:
+                mends.setdefault(name, Mend(head, "DELETE", deletion.patch, deletion.request_id))
+            elif name in remnants.blocked:
+                _, noted = part.history.blocks.get(name.encode(), (0, None))
+                if noted != RebuildNote.of(head):
+                    yield NotedEvent(number, name, RebuildNote.of(head))
+        for name, mend in mends.items():
+            yield NotedEvent(number, name, RebuildNote.of(mend.head), mend)
+        for name in sorted(self._routes.keys() & remnants.heads.keys()):
+            route, life = self._routes[name], remnants.lives.get(name, NO_LIFE)
+            is_other = route.status not in (life.status, RouteStatus.DONE)
+            if is_other and life.kind and not life.outcome and route.updated_at > life.status_at:
+                # A stop or a resume of which only the route is left.
+                yield NotedEvent(number, name, replace(status_note(route), is_imported=True))
+
+
+def _states_in(archive: Archive, number: int, names: set[str]) -> Mapping[str, Document | None]:
+    view = BackupView(archive, partial=True)
+    remnants = remnants_in(view, view.compacted(number))
+    return dict(
+        remnants.states(n for n in names & remnants.heads.keys() if remnants.heads[n].exists)
+    )
+
+
+def _from_the_start(document: Document) -> Document | None:
+    if (progress := SourceProgress.of(document)) is None:
+        return None
+    for first in progress.marks[:1]:
+        start = min(first.offset + (first.earliest_ms is None), progress.next_offset)
+        document["metadata"]["waiting"] = [[start, progress.position]] * (start < progress.position)
+    return document
