@@ -31,6 +31,7 @@ from headwater.upgrade.cluster import _Journal
 from headwater.upgrade.lock import _Renewal
 from streams.insights.samples import Sample
 from streams.insights.sources import Pane, SourceState
+from streams.rebuild.notes import RebuildNote
 from tools import record_layouts as layouts
 from tools.record_layouts import about
 
@@ -63,6 +64,7 @@ TYPES: dict[str, Any] = {
     "PageRoot": PageRoot,
     "Pane": Pane,
     "Patch": ([layouts.OPERATIONS], LargePatch),
+    "RebuildNote": RebuildNote,
     "Remains": Remains,
     "Sample": Sample,
     "Schedule": layouts.ScheduleDocument,

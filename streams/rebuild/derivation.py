@@ -48,6 +48,11 @@ class DerivedPartition:
     warnings: list[str] = field(default_factory=list)
 
     @property
+    def is_damaged(self) -> bool:
+        """Whether it lacks records, or did at an earlier rebuild whose mends it has replayed."""
+        return bool(self.gap or self.unprovable or self.history.mends)
+
+    @property
     def has_new_gap(self) -> bool:
         """Whether events are lost that no earlier rebuild has mended."""
         return self.gap is not None and not self.history.has_accepted(*self.gap)
@@ -70,7 +75,7 @@ class Derivation:
     def _derive(self, events: PartitionEvents, spool: Spool) -> DerivedPartition:
         target, number, warnings = self._target, events.partition, list[str]()
         self._show(events, "reading")
-        is_index_recent = target.check_events(number) >= events.first
+        is_index_recent = target.check_events(number) >= events.first and not target.was_interrupted
         with scratch_store(target.config, events) as store:
             gap, history = self._load(store, warnings.append), PartitionHistory(store)
             if gap or self._forks(store):

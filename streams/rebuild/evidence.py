@@ -153,7 +153,7 @@ class ReplayEvidence:
                     # The version of a blocked head is only an upper bound.
                     version = 0 if head.hash == unknown_hash(key) else head.version
                     self._note(key, head.epoch, head.sequence, version, "index")
-                    self._confirm(key, head.record if is_recent else None)
+                    self._confirm(key, head.hash if is_recent else b"")
 
     def read_snapshots(self, topic: Topic) -> None:
         """Compare with the former snapshots."""
@@ -202,8 +202,10 @@ class ReplayEvidence:
         )
         return is_ahead
 
-    def _confirm(self, key: bytes, record: bytes | None) -> None:
-        if self._have_gap and record == self._head(key).record:
+    def _confirm(self, key: bytes, chain_hash: bytes) -> None:
+        """A claim confirms nothing, since it extends any head."""
+        entry = self._store.entry(key) if self._have_gap else None
+        if entry is not None and chain_hash in (entry.head.hash, entry.prev):
             self._confirmed.add(key)
 
     def unconfirmed(self) -> Iterator[str]:

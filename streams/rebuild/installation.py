@@ -134,11 +134,12 @@ class Installation:
         return self.topics.ranges("checkpoints", self.partitions), firsts
 
     def routes(self) -> list[Route]:
-        """The routes, which may tell of lost events."""
+        """Each agent's last route, even if it was removed since: it may tell of lost events."""
         table = RouteTable()
         for number in range(self.existing.get("routes", 0)):
             for message in self.undecided.topic("routes").scan(number):
-                table.take_message(message)
+                if message.value() is not None:
+                    table.take_message(message)
         return table.all()
 
     def source_states(self) -> list[str]:

@@ -88,7 +88,7 @@ def rebuild(
         archive = stack.enter_context(backup_of(*backups)) if needs_backup else None
         derivation, files = Derivation(target, archive, advance), stack.enter_context(ExitStack())
         parts, plan = derivation.run(files.enter_context(open_spool(config))), None
-        if any(part.gap or part.unprovable for part in parts):
+        if any(part.is_damaged for part in parts):
             advance("looking for what is lost")
             plan = MendingPlan(target, archive, parts)
         result = _findings(parts, plan, has_backup=archive is not None)
@@ -134,7 +134,7 @@ def _findings(
             result.gaps.append(
                 f"{part.events.topic.name}[{number}]: {offsets} were deleted, and {why}"
             )
-    result.is_whole = plan is None
+    result.is_whole = not (result.gaps or result.unprovable or (plan and plan.events))
     return result
 
 

@@ -87,7 +87,7 @@ class MendingPlan:
             heads=heads | {name: replace(heads[name], deleted=True) for name in deleted},
             lives=lives,
             states=states,
-            is_damaged=bool(part.gap or part.unprovable),
+            is_damaged=part.is_damaged,
             is_loss_known=not part.gap,
             behind=part.salvaged.keys() - deleted,
             blocked={name for name in part.unprovable.keys() - deleted if not is_inbox(name)},

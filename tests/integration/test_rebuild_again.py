@@ -82,32 +82,29 @@ def test_events_that_turn_up_do_not_silently_undo_later_changes(config, accepted
 
     done = rebuilt(config, tmp_path / "mislaid")
 
-    assert sorted(done.unprovable) == ["blocked", "missing", "uncertain", "unclaimed"]
+    assert sorted(done.unprovable) == ["missing", "uncertain", "unclaimed"]
     assert (done.replaced, done.gaps) == (False, [])
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("backup", ["old", "mislaid"])
-def test_a_second_partial_rebuild_reuses_no_version(config, accepted, tmp_path, backup):
-    assert "blocked" in rebuilt(config, tmp_path / backup, partial=True).unprovable
-    back_up(config, tmp_path / "newest")
+def test_a_second_partial_rebuild_keeps_a_repair(config, accepted, tmp_path, backup):
+    assert "blocked" not in rebuilt(config, tmp_path / backup, partial=True).unprovable
     with headwater.connect(config) as hw:
-        assert hw.repair("blocked", dry_run=True).head >= accepted
+        found = hw.get("blocked")
+        assert (found.version, found.state.messages) == (accepted, ["one", "repaired"])
         assert hw.get("intact").state.messages == ["one", "two"]
-    assert repair(config, "blocked") > accepted
-    assert "blocked" in rebuilt(config, tmp_path / "new").unprovable
+    assert "blocked" not in rebuilt(config, tmp_path / "new").unprovable
 
 
 @pytest.mark.long
-def test_an_agent_that_was_repaired_after_a_damaged_event_is_named_again(config):
+def test_an_agent_that_was_repaired_after_a_damaged_event_is_whole(config):
     for number, value in enumerate(events_of_a_chat(config, 3)):
         produce(config, "events", b"chat", b"damaged" if number == 2 else value)
     assert rebuilt(config, partial=True).replaced
     repair(config, "chat")
-    done = rebuilt(config)
-    assert (done.replaced, list(done.unprovable)) == (False, ["chat"])
-    assert rebuilt(config, partial=True).replaced
-    repair(config, "chat")
+    before = states(config)
+    assert (rebuilt(config).is_whole, states(config)) == (True, before)
     with headwater.connect(config) as hw:
         hw.delete("chat", erase=True)
     compact(config)
@@ -135,16 +132,19 @@ def test_verify_waits_for_a_slow_cluster_and_can_require_it(config, tmp_path, mo
     with headwater.connect(config) as hw:
         say(hw, "chat", "one")
     back_up(config, tmp_path / "old")
+    shutil.copytree(tmp_path / "old", tmp_path / "copy")  # which the rebuild does not mark
     assert rebuilt(config).replaced
     back_up(config, tmp_path / "new")
     direct = config.bootstrap_servers
     with LateRelay(int(direct.rpartition(":")[2])) as relay:
-        former = verified(relay.address, "old")
+        former = verified(relay.address, "copy")
     assert (former.returncode, "Keep it until" in former.stderr) == (1, True)
     assert [verified(direct, each, "--compare").returncode for each in ("old", "new")] == [1, 0]
 
     monkeypatch.setenv("HEADWATER_READ_TIMEOUT", "1h")  # an absent cluster is not waited for
-    assert verified(relay.address, "old").returncode == 0
+    marked, unmarked = (verified(relay.address, each) for each in ("old", "copy"))
+    assert (marked.returncode, unmarked.returncode) == (1, 0)
+    assert "--compare" in marked.stderr and "--compare" in unmarked.stderr
     monkeypatch.setenv("HEADWATER_READ_TIMEOUT", "1s")
     assert verified(relay.address, "new", "--compare").returncode == 5
 

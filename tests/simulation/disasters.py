@@ -61,8 +61,7 @@ class Disaster:
                 self._check_unchanged(name, before[name], after.get(name))
         with headwater.connect(self.config) as hw:
             for name in sorted(self.blocked):
-                with suppress(Unprovable):  # a child that is repaired later
-                    self.world.say("judge", f"repairs {name}: {hw.repair(name).version}")
+                self.world.say("judge", f"repairs {name}: {hw.repair(name).version}")
 
     def _check_unchanged(self, name, before, after):
         """An agent that lived only in the lost events leaves no trace."""
@@ -79,7 +78,11 @@ class Disaster:
     def _heads(self):
         """Of all ids that ever had a record, with the inboxes."""
         logs = brokers.cluster.topics[self.config.topic("events")]
-        keys = (m.key() for p in logs for m in p.read(p.start, p.high, committed=True, max_bytes=1 << 40)[0])
+        keys = (
+            m.key()
+            for p in logs
+            for m in p.read(p.start, p.high, committed=True, max_bytes=1 << 40)[0]
+        )
         self._ids |= {k.decode() for k in keys if k[:1] != b"!"}
         found = {}
         with headwater.connect(self.config) as hw:
@@ -158,7 +161,9 @@ class Disaster:
         self.world.prefix = f"{RESTORED}{OLD}."
         archive = Archive(open_tier(f"memory:{OLD}"))
         plan = plan_restore(archive, partial=self.is_partial)
-        self.world.say("judge", str(done := restore(archive, self.config, plan, partial=self.is_partial)))
+        self.world.say(
+            "judge", str(done := restore(archive, self.config, plan, partial=self.is_partial))
+        )
         self._take(done)
         self.is_uncertain = bool(done.uncertain)
 
@@ -175,6 +180,7 @@ class Disaster:
                     raise BrokenPromise(f"a new message to {name} has vanished")
 
     def check_proofs(self, hw):
+        self.sim.sleep(10)  # a repair counts once the compactor has committed it
         for each in verify(hw._recovery):
             if not getattr(each, "ok", False):
                 raise BrokenPromise(f"verify reports {each}")

@@ -250,6 +250,16 @@ class EveryFeature(World):
                 retention.run(wall_ms())
         rebuilt = rebuild(config.with_(backup="memory:backup"))
         assert rebuilt.replaced, rebuilt
+        self._partial_rebuild(config.with_(prefix="partial."))
+
+    def _partial_rebuild(self, config):
+        with headwater.connect(config) as hw:
+            say(hw, "lost", 1)
+            (events,) = brokers.cluster.topics[config.topic("events")]
+            end = events.high
+            hw.send("lost", "kept")
+        events.delete_before(end)
+        assert rebuild(config, partial=True).losses.lost == ("lost",)
 
 
 def main(path, *master_key):

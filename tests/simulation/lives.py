@@ -74,7 +74,9 @@ class LivesWorld(World):
     @contextmanager
     def call(self, what, agent_id, value=None, refusals=()):
         """Tell the model of a call. After an error other than ``refusals``, its outcome is open."""
-        if self._is_recovered or self.prefix.startswith(RESTORED):  # the model is that of the first cluster
+        if self._is_recovered or self.prefix.startswith(
+            RESTORED
+        ):  # the model is that of the first cluster
             yield
             return
         who, call = self.sim.running().proc.name, self.model.begin(what, agent_id, value)
@@ -161,7 +163,7 @@ class LivesWorld(World):
                 with suppress(AgentNotFound, AgentExists, RetryableError):
                     self._resume(hw, name, start)
                 unfinished.append(name)
-        excused = disaster.rewound.intersection(unfinished) if False else set()
+        excused = disaster.rewound.intersection(unfinished)
         for name in sorted(unfinished, reverse=True):  # a parent waits for its children
             if not any(f"{each}/".startswith(f"{name}/") for each in excused):
                 yield f"{name} does not finish: {hw.locate(name)}; {agents[name]}"

@@ -64,6 +64,7 @@ def test_an_outside_reader_decodes_a_run_with_every_feature(tmp_path, is_encrypt
     written, schemas = msgpack.decode((tmp_path / "records").read_bytes()), PublishedSchemas()
     reader = read([*written["headwater"], *records_of_insights()], schemas)
     restored = read(written["restored"], schemas)
+    read(written["partial"], schemas)
     assert read(written["expiring"], schemas).chains["expired"].state == schemas.empty_state
 
     labels = {"user": "u2", "tier": "gold"}

@@ -23,13 +23,14 @@ PROPERTIES = {
 
 
 @contextmanager
-def managed_kafka():
+def managed_kafka(*, limits_changes=True):
     """The broker; see ServiceLimits.java."""
     runtime = prepare(VERSION)
     classes = compiled(Path(__file__).with_name("ServiceLimits.java"), runtime.kafka.classpath)
     runtime = replace(runtime, kafka=replace(runtime.kafka, jars=(*runtime.kafka.jars, classes)))
+    properties = {k: v for k, v in PROPERTIES.items() if limits_changes or "alter" not in k}
     with patch.object(cluster, "prepare", return_value=runtime):
-        kafka = LocalKafka(version=VERSION, properties=PROPERTIES).start()
+        kafka = LocalKafka(version=VERSION, properties=properties).start()
     try:
         yield kafka
     finally:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import msgspec
 from confluent_kafka import Message
 
+from headwater.backup.mends import WRITER
 from headwater.errors import HeadwaterError, UndecodableRecord, Unprovable, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.log.deletions import ERASES
@@ -92,7 +93,7 @@ class ReplayStep:
     undecodable. ``outcome`` is as in :class:`Entry`, or one of the following.
 
     - ``BEGINS``: the replay is at its start, and the agent's first event is yielded again.
-    - ``BEGINS_AGAIN``: parts of the event were deleted; this is a new replay that starts after it.
+    - ``BEGINS_AGAIN``: the event lacks its parts or predecessors; a new replay starts after it.
     - ``FAILS``: the event could not be folded, because of the replay's ``error``.
     """
 
@@ -152,14 +153,16 @@ class PartitionReplay:
     def _fold(self, key: bytes, event: Message) -> ReplayStep:
         replay = self._replays[key]
         try:
-            return replay.fold(self._recovery, event)
-        except Unprovable:
-            del self._replays[key]
-            self._begin([key], offset_of(event) + 1)
-            return ReplayStep(self.of(key), event, BEGINS_AGAIN)
+            with suppress(Unprovable):
+                step = replay.fold(self._recovery, event)
+                if not (step.change and _follows_loss(step.change, replay.agent.head)):
+                    return step
         except HeadwaterError as error:
             replay.error = error
             return ReplayStep(replay, event, FAILS)
+        del self._replays[key]
+        self._begin([key], offset_of(event) + 1)
+        return ReplayStep(self.of(key), event, BEGINS_AGAIN)
 
     def _begin(self, keys: Collection[bytes], first: int) -> None:
         known, position = self._index or self._read_index(keys)
@@ -175,6 +178,12 @@ class PartitionReplay:
             except UndecodableRecord as error:
                 self.of(key).error = error
         return entries, index.next_offset
+
+
+def _follows_loss(change: StateChange, head: Head) -> bool:
+    """Whether a repair or a rebuild has replaced the state after records that are lost."""
+    is_mend = change.session_id == "repair" or change.node_id == WRITER
+    return is_mend and change.kind in RESETTING and change.sequence > head.sequence + 1
 
 
 def strict_snapshots(
