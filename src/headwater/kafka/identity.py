@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ctypes
 import logging
+import sys
 import time
 from collections.abc import Iterable
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
-from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka import KafkaError, KafkaException, TopicCollection, Uuid
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
@@ -23,7 +26,7 @@ _ASK_S = 3.0
 _NO_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """What the client reports for brokers without topic ids, such as Kafka before 2.8."""
 
-AskedIds = dict[str, Future[Any]]
+AskedIds = dict[str, Future[str]]
 
 
 def topic_id(config: Config, name: str) -> str | None:
@@ -43,7 +46,7 @@ def id_by_full_name(admin: AdminClient, config: Config, topic: str) -> str | Non
 def ask_ids(admin: AdminClient, config: Config, topics: Iterable[str]) -> AskedIds:
     """Send one request for the ids of some topics, by their full names."""
     with mapped(f"asking for the ids of topics {config.prefix}*"):
-        return admin.describe_topics(TopicCollection(list(topics)), request_timeout=_ASK_S)
+        return _describe(admin, list(topics), _ASK_S)
 
 
 def told_ids(asked: AskedIds) -> dict[str, str | None]:
@@ -59,18 +62,57 @@ def told_ids(asked: AskedIds) -> dict[str, str | None]:
     return ids
 
 
-def _ask(admin: AdminClient, config: Config, topic: str) -> Future[Any]:
+def _ask(admin: AdminClient, config: Config, topic: str) -> Future[str]:
     timeout_s = config.read_timeout.total_seconds()
     with mapped(f"asking for the id of {topic}"):
-        described = admin.describe_topics(TopicCollection([topic]), request_timeout=timeout_s)
-    return described[topic]
+        return _describe(admin, [topic], timeout_s)[topic]
 
 
-def told_id(asked: Future[Any], topic: str) -> str | None:
+def _describe(admin: AdminClient, topics: list[str], timeout_s: float) -> AskedIds:
+    """Callbacks take the answers, so that the ids of abandoned requests are freed too."""
+    described = admin.describe_topics(TopicCollection(topics), request_timeout=timeout_s)
+    asked: AskedIds = {topic: Future() for topic in described}
+    for topic, answer in described.items():
+        answer.add_done_callback(partial(_pass_id, asked[topic]))
+    return asked
+
+
+def _pass_id(asked: Future[str], answer: Future[Any]) -> None:
+    if (error := answer.exception()) is not None:
+        asked.set_exception(error)
+    else:
+        asked.set_result(_leak.take_id(answer.result()))
+
+
+class _IdLeak:
+    """confluent-kafka 2.16 keeps a reference to each id that it returns (in
+    ``Admin_c_TopicDescription_to_py``), and has no other request for ids. This drops that
+    reference. One answer without it shows a mended release, whose ids are left alone from then on.
+    """
+
+    is_present = True
+
+    def take_id(self, description: Any) -> str:
+        """Remove the id from a description that no other code uses."""
+        found, control = description.topic_id, Uuid(0, 0)
+        if type(found) is Uuid:
+            description.topic_id = None
+            surplus = sys.getrefcount(found) - sys.getrefcount(control)
+            if surplus <= 0:
+                self.is_present = False
+            elif surplus == 1 and self.is_present:
+                ctypes.pythonapi.Py_DecRef(ctypes.py_object(found))
+        return str(found)
+
+
+_leak = _IdLeak()
+
+
+def told_id(asked: Future[str], topic: str) -> str | None:
     """Wait for one id; None if the topic does not exist."""
     with mapped(f"asking for the id of {topic}"):
         try:
-            return str(asked.result().topic_id)
+            return asked.result()
         except KafkaException as error:
             if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise
@@ -88,7 +130,7 @@ class TopicWatch:
         self._last = id_by_full_name(self._admin.client, config, self._topic)
         self._seen = {self._last}
         """A broker that lags may report an earlier id again."""
-        self._asked: Future[Any] | None = None
+        self._asked: Future[str] | None = None
         self._due_s = time.monotonic() + _WATCH_S
 
     def is_replaced(self) -> bool:

@@ -1,0 +1,33 @@
+"""Asking for a topic's id keeps no memory, although the Kafka client leaks each one."""
+
+import gc
+import sys
+from concurrent.futures import wait
+from types import SimpleNamespace
+
+from confluent_kafka import Uuid
+
+from headwater.kafka import clients, identity
+
+
+def _kept_ids():
+    gc.collect()
+    return sum(type(each) is Uuid for each in gc.get_objects())
+
+
+def test_no_id_is_kept_even_if_its_answer_is_never_read(hw):
+    admin, topics = clients.admin(hw.config), [hw.config.topic(n) for n in ("events", "index")]
+    before = _kept_ids()
+    for _ in range(30):
+        assert identity.id_by_full_name(admin, hw.config, topics[0])
+        wait(identity.ask_ids(admin, hw.config, topics).values())
+    assert _kept_ids() - before < 10  # the client's guard may have an answer under way
+
+
+def test_the_ids_of_a_mended_client_are_left_alone():
+    leak, held = identity._IdLeak(), Uuid(3, 4)
+    found = leak.take_id(SimpleNamespace(topic_id=Uuid(1, 2)))
+    references = sys.getrefcount(held)
+    leak.take_id(SimpleNamespace(topic_id=held))
+    after = sys.getrefcount(held)
+    assert (found, after) == (str(Uuid(1, 2)), references)
