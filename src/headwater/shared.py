@@ -22,7 +22,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain
+from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain
 from headwater.agent.transaction import Transaction
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.clock import wall_ms
@@ -310,8 +310,8 @@ class SharedLog(GroupCommit[_Apply]):
                 )
             log = log._awaited
 
-    def _contention_s(self) -> float:
-        return 0.0 if self._session is None else self._session._appender.contention_s()
+    def _contest(self) -> Contest | None:
+        return None if (session := self._session) is None else session._contest()
 
     def _give_up(self, write: _Write, error: HeadwaterError | None) -> Exception | None:
         if error is not None and write in self._sent:

@@ -14,6 +14,7 @@ from headwater.agent.lease import INCARNATION_BYTES, Lease
 from headwater.agent.ownlog import HeadFollower
 from headwater.agent.pending import Delivery, Flight, Pending
 from headwater.agent.publisher import NOT_SENT
+from headwater.agent.rivals import RivalQueue
 from headwater.clock import wall_ms
 from headwater.errors import AuthenticationFailed, InDoubt
 from headwater.kafka.errors import NO_OFFSET, to_headwater
@@ -24,7 +25,6 @@ from headwater.log.records import Encoder, StateChange
 from headwater.recovery.followed import FollowedAgent
 from headwater.threads import current_caller
 
-_LONGEST_CONTENTION_S = 4.0
 _CONNECTION_BYTES = 8
 """How much of the incarnation in such a record is its connection's; the rest is random."""
 
@@ -88,8 +88,8 @@ class Appender(FollowedAgent):
         """The head that it extends, and where the records after that begin."""
         self._has_gap = False
         """Whether a recovery has taken the place of some of these records."""
-        self._refused_at: dict[bytes, int] = {}
-        self._sent_s, self._round_trip_s, self._contention_s = 0.0, 0.05, 0.0
+        self.rivals = RivalQueue(context.lease.incarnation[:_CONNECTION_BYTES], context.config)
+        self._sent_s = 0.0
 
     def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> Pending:
         """Send a record that extends the head. After one of Headwater's errors it was not sent."""
@@ -125,7 +125,7 @@ class Appender(FollowedAgent):
             if self.sent.error is not NO_OFFSET:
                 raise
             admitted = self._send_again(self.sent)
-        self._round_trip_s = min(time.monotonic() - self._sent_s, 2 * self._round_trip_s + 0.001)
+        self.rivals.writes.note(time.monotonic() - self._sent_s)
         return admitted
 
     def _send_again(self, sent: Pending) -> bool | None:
@@ -176,24 +176,13 @@ class Appender(FollowedAgent):
             sent.settled, sent.dropped = passes is True, passes is False
         super().recover(until)
 
-    def contention_s(self) -> float:
-        """The time in which each connection that has recently lost a compare-and-set can have its
-        turn; 0 if there is none.
-        """
-        if self._refused_at:
-            now_ms, within_ms = wall_ms(), 1000 * (1 + 2 * self._contention_s)
-            refused = self._refused_at.items()
-            self._refused_at = {who: at for who, at in refused if abs(now_ms - at) < within_ms}
-            needed_s = 3 * len(self._refused_at) * self._round_trip_s
-            self._contention_s = min(_LONGEST_CONTENTION_S, needed_s)
-        return self._contention_s
-
     def _note(self, change: StateChange, admission: Admission) -> None:
-        if admission is Admission.ADMITTED:
-            if self.sent is not None and change.digest == self.sent.hash:
-                self.sent.settled = True
-        elif admission in (Admission.CONFLICT, Admission.STALE):
-            self._refused_at[change.incarnation[:_CONNECTION_BYTES]] = change.created_at
+        is_admitted = admission is Admission.ADMITTED
+        if is_admitted and self.sent is not None and change.digest == self.sent.hash:
+            self.sent.settled = True
+        is_refused = admission in (Admission.CONFLICT, Admission.STALE)
+        if change.nonce is None and (is_admitted or (is_refused and change.kind == "CHANGE")):
+            self.rivals.note(change.incarnation[:_CONNECTION_BYTES], is_admitted=is_admitted)
 
     def _check_open(self) -> None:
         """Raise if nothing may be sent any more: writing parts can take long."""

@@ -11,8 +11,9 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
+from headwater.agent.rivals import RivalQueue
 from headwater.clock import back_off
 from headwater.errors import HeadwaterError
 from headwater.threads import check_cancelled, pause
@@ -39,31 +40,47 @@ class TryAgain(Exception):
             error.__cause__ = cause
 
 
-def give_way(losses: int, contention_s: float = 0.0) -> None:
-    """Pause before an attempt that follows ``losses`` failed ones; without rivals, a first one does
-    not. While records collide all writers pause, for up to ``contention_s``, and winners longest,
-    so that none starves.
+class Contest(NamedTuple):
+    """A writer's rivals, and the function that takes in the records that have arrived."""
+
+    rivals: RivalQueue
+    read: Callable[[], object]
+
+
+def _give_way(failures: int, contest: Contest | None) -> None:
+    """Before an attempt that follows ``failures``: pause at random unless the last one was a lost
+    race, and then wait for the writer's turn.
     """
-    if contention_s:
-        longest_s = contention_s / min(1 + losses / 2, 3)
-    elif losses:
-        longest_s = back_off(losses, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
-    else:
-        return
-    pause(longest_s * secrets.randbelow(1000) / 1000)
+    if failures and not (contest and contest.rivals.has_lost):
+        pause(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S) * secrets.randbelow(1000) / 1000)
+    if contest is not None:
+        with suppress(HeadwaterError):  # the attempt reports it
+            contest.read()
+            while wait_s := contest.rivals.wait_s():
+                pause(wait_s)
+                contest.read()
+        contest.rivals.has_lost = False
 
 
-def repeat(attempt: Callable[[], T], timeout_s: float) -> T:
+def _is_late(deadline_s: float, timeout_s: float, contest: Contest | None) -> bool:
+    """A write is not late while the queue of its rivals moves."""
+    now_s = time.monotonic()
+    return now_s >= deadline_s and not (contest and now_s < contest.rivals.progress_s + timeout_s)
+
+
+def repeat(
+    attempt: Callable[[], T], timeout_s: float, contest: Callable[[], Contest | None] = lambda: None
+) -> T:
     """For a write that joins no group: call ``attempt`` while it raises :class:`TryAgain`."""
     deadline_s, losses = time.monotonic() + timeout_s, 0
     while True:
+        _give_way(losses, contest())
         try:
             return attempt()
         except TryAgain as again:
-            if time.monotonic() >= deadline_s:
+            if _is_late(deadline_s, timeout_s, contest()):
                 raise again.error from again.error.__cause__
         losses += 1
-        give_way(losses)
 
 
 @dataclass(slots=True, eq=False)
@@ -115,9 +132,9 @@ class GroupCommit(ABC, Generic[W]):
         """The next batch."""
         return waiting
 
-    def _contention_s(self) -> float:
-        """See :func:`give_way`."""
-        return 0.0
+    def _contest(self) -> Contest | None:
+        """None if the writer follows no log yet. Any thread calls it; only the leader reads."""
+        return None
 
     def _give_up(self, write: QueuedWrite[W], error: HeadwaterError | None) -> Exception | None:
         """The error of a write whose time is up, or None if it still waits. ``error`` is that of an
@@ -167,7 +184,7 @@ class GroupCommit(ABC, Generic[W]):
             if self._leader is not None or self._losses or own[0].done:
                 return
             self._leader = own
-        if not self._contention_s():
+        if not ((contest := self._contest()) and contest.rivals.is_contended):
             work()
         with self._changed:
             self._leader = None
@@ -229,7 +246,7 @@ class GroupCommit(ABC, Generic[W]):
                 self._changed.notify_all()
 
     def _lead_once(self) -> None:
-        give_way(self._losses, self._contention_s())
+        _give_way(self._losses, self._contest())
         with self._changed:
             batch = self._batch = self._choose([each for each in self._waiting if not each.done])
         failure = None
@@ -250,7 +267,8 @@ class GroupCommit(ABC, Generic[W]):
             self._changed.notify_all()
 
     def _expire(self, writes: Iterable[QueuedWrite[W]], failure: HeadwaterError | None) -> None:
-        now_s = time.monotonic()
+        contest = self._contest()
         for each in writes:
-            if now_s >= each.deadline_s and (error := self._give_up(each, failure)) is not None:
+            is_late = _is_late(each.deadline_s, self._timeout_s, contest)
+            if is_late and (error := self._give_up(each, failure)) is not None:
                 each.end(error=error)

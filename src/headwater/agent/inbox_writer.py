@@ -15,7 +15,7 @@ from headwater.agent.append import Appender, AttemptEncoder
 from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
-from headwater.agent.group_commit import GroupCommit, Lead, QueuedWrite, TryAgain, repeat
+from headwater.agent.group_commit import Contest, GroupCommit, Lead, QueuedWrite, TryAgain, repeat
 from headwater.agent.staging import awaiting_report, glancing, reading_version
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
@@ -229,8 +229,8 @@ class InboxWriter(GroupCommit[_Parcel]):
             return list(self._outcomes)
         return waiting[: _fitting([each.write.letters for each in waiting[:MAX_BATCH]])]
 
-    def _contention_s(self) -> float:
-        return self._inbox.contention_s()
+    def _contest(self) -> Contest:
+        return Contest(self._inbox.rivals, self._inbox.read_arrived)
 
     def _give_up(self, write: _Outgoing, error: HeadwaterError | None) -> Exception:
         return self._in_doubt() if write in self._batch else self._timed_out()
@@ -379,7 +379,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         except InDoubt as error:
             raise error.__cause__ or Unavailable("the brokers did not acknowledge it") from None
         crash_point("inbox.after_ack")
-        self._inbox.read_arrived()  # the records that lost after this one count as contention
+        self._inbox.read_arrived()  # the records that lost after this one join the queue
         if is_admitted is None:
             raise Unavailable("the log no longer tells which record came first")
         return is_admitted

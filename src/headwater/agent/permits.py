@@ -21,7 +21,6 @@ from operator import attrgetter
 from headwater.agent.append import Appender
 from headwater.agent.claim import Claimant, ExpiryProbes, owned_by
 from headwater.agent.context import Context
-from headwater.agent.group_commit import give_way
 from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
 from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
 from headwater.clock import back_off, wall_ms
@@ -294,7 +293,6 @@ class LimitWriter:
         self._unswept: list[str] = []
         self._entries: Mapping[str, QueueEntry] | None = None
         self._on_change: Callable[[], object] | None = None
-        self._losses = 0
         self._sweep_s = -math.inf
         self._used_s = time.monotonic()
         self._warnings = Throttle(_WARN_EVERY_S)
@@ -376,18 +374,16 @@ class LimitWriter:
             state.resolve()  # else it could still arrive, with an entry whose ticket is gone
             state.sent = None
         ops, again_ms = self._plan()
-        if ops and ((contention_s := state.contention_s()) or self._losses > 1):
-            give_way(self._losses, contention_s)
-            ops, again_ms = self._plan()
+        if ops and (wait_s := state.rivals.wait_s()):
+            return max(wait_s, _FIRST_RETRY_S)  # each record wakes the thread
         if not ops:
-            self._losses = 0
             return max(0.0, again_ms - wall_ms()) / 1000
         if state.head.owned:
             raise owned_by(state.head, "it is a limit; open and release this id")
         if not state.agent.document["session_id"]:  # only a valid state gets a full snapshot
             ops += [(SET, (name,), "limit") for name in ("session_id", "status")]
         state.append("CHANGE", encode_patch(ops))
-        self._losses = 0 if state.outcome() else self._losses + 1
+        state.outcome()
         state.sent = None
         return 0.0
 

@@ -15,6 +15,7 @@ from headwater.agent.barriers import Barriers
 from headwater.agent.causality import Headers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
+from headwater.agent.group_commit import Contest
 from headwater.agent.notes import Metadata, new_note
 from headwater.agent.pending import Pending
 from headwater.agent.staging import awaiting_report
@@ -135,6 +136,10 @@ class UnclaimedSession(WritingSession):
         with self._turn():
             self._prepare()
             self._appender.read_arrived(block=True)
+
+    def _contest(self) -> Contest:
+        """For a writer that makes its change again after a conflict."""
+        return Contest(self._appender.rivals, lambda: self._is_in_doubt or self._catch_up())
 
     def _validate(self, cause: BaseException | None = None) -> None:
         """Raise :class:`Conflict` if a caller that sends nothing has decided from a stale copy."""

@@ -38,14 +38,14 @@ def update(hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
         except OutcomeUnknown:  # made again, it could count twice
             raise
         except (Conflict, AgentOwned) as error:
-            is_stale = True
+            is_stale = isinstance(error, AgentOwned)  # a conflict has read the newer state
             raise TryAgain(error) from error
         return result
 
     # One session id for all writers: retention keeps snapshots for each id.
     with hw.agent(agent_id, claim=None, session="shared") as agent:
         is_new = not agent.exists
-        result = repeat(attempt, _PATIENCE_S)
+        result = repeat(attempt, _PATIENCE_S, agent._contest)
         if is_new and agent.exists:
             with suppress(HeadwaterError):  # it only saves space, and the change has been made
                 agent.set_checkpoint_policy(enabled=False)

@@ -77,7 +77,7 @@ def test_one_of_equal_records_is_admitted(process, kind):
         each.append(kind, b"")
     assert [each.outcome() for each in writers] == [True, False, False]
     assert [each.outcome() for each in writers] == [True, False, False]
-    assert writers[0].contention_s() == 0 < writers[1].contention_s()
+    assert [each.rivals.has_lost for each in writers[:2]] == [False, kind == "CHANGE"]
 
 
 @pytest.mark.parametrize("fault", ["losing", "reporting"])

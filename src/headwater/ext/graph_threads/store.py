@@ -43,7 +43,7 @@ from headwater import (
     Session,
     Unprovable,
 )
-from headwater.agent.group_commit import GroupCommit, QueuedWrite, TryAgain, repeat
+from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain, repeat
 from headwater.ext._common import agent_id
 from headwater.ext.graph_threads.history import (
     LAYOUT,
@@ -267,7 +267,11 @@ class StoredThread(GroupCommit[ThreadWrite]):
     def _attempt(self, work: Callable[[], T], *, fresh: bool) -> T:
         """With the lock: call ``work``, and again while other writers come first."""
         self._is_stale |= fresh
-        return repeat(partial(self._attempt_once, work), _PATIENCE_S)
+        return repeat(partial(self._attempt_once, work), _PATIENCE_S, self._contest_in_lock)
+
+    def _contest_in_lock(self) -> Contest | None:
+        contest: Contest | None = None if (session := self._session) is None else session._contest()
+        return contest
 
     def _attempt_once(self, work: Callable[[], T]) -> T:
         try:
@@ -338,6 +342,16 @@ class StoredThread(GroupCommit[ThreadWrite]):
             return False
         self._store.keep_early(self.thread_id, key, writes)
         return self.last_put == key  # else the child may have missed them
+
+    def _contest(self) -> Contest | None:
+        if (contest := self._contest_in_lock()) is None:
+            return None
+
+        def read() -> None:
+            with self._lock:
+                contest.read()
+
+        return Contest(contest.rivals, read)
 
     def _commit(self, batch: Sequence[QueuedWrite[ThreadWrite]]) -> None:
         with self._lock:
