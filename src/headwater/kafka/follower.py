@@ -498,9 +498,25 @@ class Follower:
                 if not each.buffers and now_s - each.used_s > linger_s:
                     del self._partitions[each.number]
                     left += [self._place(each)] * each.is_assigned
+            if ages and not is_full:  # at a higher rate, the buffers reach their limit in minutes
+                self._drop_read()
         if left:
             with mapped(_DOING):
                 consumer.incremental_unassign(left)
+
+    def _drop_read(self) -> None:
+        """Drop the buffered records that are not recent, and that all subscribers have read."""
+        for partition in self._partitions.values():
+            for buffer in (each for each in partition.buffers.values() if each.records):
+                until = min([partition.recent_since, *(s.next_offset for s in buffer.subscribers())])
+                while buffer.records and offset_of(buffer.records[0]) < until:
+                    buffer.since = offset_of(buffer.records.popleft()) + 1
+        self._arrivals = deque(
+            (buffer, offset, size_bytes)
+            for buffer, offset, size_bytes in self._arrivals
+            if buffer.records and offset >= buffer.since
+        )
+        self._size_bytes = sum(size_bytes for *_, size_bytes in self._arrivals)
 
     def _receive(self, messages: Iterable[Message]) -> list[tuple[int, KafkaError]]:
         """Take in records and ends of partitions; returns the errors among them, by partition."""

@@ -50,6 +50,19 @@ def test_subscribers_of_any_speed_get_each_record_once(process, monkeypatch, see
         assert sum(map(len, records.subscription._buffer.records)) <= 3000
 
 
+def test_old_records_stay_in_memory_only_until_all_subscribers_have_read_them(process, monkeypatch):
+    monkeypatch.setattr(follower, "_RECENT_S", 0)
+    monkeypatch.setattr(follower, "_LINGER_S", 0.01)
+    log, session = process.log, process.open()
+    fast, slow = AgentLog(log, AGENT, 0, 0), AgentLog(log, AGENT, 0, 0)
+    append(session, 1)
+    followed(log)
+    read = list(fast.read(block=False))
+    eventually(lambda: not log.follower._partitions[0].recent, 30, "the records are old", 0.002)
+    assert list(slow.read(block=False)) == read != []
+    eventually(lambda: not log.follower._size_bytes, 10, "they are dropped", 0.002)
+
+
 def test_only_subscribers_of_the_key_are_notified_and_all_at_close(process):
     log, mine, idle = process.log, threading.Event(), threading.Event()
     calls = (AGENT, lambda: 1 / 0), (AGENT, mine.set), ("idle", idle.set)
