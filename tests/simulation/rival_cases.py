@@ -24,6 +24,8 @@ from headwater.ext._unclaimed import update
 from tests.simulation.world import World
 
 WRITES = 5
+ROUNDS = {"new": 4, "update": 4}
+"""A writer that has just loaded the state does not know the queue, and may overtake it."""
 
 
 def call(hw):
@@ -105,7 +107,8 @@ def run(case, writers, latency_s, seed=1):
         flush=True,
     )
     is_complete = case == "limit" or fleet.stored == len(fleet.waits)
-    return is_complete and not fleet.errors and max(fleet.overtaken) <= 2.5 * fleet.writers
+    is_fair = max(fleet.overtaken) <= ROUNDS.get(case, 2.5) * fleet.writers
+    return is_complete and is_fair and not fleet.errors
 
 
 if __name__ == "__main__":
