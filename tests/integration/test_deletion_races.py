@@ -1,10 +1,13 @@
 """A claim revives a deleted agent, but calls that lose a race with a deletion must not."""
 
+import asyncio
+
 import pytest
 
 import headwater
 from headwater import AgentNotFound, PointNotFound, Unavailable
-from headwater.agent import doubt
+from headwater.agent import doubt, owning
+from headwater.agent.claim import Takeover, same_session
 from headwater.agent.lease import Lease
 from headwater.agent.owning import own
 from headwater.life import deleting
@@ -106,3 +109,37 @@ def test_a_restore_that_loses_to_an_erasure_leaves_no_agent(hw, monkeypatch):
     with pytest.raises(PointNotFound, match="erased"):
         hw.restore("restored", 1)
     assert "restored" not in hw.agents()
+
+
+@pytest.mark.parametrize("is_undone", [True, False])
+def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
+    hw, monkeypatch, is_undone
+):
+    name, send, undo = f"revived-{is_undone}", Takeover._send, owning.undo_claim
+    owner = hw.open(name)
+    with owner.change() as state:
+        state.task = "any"
+    found = hw.recover(name)
+
+    def send_after_deletion(*arguments):
+        owner._in_turn(owner._write_deletion, False)
+        return send(*arguments)
+
+    async def send_in_wave():
+        sends = (headwater.AsyncClient(hw).send(name, number) for number in range(8))
+        return await asyncio.gather(*sends, return_exceptions=True)
+
+    def undo_after_sends(session):
+        assert set(map(type, asyncio.run(send_in_wave()))) == {AgentNotFound}
+        undo(session)
+
+    monkeypatch.setattr(hw._context.claimer, "is_owned", lambda _: False)  # as after its lease
+    monkeypatch.setattr(Takeover, "_send", send_after_deletion)
+    monkeypatch.setattr(owning, "undo_claim", undo_after_sends)
+    if is_undone:
+        with pytest.raises(AgentNotFound):
+            own(hw._context, same_session(found), "wait", 30, found.version)
+    else:
+        with owning.releasing(own(hw._context, same_session(found), "wait", 30)):
+            hw.send(name, "kept")
+        assert [each.payload for each in hw.inbox(name)] == ["kept"]

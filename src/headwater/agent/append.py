@@ -20,11 +20,12 @@ from headwater.errors import AuthenticationFailed, InDoubt
 from headwater.kafka.errors import NO_OFFSET, to_headwater
 from headwater.kafka.follower import Notify
 from headwater.log.chain import record_digest
-from headwater.log.fold import PATCHING, Admission, Head
-from headwater.log.records import Encoder, StateChange
+from headwater.log.fold import PATCHING, Admission, Head, advance
+from headwater.log.records import Encoder, StateChange, parse
 from headwater.recovery.followed import FollowedAgent
 from headwater.threads import current_caller
 
+_NO_OPS = b"\x90"
 _CONNECTION_BYTES = 8
 """How much of the incarnation in such a record is its connection's; the rest is random."""
 
@@ -109,6 +110,16 @@ class Appender(FollowedAgent):
             raise
         return pending
 
+    def raise_version(self, patch: bytes, count: int) -> None:
+        """Send a change and then empty ones, ``count`` in all, each of which extends the one before.
+        They are not noted in ``sent``: only a later read shows how many were admitted.
+        """
+        head, key = self.head, self._agent_id.encode()
+        for each in (patch, *[_NO_OPS] * (count - 1)):
+            pending, value = self._encoder.extend(head, "CHANGE", each, wall_ms())
+            self._context.publisher.send(self.partition, key, value, pending)
+            head = advance(head, parse(key, value))
+
     def _send(self, pending: Pending) -> None:
         headers, report = self._context.causality.stamp(self.partition, pending)
         key, headers = self._agent_id.encode(), (headers or []) + self.headers
@@ -181,7 +192,8 @@ class Appender(FollowedAgent):
         if is_admitted and self.sent is not None and change.digest == self.sent.hash:
             self.sent.settled = True
         is_refused = admission in (Admission.CONFLICT, Admission.STALE)
-        if change.nonce is None and (is_admitted or (is_refused and change.kind == "CHANGE")):
+        has_lost = is_refused and change.kind == "CHANGE" and change.patch != _NO_OPS
+        if change.nonce is None and (is_admitted or has_lost):
             self.rivals.note(change.incarnation[:_CONNECTION_BYTES], is_admitted=is_admitted)
 
     def _check_open(self) -> None:

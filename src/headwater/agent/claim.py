@@ -46,6 +46,7 @@ CLAIM_TRIPS = 8
 """About so many requests in a row read an agent, probe its owner's lease and claim it."""
 
 _NONCE_BYTES = INCARNATION_BYTES
+_OF_LIFE = b"\xa7\x1f\xe5"
 _CLOCK_DRIFT = 1.01
 """A clock may run this much faster than another one and a lease still be respected."""
 _POLL_S = 0.01
@@ -67,6 +68,19 @@ class Claimant:
     session_id: str
     request_id: str | None
     kind: str = ""
+
+
+def _life_mark(head: Head) -> bytes:
+    return _OF_LIFE + bytes([head.version % 256])
+
+
+def may_be_undone(head: Head) -> bool:
+    """Whether the last record is a claim that was meant for an earlier version, as the end of its
+    nonce shows. If a DELETE came in between, the claimer deletes the agent again.
+    """
+    own = _life_mark(head)
+    mark = (head.nonce or b"")[-len(own) :]
+    return head.hash != head.record and mark.startswith(_OF_LIFE) and mark != own
 
 
 def same_session(recovered: Recovered) -> Claimant:
@@ -448,6 +462,11 @@ class Takeover:
             ):
                 yield head
 
+    def _marked(self, nonce: bytes, head: Head) -> bytes:
+        """A claim with an objection is meant for the life that its claimer has read."""
+        mark = _life_mark(head) if self._objection and head.exists else b""
+        return nonce[len(mark) :] + mark
+
     def _claim(self, free: list[_Wanted]) -> Iterator[Taken]:
         """Claim all of these; an agent that another process claimed first stays wanted."""
         for w in free:
@@ -455,7 +474,7 @@ class Takeover:
                 self._claimer.before_revival(w.head)
         generation = self._lease.start()
         random = io.BytesIO(secrets.token_bytes(_NONCE_BYTES * len(free)))  # one system call
-        nonces = {w.who.agent_id: random.read(_NONCE_BYTES) for w in free}
+        nonces = {w.who.agent_id: self._marked(random.read(_NONCE_BYTES), w.head) for w in free}
         values: dict[str, bytes] = {}
         reports = {nonces[w.who.agent_id]: _report(w.who, w.head.epoch + 1) for w in free}
         for w in free:

@@ -5,6 +5,7 @@ A record extends one head, so it counts once at most, and never after a later on
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
@@ -13,7 +14,7 @@ from typing import NamedTuple
 
 from headwater.agent.append import Appender, AttemptEncoder
 from headwater.agent.barriers import Barriers
-from headwater.agent.claim import Claimant
+from headwater.agent.claim import Claimant, may_be_undone
 from headwater.agent.context import Context
 from headwater.agent.group_commit import Contest, GroupCommit, Lead, QueuedWrite, TryAgain, repeat
 from headwater.agent.staging import awaiting_report, glancing, reading_version
@@ -36,9 +37,11 @@ from headwater.log.inboxes import (
     InboxChange,
     InboxLimits,
     InboxReceipt,
+    InboxRequest,
     Letter,
     inbox_id,
     kept_by_deletion,
+    least_inbox_version,
     may_be_successors,
     messages_of,
     predates,
@@ -55,11 +58,14 @@ from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
 from headwater.waves import Staged, in_wave
 
+log = logging.getLogger("headwater.inbox")
+
 _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
 """Each time an inbox has grown by so much, its sender reads which messages were taken."""
 _HELD_MS, _HELD_BYTES = 60_000, 100
 """While old keys are held, a sender reads the agent so often; and its memory for each held key."""
 _BATCH_BYTES = 512 << 10
+_SKIPPED_AT_ONCE = 2000
 
 
 class _Parcel(NamedTuple):
@@ -137,6 +143,10 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._inbox = _InboxAppender(context, who, self._timeout_s)
         self._cursor, self._held, self._read_ms = InboxCursor.of(None), HeldKeys(), 0
         """Of the agent's last state that was read, and when that was."""
+        self._least_version = self._warned_version = 0
+        """The inbox has lost records if it is below this version, which its agent has seen."""
+        self._needs_agent = context.recovery.guard.was_rebuilt
+        """Only a rebuild loses such records, so only then is the agent read to find that out."""
         self._outcomes: _Outcomes = {}
         """Those that hold if the record that was sent is admitted."""
         self._born: tuple[int, int] = -1, 0
@@ -152,6 +162,11 @@ class InboxWriter(GroupCommit[_Parcel]):
         """The size of the payloads and held keys that it keeps in memory."""
         held_bytes = _HELD_BYTES * len(self._held.ids)
         return held_bytes + sum(len(each.payload) for each in self.messages)
+
+    def note_agent(self, agent: Document) -> None:
+        """See ``InboxStore.note_agent``."""
+        self._least_version = max(self._least_version, least_inbox_version(runtime_of(agent)))
+        self._needs_agent = False
 
     def sending(
         self, message: StoredMessage, limits: InboxLimits | None, life: int | None = None
@@ -183,6 +198,9 @@ class InboxWriter(GroupCommit[_Parcel]):
         # Reports have no limits, and come in crowds: only their leader reads the inbox.
         if (yield from in_wave()) and parcel.limits is not None and not inbox.is_loaded:
             found = yield from glancing(recovery, inbox.head.agent_id, inbox.next_offset)
+            if self._needs_agent:
+                with suppress(Unprovable):
+                    self.note_agent((yield from glancing(recovery, self._agent_id)).agent.document)
         if not (yield from in_wave()):
             receipt: InboxReceipt = self._write_all([parcel])[0]
             return receipt
@@ -207,6 +225,8 @@ class InboxWriter(GroupCommit[_Parcel]):
             inbox.adopt(found)
         if (
             not inbox.read_arrived()
+            or self._needs_agent
+            or inbox.head.version < self._least_version
             or seal_of(inbox.agent.document)
             or may_be_successors(inbox.agent)
         ):
@@ -257,6 +277,9 @@ class InboxWriter(GroupCommit[_Parcel]):
 
     def _propose(self, batch: Sequence[_Outgoing]) -> _Outcomes:
         """Send a record; or, if there is nothing to add, return the outcomes."""
+        if self._needs_agent:
+            with suppress(AgentNotFound):
+                self._read_agent()
         self._inbox.glance()
         self._inbox.read_arrived(block=True)
         head, agent_version = self._inbox.head, 0
@@ -271,6 +294,9 @@ class InboxWriter(GroupCommit[_Parcel]):
                 return {}
             needs = None if agent is None else AgentNeeds.of(agent, self._inbox.agent.document)
             change, outcomes, _ = self._plan(batch, needs)
+        if self._inbox.head.version < self._least_version:
+            self._skip_lost_versions(agent_version)
+            return {}
         if ops := change.ops(agent_version):
             if not self._may_unseal():
                 return {}
@@ -281,19 +307,50 @@ class InboxWriter(GroupCommit[_Parcel]):
         change, outcomes, _ = self._plan(batch)
         return {} if change.ops() else outcomes
 
+    def _skip_lost_versions(self, agent_version: int) -> None:
+        """Raise the inbox's version, from which senders of all releases compute their ids. An id
+        that the agent has seen would count as taken, and a call would get its former reply.
+        """
+        inbox, head = self._inbox, self._inbox.head
+        self._sync()  # the copy may only be older than that of the agent
+        if inbox.head != head or not self._may_unseal():
+            return
+        self._check_unowned()
+        if self._warned_version != (least := self._least_version):
+            self._warned_version = least
+            log.warning(
+                "agent %s: its cursor is above its inbox, which has lost versions %d to %d and any "
+                "unread messages in them; new messages continue above the cursor",
+                self._agent_id, head.version + 1, least,
+            )  # fmt: skip
+            self._read_agent()
+        change = InboxChange(self._agent_id, inbox.agent, self._cursor, held=self._held)
+        change.add(InboxRequest.to_continue(self._cursor.shift, {}), None)
+        count = min(least - head.version, _SKIPPED_AT_ONCE)
+        inbox.raise_version(encode_patch(change.ops(agent_version)), count)
+        self._sync()
+
     def _agent_version(self) -> int:
         """Raises :class:`AgentNotFound` only after a barrier: an isolated broker has an older log,
         and a child drops its report for that error.
         """
         recovery = self._context.recovery
         with suppress(AgentNotFound):
-            return head_of(recovery, self._agent_id).version
+            return self._version_at(None)
         barrier = self._barriers.append(self._inbox.partition, time.monotonic() + self._timeout_s)
         try:
-            return head_of(recovery, self._agent_id, barrier.offset + 1).version
+            return self._version_at(barrier.offset + 1)
         except LogEndsEarlier as error:
             recovery.doubt_leaders()
             raise TryAgain(error) from None
+
+    def _version_at(self, until: int | None) -> int:
+        recovery = self._context.recovery
+        head = head_of(recovery, self._agent_id, until)
+        last = recovery.deletions.last(self._agent_id) if may_be_undone(head) else None
+        if last is not None and last.version == head.version:
+            raise AgentNotFound(f"agent {self._agent_id!r} was deleted")
+        return head.version
 
     def _may_unseal(self) -> bool:
         """Call off the expiry that has sealed the inbox, if any. Raises :class:`AgentNotFound` if
@@ -357,16 +414,20 @@ class InboxWriter(GroupCommit[_Parcel]):
                 found = self._context.recovery.recover(self._agent_id)
         except Unprovable:  # the agent gets its messages after its repair
             return None
+        self.note_agent(found.agent.document)
         runtime = runtime_of(found.agent.document)
         self._held, self._cursor = HeldKeys.of(runtime, self._read_ms), InboxCursor.of(runtime)
         return found.agent.document
 
-    def _append(self, kind: str, patch: bytes) -> None:
+    def _check_unowned(self) -> None:
         if (head := self._inbox.head).owned:
             raise AgentOwned(
                 f"agent {self._agent_id!r}: process {head.node_id!r} has claimed its inbox "
                 f"{head.agent_id!r}; if that process has ended, open and release this id"
             )
+
+    def _append(self, kind: str, patch: bytes) -> None:
+        self._check_unowned()
         if kind == "DELETE":
             self._inbox.keep_offsets()
         self._inbox.append(kind, patch)

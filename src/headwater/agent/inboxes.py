@@ -41,6 +41,7 @@ from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
 from headwater.state.ids import check_id_of_record
 from headwater.state.inbox import StoredMessage, WakeRequest
+from headwater.state.model import Document
 from headwater.state.replies import CALLER, ReplyTerms
 from headwater.state.types import Types
 from headwater.tracing import current_traceparent
@@ -283,6 +284,10 @@ class Inboxes:
         InboxWriter(self.context, self.barriers, agent_id).delete(version, erase=erase)
         with self._changed:
             self._writers.pop(agent_id, None)
+
+    def note_agent(self, agent_id: str, agent: Document) -> None:
+        """See :class:`InboxStore`."""
+        self._writer(agent_id).note_agent(agent)
 
     def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:
         """See :class:`InboxStore`."""

@@ -50,7 +50,8 @@ def own(
             raise owned_by(recovered.head, 'claim="refuse"')
         if policy == "steal":
             claimer.ask_for_release(agent_id, recovered.head.node_id, recovered.head.epoch)
-    takeover = claimer.takeover(objection=refuse_deleted, is_of_act=is_of_act)
+    objection = None if seen is None else refuse_deleted
+    takeover = claimer.takeover(objection=objection, is_of_act=is_of_act)
     try:
         known, timeout_s = {agent_id: recovered}, 0.0 if policy == "refuse" else timeout_s
         with closing(takeover.run((agent_id,), lambda _: who, timeout_s, known)) as outcomes:

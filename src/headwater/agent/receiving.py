@@ -15,6 +15,7 @@ from headwater.errors import HeadwaterError
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxLimits, InboxReceipt, Letter
 from headwater.state.inbox import StoredMessage, WakeRequest
+from headwater.state.model import Document
 from headwater.state.replies import ReplyTerms
 from headwater.threads import in_session_thread
 from headwater.waves import Staged
@@ -95,6 +96,11 @@ class InboxStore(Protocol):
     ) -> Staged[int]:
         """:meth:`sending` for a call, which gets the stored id. The keys of the ``released``
         messages count as unused.
+        """
+
+    def note_agent(self, agent_id: str, agent: Document) -> None:
+        """Before a send by a caller that has the agent's state: the message gets an id above all
+        that this state has seen, even if the inbox has lost records.
         """
 
     def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from headwater.agent.claim import may_be_undone
 from headwater.agent.context import Context
 from headwater.agent.pending import Delivery, Pending
 from headwater.agent.publisher import Publisher
@@ -37,15 +38,16 @@ def asking_end(recovery: Recovery, agent_id: str) -> Staged[int | None]:
 
 
 def reading_version(recovery: Recovery, agent_id: str) -> Staged[int]:
-    """An agent's version at the end of the log; 0 if it does not exist."""
+    """An agent's version at the end of the log; 0 if it does not exist, or perhaps not."""
     end = yield from asking_end(recovery, agent_id)
     if end is not None and (head := glanced_head(recovery, agent_id, end)) is not None:
-        return head.version if head.exists else 0
+        return head.version if head.exists and not may_be_undone(head) else 0
     return (yield from shared(_versions, recovery, recovery.partition_of(agent_id), item=agent_id))
 
 
 def _versions(recovery: Recovery, _partition: int, ids: Sequence[str]) -> list[int]:
-    found = {each.head.agent_id: each.head.version for each in agent_heads(recovery, ids)}
+    heads = (each.head for each in agent_heads(recovery, ids))
+    found = {head.agent_id: head.version for head in heads if not may_be_undone(head)}
     return [found.get(agent_id, 0) for agent_id in ids]
 
 

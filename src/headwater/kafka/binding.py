@@ -103,6 +103,7 @@ def open_layout(
     if not _is_bound(records, here) and guard_of(config).ids != ids:
         _bind_inspected(config, partitions, records[0], here)
     guard_topics(config, ids)
+    guard_of(config).was_rebuilt = bool(identities_in(records))
     return partitions
 
 

@@ -508,7 +508,9 @@ class Follower:
         """Drop the buffered records that are not recent, and that all subscribers have read."""
         for partition in self._partitions.values():
             for buffer in (each for each in partition.buffers.values() if each.records):
-                until = min([partition.recent_since, *(s.next_offset for s in buffer.subscribers())])
+                until = min(
+                    [partition.recent_since, *(s.next_offset for s in buffer.subscribers())]
+                )
                 while buffer.records and offset_of(buffer.records[0]) < until:
                     buffer.since = offset_of(buffer.records.popleft()) + 1
         self._arrivals = deque(

@@ -52,6 +52,8 @@ class TopicGuard:
     def __init__(self, config: Config, ids: Mapping[str, str | None]) -> None:
         self.ids = dict(ids)
         self.failure: str | None = None
+        self.was_rebuilt = False
+        """Whether the layout names a rebuild, which may have accepted a loss of records."""
         self.positions_checked_s: dict[int, float] = {}
         """When each partition last passed :class:`~headwater.kafka.positions.PositionCheck`."""
         self._config = config

@@ -376,6 +376,7 @@ class ReplyReader(FollowedAgent):
             return ending
         if call.key and not ending:
             call.released = released_calls(runtime_of(self.agent.document), self._context.now_ms())
+        self._context.inboxes.note_agent(self._agent_id, self.agent.document)
         call.life = self.head.version
         call.wake.set()
         return None

@@ -198,6 +198,7 @@ class Deliveries:
         recovery, kind = self._context().recovery, kind_name(first.kind)
         as_labels(first.labels)
         found = yield from glancing(recovery, agent_id)
+        self._context().inboxes.note_agent(agent_id, found.agent.document)
         unused = None if found.head.sequence else found
         if _is_of_kind(found, (kind, *former_names(first.kind))) and (
             yield from self._lives.is_under_way(found)

@@ -377,6 +377,7 @@ class AgentLives:
             raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
         if RULES[situation_in(found.agent.document), LifeEvent.DUE_TIME] is Reaction.IGNORE:
             return False
+        context.inboxes.note_agent(agent_id, found.agent.document)
         context.inboxes.request(agent_id, InboxRequest.to_wake(found.version))
         return True
 

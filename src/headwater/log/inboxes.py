@@ -37,7 +37,7 @@ from headwater.log.fold import Agent
 from headwater.log.lives import ExpirySeal
 from headwater.state.calls import HeldKeys
 from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
-from headwater.state.life import outcome_of, reopening_message
+from headwater.state.life import REOPENED, outcome_of, reopening_message
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
 from headwater.state.replies import CALLER
@@ -187,6 +187,14 @@ def id_of_key(inbox: Document, key: str) -> int | None:
     if known := inbox["data"].get(_digest(key)):
         return int(known[0])
     return next((each[0] for each in inbox["messages"] if each[3] == key), None)
+
+
+def least_inbox_version(runtime: Mapping[str, Any]) -> int:
+    """The version that an inbox has had at least, by the ids in its agent's runtime entries."""
+    cursor = InboxCursor.of(runtime)
+    highest: int = max(cursor.last, runtime.get(REOPENED, 0), *cursor.attempts)
+    woken: int = runtime.get(NEXT, {}).get("woken", 0)
+    return max(highest // MAX_BATCH, woken)
 
 
 def predates(inbox: Agent, version: int) -> bool:
