@@ -454,3 +454,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: high, job: headwater}
             exp_annotations: *missing
+  - interval: 1m
+    input_series:
+      - {series: 'up{job="headwater",service="strategies",instance="s"}', values: 1x50}
+      - {series: 'up{job="headwater",service="node",instance="n"}', values: 1x9 stale}
+      - {series: 'headwater_alerts{alert="NoNodeForKind"}', values: 0x14 1x30}
+    alert_rule_test:
+      - {alertname: HeadwaterServiceMissing, eval_time: 19m}
+      - alertname: HeadwaterNoNodeForKind
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Agents wait, and no running node has their kind.
+              runbook: docs/monitoring.md#nonodeforkind

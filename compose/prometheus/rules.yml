@@ -186,9 +186,9 @@ groups:
           summary: No instance of a service answers.
           runbook: docs/monitoring.md#servicedown
       - alert: HeadwaterServiceMissing
-        # A target that service discovery drops has no `up` at all.
+        # A target that service discovery drops has no `up` at all. Nodes may be scaled to zero.
         expr: >-
-          (count by (service) (last_over_time(up{job="headwater"}[1d])) unless on (service) up{job="headwater"})
+          (count by (service) (last_over_time(up{job="headwater",service!="node"}[1d])) unless on (service) up{job="headwater"})
           or absent(up{job="headwater"})
         for: 2m
         labels: {severity: high}

@@ -66,7 +66,11 @@ class OverdueWatch:
         self._check = OverdueCheck(self._overdue_s, self._config.max_queue_stall.total_seconds())
         self._conditions: list[Condition] = []
         self._next_s = -math.inf
-        self.metrics: list[MetricFamily] = []
+        self._metrics: list[MetricFamily] = []
+
+    def metrics(self, now_s: float) -> list[MetricFamily]:
+        """The waiting agents; nothing while they are unknown, or the next look is long overdue."""
+        return self._metrics if now_s < self._next_s + 2 * _LOOK_S else []
 
     def conditions(
         self, live: Collection[NodeProcess], open_: Collection[tuple[str, str]], now_s: float
@@ -80,7 +84,7 @@ class OverdueWatch:
             self._next_s = now_s + max(pause_s, len(agents) / _AGENTS_A_SECOND)
             self._conditions = self._check.look(agents, live, open_, now_s)
             self._is_alerting = any(name == NOT_WOKEN for name, _ in open_)
-            self.metrics = list(self._gauges(agents, live, now_s))
+            self._metrics = list(self._gauges(agents, live, now_s))
         return self._conditions
 
     def known(self, nodes: Iterable[NodeProcess]) -> dict[str, bool]:

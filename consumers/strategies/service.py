@@ -146,11 +146,13 @@ class RecoveryService:
             return
         names = Counter(each.name for each in firing(self._fleet.escalations()))
         yield gauge("alerts", "Alerts that fire.", {name: names[name] for name in RULES}, "alert")
-        running = sum(len(each.runs) for each in tuple(self._live.values()))
-        yield gauge("recoveries_running", "Recoveries of failures in progress.", running)
         waiting = self._escalator.undelivered
         yield gauge("notifications_waiting", "Notifications not yet delivered.", waiting)
-        yield from self._overdue.metrics
+        if demand := self._overdue.metrics(suspended_clock()):
+            yield from demand
+            # Autoscalers take this gauge as the proof that a kind without a series has no demand.
+            running = sum(len(each.runs) for each in tuple(self._live.values()))
+            yield gauge("recoveries_running", "Recoveries of failures in progress.", running)
 
     def _is_mine(self, component: str) -> bool:
         # After a stall, another instance may have the partition.

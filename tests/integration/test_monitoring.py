@@ -1,6 +1,7 @@
 """All services and a node as processes, with a real Prometheus and a receiver of alerts."""
 
 import json
+import math
 import re
 import shutil
 import signal
@@ -17,10 +18,12 @@ import headwater
 from headwater.cli import cli
 from headwater.fleet.alerts import RULES
 from headwater.fleet.components import SERVICES
+from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.local import LocalKafka
+from headwater.process.program import heartbeats_of
 from headwater.wire import MARKER
-from tests.support.healing import fleet_topics
+from tests.support.healing import fleet_topics, healing
 from tests.support.processes import ROOT, environment, eventually, programs
 from tests.support.receiver import get, receiving
 
@@ -199,6 +202,33 @@ def test_each_rule_fires_and_resolves_and_has_a_runbook():
     assert fired == {rule["alert"] for rule in ALERTING} >= {f"Headwater{name}" for name in RULES}
     page = (ROOT / "docs/monitoring.md").read_text()
     assert fired <= {f"Headwater{name}" for name in re.findall(r"### (\w+)", page)}
+
+
+@needs_prometheus
+@pytest.mark.kafka
+def test_the_autoscalers_query_tells_unknown_demand_from_none(headwater_kafka, tmp_path):
+    config = fleet_topics(headwater_kafka, partitions=1, lease="30s", max_overdue="1s")
+    (query,) = re.findall(r"```promql\n(.*?)```", (ROOT / "docs/sizing.md").read_text(), re.DOTALL)
+
+    def returns(*values):
+        series = [
+            {"series": f'headwater_{each.name}{{kind="{labels.get("kind", "")}"}}', "values": value}
+            for each in service.metrics()
+            for _, labels, value in each.samples
+            if each.name in query
+        ]
+        case = {"expr": query, "exp_samples": [{"labels": "{}", "value": n} for n in values]}
+        test = {"interval": "1m", "input_series": series, "promql_expr_test": [case]}
+        (path := tmp_path / "query.yml").write_text(yaml.safe_dump({"tests": [test]}))
+        return not subprocess.run(["promtool", "test", "rules", path], check=False).returncode
+
+    with healing(config) as service, headwater.connect(config) as hw:
+        with heartbeats_of(config.with_(node_id="s"), ProcessRole.STRATEGIES):
+            until(lambda: returns(0))
+            hw.start("refund", kind="Refund")
+            until(lambda: returns(1))
+            assert not service._overdue.metrics(math.inf)  # as when its loop is blocked
+        until(returns)  # without Kafka, its own heartbeats are missing too
 
 
 def test_every_container_is_a_target():

@@ -32,7 +32,7 @@ class Waiting(Watched):
         return node
 
     def gauges(self, kind="K"):
-        families = self.watch.overdue.metrics
+        families = self.watch.overdue.metrics(self.now_s)
         return [n for each in families for _, labels, n in each.samples if labels["kind"] == kind]
 
 
