@@ -32,6 +32,7 @@ from headwater.log.snapshots import (
 )
 from headwater.state.model import validate
 from headwater.state.patch import decode_patch
+from headwater.state.values import shallow
 from headwater.text import Content, suggested
 
 from .proof import StateReader
@@ -45,9 +46,6 @@ _MOST_SKIPS = 256
 _ENDING_BYTES, _ENDING_SHARE = 4096, 0.5
 """Limits for the last increment of a chain that is replaced: bytes, or share of the new state."""
 _NIL = b"\xc0"
-# Patches with deeper nesting apply to no state, whose depth is limited to less, and could exceed
-# the recursion limit of readers that split the payload.
-_DEEP = b"\x91" * 256
 _EMPTY = pack_patches([])
 
 _one_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
@@ -410,17 +408,10 @@ def payload_of(patches: Sequence[bytes]) -> bytes:
     """The payload of an increment with these patches.
 
     Bytes that are not exactly one MessagePack value would shift all later patches in the array.
-    They apply to no state, and neither does nil, which replaces them. Leaves out empty patches.
+    They apply to no state, like those that are nested too deeply, and neither does nil, which
+    replaces both. Leaves out empty patches.
     """
-    patches = [patch for patch in patches if patch]
-    try:
-        for patch in patches:
-            _one_value(patch)
-        payload = pack_patches(patches)
-        _one_value(_DEEP + payload)
-    except (msgspec.DecodeError, RecursionError):
-        return pack_patches([patch if _is_sound(patch) else _NIL for patch in patches])
-    return payload
+    return pack_patches([patch if _is_sound(patch) else _NIL for patch in patches if patch])
 
 
 def changed_fields(payload: bytes) -> int:
@@ -439,9 +430,8 @@ def _has_path(op: object) -> bool:
 
 def _is_sound(patch: bytes) -> bool:
     try:
-        _one_value(patch)
-        _one_value(_DEEP + b"\x91" + patch)
-    except (msgspec.DecodeError, RecursionError):
+        _one_value(shallow(patch))
+    except msgspec.DecodeError:
         return False
     return True
 

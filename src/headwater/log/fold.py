@@ -28,7 +28,7 @@ from headwater.log.chain import NO_RECORD, genesis_hash, hash_after_claim
 from headwater.log.records import SKIPPED, StateChange
 from headwater.state.model import Document, new_document
 from headwater.state.patch import apply_patch
-from headwater.state.values import decode
+from headwater.state.values import decode_shallow
 
 
 class Admission(Enum):
@@ -233,7 +233,7 @@ def apply_stored(agent: Agent, patch: bytes) -> None:
 def decode_stored(patch: bytes) -> Any:
     """The value that an admitted patch contains; None, which does not apply, if it is corrupt."""
     try:
-        return decode(patch)
+        return decode_shallow(patch)
     except UndecodableRecord:
         return None
 

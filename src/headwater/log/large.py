@@ -19,6 +19,7 @@ from headwater.log.inboxes import RUN_REQUEST
 from headwater.log.lives import acts_in
 from headwater.log.records import NO_PATCH, StateChange, parse
 from headwater.state.patch import SET, decode_patch, encode_patch
+from headwater.state.values import shallow
 from headwater.wire.compression import LIMIT_BYTES
 
 PART_BYTES = 900_000
@@ -82,7 +83,7 @@ def decode_large(patch: bytes, offset: int) -> LargePatch | None:
     if not is_in_parts(patch):
         return None
     try:
-        large = _decode(patch)
+        large = _decode(shallow(patch))
     except msgspec.DecodeError:
         return None
     # Parts precede the record that refers to them.

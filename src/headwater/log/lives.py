@@ -26,6 +26,7 @@ from headwater.state.patch import REMOVE, SET, Op, decode_patch
 from headwater.state.reports import RETRY
 from headwater.state.runtime import CANCELLED, NEXT, RUNTIME
 from headwater.state.spawns import OUTBOX
+from headwater.state.values import shallow
 
 LIFE_KEY = b"!life/"
 """Before an agent's id: the key of its entry in the index."""
@@ -314,7 +315,7 @@ def encode_life(record: LifeEntry | LifeNote) -> bytes:
 def decode_life(value: bytes) -> LifeEntry:
     """The entry in a value of the index. Raises :class:`UndecodableRecord`."""
     try:
-        return _entries.decode(value)
+        return _entries.decode(shallow(value))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UndecodableRecord(f"undecodable life entry: {error}") from error
 
@@ -330,7 +331,7 @@ def life_in(value: bytes) -> LifeEntry:
 def decode_life_note(header: bytes) -> LifeNote:
     """The note in a header. Raises :class:`UndecodableRecord`."""
     try:
-        return _notes.decode(header)
+        return _notes.decode(shallow(header))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UndecodableRecord(f"undecodable life note: {error}") from error
 

@@ -15,7 +15,7 @@ import msgspec
 from headwater.errors import UndecodableRecord
 from headwater.log.chain import HASH_BYTES
 from headwater.log.records import StateChange
-from headwater.state.values import pack, unpack
+from headwater.state.values import pack, shallow, unpack
 
 MAX_NOTE_BYTES = 64 << 10
 MAX_REASON = 1000
@@ -78,7 +78,7 @@ def read_policy(change: StateChange) -> bytes | None:
     if change.kind != "BARRIER" or not change.patch.startswith(_POLICY_START):
         return None
     try:
-        return msgspec.msgpack.decode(change.patch, type=PolicyNote).policy
+        return msgspec.msgpack.decode(shallow(change.patch), type=PolicyNote).policy
     except msgspec.DecodeError:
         return None  # `read_note` reports it
 
@@ -107,6 +107,6 @@ def read_note(change: StateChange) -> Note | Forget | None:
 
 def _read(data: bytes) -> Note | Forget:
     try:
-        return _note.decode(data)
+        return _note.decode(shallow(data))
     except msgspec.ValidationError:
         return _forget.decode(data)

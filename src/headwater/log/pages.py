@@ -19,6 +19,7 @@ from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.deletions import DELETION_KEYS
 from headwater.log.lists import ListRun
 from headwater.log.lives import LIFE_KEY, SLEEPER_KEY
+from headwater.state.values import shallow
 
 ROOT_KEY, ROOT_HEADER = b"!pages", "pages"
 NO_ROOT = -1
@@ -87,7 +88,7 @@ def encode_root(root: PageRoot) -> bytes:
 def decode_root(value: bytes) -> PageRoot:
     """Raises :class:`UndecodableRecord`."""
     try:
-        return msgspec.msgpack.decode(value, type=PageRoot)
+        return msgspec.msgpack.decode(shallow(value), type=PageRoot)
     except msgspec.DecodeError as error:
         raise UndecodableRecord(f"undecodable root of the index's pages: {error}") from error
 

@@ -21,7 +21,7 @@ from headwater.log.encoding import Pointer as Pointer
 from headwater.log.encoding import Snapshot as Snapshot
 from headwater.log.fold import Agent, Head, apply_all, apply_stored
 from headwater.state.model import state_hash
-from headwater.state.values import decode, pack
+from headwater.state.values import decode, pack, split_array
 from headwater.wire import codec
 
 POSITION_KEY = b"!partition"
@@ -239,13 +239,10 @@ def _check_start(snapshot: Snapshot, version: int, reached: bytes) -> None:
         )
 
 
-_split = msgspec.msgpack.Decoder(list[msgspec.Raw])
-
-
 def split_patches(payload: bytes | memoryview) -> list[bytes]:
     """The patches in an increment's payload, in order."""
     try:
-        return [bytes(raw) for raw in _split.decode(payload)]
+        return split_array(payload)
     except msgspec.DecodeError as error:
         raise UndecodableRecord(f"corrupt payload of an increment: {error}") from error
 

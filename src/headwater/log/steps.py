@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
+from headwater.state.values import shallow
+
 STEP_HEADER = "step"
 """The header of a record of the chain that holds a `StepMark`."""
 FAILURE_HEADER = "headwater.failure"
@@ -41,7 +43,7 @@ _marks, _failures = msgspec.msgpack.Decoder(StepMark), msgspec.msgpack.Decoder(S
 def decode_mark(header: object) -> StepMark | None:
     """The mark in a header; None if there is none, or it is undecodable."""
     try:
-        return _marks.decode(header) if isinstance(header, bytes) else None
+        return _marks.decode(shallow(header)) if isinstance(header, bytes) else None
     except msgspec.DecodeError:
         return None
 
@@ -49,7 +51,7 @@ def decode_mark(header: object) -> StepMark | None:
 def decode_failure(header: object) -> StepFailure | None:
     """As :func:`decode_mark`."""
     try:
-        return _failures.decode(header) if isinstance(header, bytes) else None
+        return _failures.decode(shallow(header)) if isinstance(header, bytes) else None
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
 

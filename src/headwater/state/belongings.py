@@ -30,6 +30,7 @@ from headwater.state.runtime import (
     runtime_of,
     set_runtime,
 )
+from headwater.state.values import shallow
 
 ATTACHED = "attached"
 RESTORED_RUN = "restored_run"
@@ -90,7 +91,10 @@ def _pages_in_layout(agent_id: str, document: Document) -> list[str]:
     data = document["data"]
     if _is_thread(agent_id, document):
         with suppress(LookupError, TypeError, msgspec.DecodeError):  # not written by a saver
-            names = [*(page[0] for page in msgspec.msgpack.decode(data["pages"])), *data["loose"]]
+            names = [
+                *(page[0] for page in msgspec.msgpack.decode(shallow(data["pages"]))),
+                *data["loose"],
+            ]
             return [name for name in names if str(name).startswith(PAGE_PREFIX)]
     return []
 

@@ -34,7 +34,7 @@ from headwater.errors import (
     format_path,
 )
 from headwater.state.model import FIELD_TYPES, Document
-from headwater.state.values import SCALARS, copy_value, decode, pack
+from headwater.state.values import SCALARS, copy_value, decode_shallow, pack
 
 SET, REMOVE, APPEND, SPLICE, TEXT = range(5)
 
@@ -96,7 +96,7 @@ def decode_patch(data: bytes) -> list[Op]:
 
     Raises `UndecodableRecord` where ``data`` is not a MessagePack array.
     """
-    ops = decode(data)
+    ops = decode_shallow(data)
     if type(ops) is not list:
         raise UndecodableRecord("a patch that is not an array")
     return [tuple(op) if type(op) is list else op for op in ops]

@@ -33,7 +33,8 @@ Which bytes are a value depends on the bytes alone. A shortage of memory or stac
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -194,6 +195,16 @@ def decode(data: bytes | memoryview) -> Any:
     except Exception as error:
         # Rubbish can make any of the parsers behind the hook raise nearly anything.
         raise UndecodableRecord(f"not the packed form of a value: {error}") from error
+
+
+def decode_shallow(data: bytes) -> Any:
+    """`decode` for a patch. Its depth is counted first, because a repeated key can hide a deep
+    value from later checks.
+    """
+    try:
+        return decode(shallow(data))
+    except msgspec.DecodeError as error:
+        raise UndecodableRecord(f"not the packed form of a value: {error}") from None
 
 
 def _pack(value: Any, path: Sequence[PathItem], encode: _Encode) -> bytes:
@@ -377,7 +388,51 @@ def _unpack_in_set(code: int, data: memoryview) -> Any:
 
 
 _decode = msgspec.msgpack.Decoder(ext_hook=_unpack_extension).decode
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_element = msgspec.msgpack.Decoder(ext_hook=_unpack_in_set).decode
+
+
+def shallow(data: bytes) -> bytes:
+    """The bytes, for a decoder whose verdict must not depend on the interpreter's stack. Raises
+    ``msgspec.DecodeError`` if they are nested deeper than any value or patch may be.
+    """
+    if len(data) >= _DEEPEST and _may_be_deep(data) and not _is_well_formed(data):
+        raise msgspec.DecodeError("cut short, or nested too deeply")
+    return data
+
+
+def _may_be_deep(data: bytes) -> bool:
+    """Saves visiting each item: every level takes a byte, so only long items can be deep."""
+    if len(data) < _SCANNED_BYTES:
+        return len(bytes(data).translate(None, _NEVER_OPENS)) >= _DEEPEST
+    long, short = [memoryview(data)], _DEEPEST - _USUAL_LEVELS - 1
+    with suppress(msgspec.DecodeError, RecursionError):
+        for _ in range(_USUAL_LEVELS):
+            long = [memoryview(n) for each in long for n in _items_of(each) if len(n) > short]
+            if not long:
+                return False
+    return True
+
+
+def _items_of(data: memoryview) -> list[msgspec.Raw]:
+    at, count = _next_item(data, 0)
+    return _split(b"\xdd" + min(count, len(data)).to_bytes(4) + data[at:]) if count else []
+
+
+def split_array(data: bytes | memoryview) -> list[bytes]:
+    """The items of a packed array, however deep they are. Raises ``msgspec.DecodeError``."""
+    with suppress(RecursionError):
+        return [bytes(raw) for raw in _split(data)]
+    (at, count), items, missing = _next_item(data, 0), list[bytes](), 0
+    while len(items) < count and at < len(data):
+        start, missing = at, 1
+        while missing and at < len(data):
+            at, held = _next_item(data, at, ())
+            missing += held - 1
+        items.append(bytes(data[start:at]))
+    if missing or len(items) < count or at != len(data):
+        raise msgspec.DecodeError("not one whole array")
+    return items
 
 
 def _is_well_formed(data: bytes | memoryview) -> bool:
@@ -391,7 +446,7 @@ def _is_well_formed(data: bytes | memoryview) -> bool:
         if missing[-1] == 0:
             missing.pop()
             continue
-        if at >= size or len(missing) > _DEEPEST_BYTES:
+        if at >= size or len(missing) > _DEEPEST:
             return False
         missing[-1] -= 1
         at, items = _next_item(data, at)
@@ -401,7 +456,11 @@ def _is_well_formed(data: bytes | memoryview) -> bool:
 
 
 # A tuple has two levels, the extension and its array. A patch puts two more around a value.
-_DEEPEST_BYTES = 2 * (MAX_DEPTH + 2)
+# The rest is a margin.
+_DEEPEST = 2 * MAX_DEPTH + 56
+_SCANNED_BYTES, _USUAL_LEVELS = 2048, 32
+_OPENS = {*range(0x81, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)}
+_NEVER_OPENS = bytes(set(range(256)) - _OPENS)
 _NESTING = frozenset({special.TUPLE, special.SET, special.FROZENSET, special.DATETIME})
 # By an item's first byte: the bytes of its length, or of its content where that has a fixed size.
 _LENGTH_BYTES = {
@@ -414,7 +473,9 @@ _CONTENT_BYTES = {
 }  # fmt: skip
 
 
-def _next_item(data: bytes | memoryview, at: int) -> tuple[int, int]:
+def _next_item(
+    data: bytes | memoryview, at: int, nesting: Container[int] = _NESTING
+) -> tuple[int, int]:
     """Where the item after the one at ``at`` begins, or its first; and how many it holds."""
     first, at = data[at], at + 1
     if first < 0x80 or first >= 0xE0:
@@ -429,7 +490,7 @@ def _next_item(data: bytes | memoryview, at: int) -> tuple[int, int]:
     if first >= 0xDC:
         return at, count * (2 if first >= 0xDE else 1)
     if 0xC7 <= first <= 0xC9 or 0xD4 <= first <= 0xD8:
-        if count and data[at : at + 1] and data[at] in _NESTING:
+        if count and data[at : at + 1] and data[at] in nesting:
             return at + 1, 1
         at += 1
     return at + count, 0

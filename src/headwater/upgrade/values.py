@@ -16,7 +16,7 @@ from msgspec.msgpack import Ext, decode, encode
 from headwater.errors import ConfigError, InvalidState
 from headwater.state.model import Document, state_hash
 from headwater.state.special import DATETIME, FROZENSET, SET, TUPLE
-from headwater.state.values import canonical, pack
+from headwater.state.values import canonical, pack, shallow
 
 _HASH_TAG = b"headwater.state.v1\0"
 _DATETIME_START = re.compile(rb"\x93\xba\d{4}-")
@@ -30,8 +30,8 @@ def convert(packed: bytes) -> bytes:
     Raises :class:`ConfigError` for a time zone that is not installed.
     """
     try:
-        return _rewrite(packed, _with_offset)
-    except (msgspec.DecodeError, ValueError, TypeError, RecursionError):
+        return _rewrite(shallow(packed), _with_offset)
+    except (msgspec.DecodeError, ValueError, TypeError):
         return packed
 
 

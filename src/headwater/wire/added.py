@@ -34,7 +34,7 @@ def added_headers(name: str, record: Mapping[str, Any]) -> list[tuple[str, bytes
 def with_added(name: str, record: Record, header: bytes) -> Record:
     """Put the fields of a header into a decoded record. Raises :class:`UndecodableRecord`."""
     try:
-        _merge(record, msgspec.msgpack.decode(header), _shape_named(name))
+        _merge(record, _within_depth(msgspec.msgpack.decode(header)), _shape_named(name))
     except (
         msgspec.DecodeError,
         AttributeError,
@@ -45,6 +45,16 @@ def with_added(name: str, record: Record, header: bytes) -> Record:
     ) as error:
         raise UndecodableRecord(f"broken header {FIELDS_HEADER} of a {name} record") from error
     return record
+
+
+def _within_depth(value: Any, levels: int = 100) -> Any:
+    """Refuses on every interpreter what only some can decode."""
+    if not levels:
+        raise ValueError("nested too deeply")
+    if isinstance(value, dict | list):
+        for each in value.values() if isinstance(value, dict) else value:
+            _within_depth(each, levels - 1)
+    return value
 
 
 def _added(value: Any, shape: _RecordShape) -> Record:
