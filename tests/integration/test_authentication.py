@@ -270,3 +270,11 @@ def test_javas_properties_with_pkcs12_stores(secured, tmp_path, is_legacy):
     )
     assert child.returncode == 0, child.stderr
     assert PASSWORD not in child.stderr and "PRIVATE KEY" not in child.stderr
+
+
+@pytest.mark.parametrize(
+    "trust", [{"ssl.ca.location": "@rootless.pem"}, {"ssl.ca.pem": "<rootless.pem"}]
+)
+def test_the_root_that_a_trust_store_lacks_is_named(secured, trust):
+    with pytest.raises(headwater.AuthenticationFailed, match="lacks the issuer 'ca'"):
+        headwater.connect(secured.config({"security.protocol": "SSL"} | trust)).open()

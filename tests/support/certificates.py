@@ -15,7 +15,7 @@ _PEM = forms.Encoding.PEM
 _DAY = timedelta(days=1)
 
 
-def _issue(name, issuer=None, issuer_key=None):
+def _issue(name, issuer=None, issuer_key=None, *, is_ca=False):
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
     builder = x509.CertificateBuilder(
@@ -23,7 +23,7 @@ def _issue(name, issuer=None, issuer_key=None):
         x509.random_serial_number(), now - _DAY, now + _DAY,
     )  # fmt: skip
     loopback = x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))])
-    builder = builder.add_extension(x509.BasicConstraints(issuer is None, None), True)
+    builder = builder.add_extension(x509.BasicConstraints(is_ca or issuer is None, None), True)
     return builder.add_extension(loopback, False).sign(issuer_key or key, hashes.SHA256()), key
 
 
@@ -45,6 +45,7 @@ def write_certificates(folder):
         "ca.pem": ca.public_bytes(_PEM),
         f"{hashed}.0": ca.public_bytes(_PEM),
         "other-ca.pem": _issue("other")[0].public_bytes(_PEM),
+        "rootless.pem": _issue("issuing", ca, ca_key, is_ca=True)[0].public_bytes(_PEM),
         "revoked.pem": _revocation(certificate, ca_key).public_bytes(_PEM),
         "certificate.pem": certificate.public_bytes(_PEM),
         "key.pem": key.private_bytes(_PEM, forms.PrivateFormat.PKCS8, forms.NoEncryption()),

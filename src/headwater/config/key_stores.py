@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -49,6 +50,24 @@ def is_pem(store: str, location: str, declared_type: str) -> bool:
 def trusted_pem(location: str, password: str) -> str:
     """All certificates of a PKCS #12 file."""
     return _load(TRUST_STORE, location, password)[1]
+
+
+def missing_roots(properties: Mapping[str, Any]) -> list[str]:
+    """The issuers of a client's trusted certificates that it does not trust themselves. Java
+    accepts a chain that ends before them, and OpenSSL does not.
+    """
+    import ssl
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        context.load_verify_locations(
+            properties.get("ssl.ca.location"), cadata=properties.get("ssl.ca.pem")
+        )
+    except (OSError, TypeError, ValueError):  # neither is set, or it is no file of certificates
+        return []
+    trusted: list[Any] = context.get_ca_certs()
+    missing = {each["issuer"] for each in trusted} - {each["subject"] for each in trusted}
+    return sorted(", ".join(value for part in name for _, value in part) for name in missing)
 
 
 def identity_pem(location: str, password: str, key_password: str = "") -> tuple[str, str]:

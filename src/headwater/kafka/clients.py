@@ -422,9 +422,20 @@ def _check_login(client: _ReportingAdmin, config: Config) -> None:
     while client.errors:
         if is_refused_login(error := client.errors.popleft()):
             raise AuthenticationFailed(
-                f"authentication at {config.bootstrap_servers} failed: {error.str()}; check "
-                "security.protocol, the credentials and the certificates"
+                f"authentication at {config.bootstrap_servers} failed: {error.str()}; "
+                + _login_advice(error, config)
             ) from None
+
+
+def _login_advice(error: KafkaError, config: Config) -> str:
+    advice = "check security.protocol, the credentials and the certificates"
+    if "certificate verify failed" not in error.str():
+        return advice
+    from headwater.config.key_stores import missing_roots
+
+    advice += ". Unlike in Java, the trust store must have the root of the brokers' chain"
+    missing = ", ".join(map(repr, missing_roots(config.kafka)))
+    return f"{advice}; it lacks the issuer {missing}" if missing else advice
 
 
 def _dotted(properties: dict[str, Any]) -> dict[str, Any]:

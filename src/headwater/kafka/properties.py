@@ -22,16 +22,18 @@ _ALIASES = {
 _RESERVED = {
     "acks": ("all", "-1"),
     "request.required.acks": ("all", "-1"),
+    "delivery.report.only.error": ("false", "0"),
     "enable.idempotence": ("true", "1"),
     "enable.partition.eof": ("true", "1"),
     "isolation.level": ("read_committed",),
     "transactional.id": (),
 }
 # The tuples below are prefixes. Vendors' snippets have these for an application's own consumer,
-# and for a schema registry.
+# and for a schema registry. librdkafka also takes some after `topic.`.
 _IGNORED = (
     *("group.id", "auto.offset.reset", "auto.commit.", "enable.auto."),
     *("schema.registry.", "basic.auth."),
+    *("topic.auto.", "topic.enable.auto.", "topic.blacklist"),
 )
 _ONLY_FOR: Mapping[ClientKind, tuple[str, ...]] = {
     "producer": (
@@ -44,6 +46,7 @@ _ONLY_FOR: Mapping[ClientKind, tuple[str, ...]] = {
         *("max.poll.", "on_commit", "partition.assignment.", "queued.", "session."),
     ),
 }
+_NESTED = "default.topic.config"
 _ASSIGNOR = "partition.assignment.strategy"
 _NOT_IN_PROTOCOL = {
     "consumer": ("session.timeout.ms", "heartbeat.interval.ms", "group.protocol.type", _ASSIGNOR),
@@ -57,13 +60,16 @@ def user_properties(config: Config) -> dict[str, Any]:
     Raises :class:`ConfigError` for one that would break a guarantee.
     """
     reserved = {**_RESERVED, "bootstrap.servers": (config.bootstrap_servers.lower(),)}
+    given = dict(config.kafka)
+    if isinstance(given.get(_NESTED), Mapping):  # the client lets these override all others
+        given |= given.pop(_NESTED)
     for name, allowed in reserved.items():
-        if name in config.kafka and str(config.kafka[name]).lower() not in allowed:
+        if name in given and str(given[name]).lower() not in allowed:
             choice = f", or set it to {allowed[0]}" if allowed else ""
             raise ConfigError(f"kafka property {name} is Headwater's to set; leave it out{choice}")
     return {
         _ALIASES.get(name, name): value
-        for name, value in config.kafka.items()
+        for name, value in given.items()
         if name not in reserved and not name.startswith(_IGNORED) and value is not None
     }
 

@@ -28,12 +28,22 @@ def test_each_client_gets_what_applies_to_it(kind, own, kept):
     assert properties(kind, given, own).keys() & given.keys() == kept
 
 
+def test_other_spellings_of_a_property_follow_the_same_rules():
+    given = {"topic.auto.offset.reset": "latest", "topic.blacklist": ".*"}
+    given |= {"default.topic.config": {"auto.offset.reset": "latest"}}
+    assert properties("consumer", given) == properties("consumer", {})
+    with pytest.raises(ConfigError, match="acks"):
+        properties("producer", {"default.topic.config": {"acks": 0}})
+
+
 def test_repeating_a_reserved_value_changes_nothing():
     given = {"isolation.level": "read_committed", "acks": -1, "enable.idempotence": True}
     assert properties("consumer", given, clients.UNDECIDED)["isolation.level"] == "read_uncommitted"
 
 
-@pytest.mark.parametrize("name", ["acks", "transactional.id", "reconnect.backoff.ms"])
+@pytest.mark.parametrize(
+    "name", ["acks", "delivery.report.only.error", "transactional.id", "reconnect.backoff.ms"]
+)
 def test_other_values_are_refused(name):
     with pytest.raises(ConfigError, match=name):
         properties("producer", {name: "other"})
