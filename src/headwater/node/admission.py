@@ -79,7 +79,8 @@ class Admission:
         self._round_trips: deque[float] = deque(maxlen=_USUAL_BEATS)
         self._since_s, self._begun, self._late_s = self._clock(), 0, 0.0
         """Since the rate was last set: the steps that began, and the longest delay."""
-        self._calm, self._delivered_s = 0, -math.inf
+        self._calm = 0
+        self._delivered_s: dict[object, float] = {}
         self._resume_rate, self._is_fenced = _FIRST_RATE, False
         self._warnings = Throttle(_WARN_EVERY_S)
 
@@ -113,14 +114,15 @@ class Admission:
         """How many of its own agents the node may claim again now."""
         return self._take(self._claims, wanted, self.rate)
 
-    def deliveries(self, wanted: int) -> int:
-        """To how many agents the node may deliver records of its sources now. A backlog lets
+    def deliveries(self, wanted: int, source: object = None) -> int:
+        """To how many agents the node may deliver records of a source now. A backlog lets
         begun work go first for a while: side by side, both would send smaller requests.
         """
         if wanted > _FEW:
-            if self._backlog_s() > _BUSY_S and self._clock() < self._delivered_s + _YIELD_S:
+            due_s = self._delivered_s.get(source, -math.inf) + _YIELD_S
+            if self._backlog_s() > _BUSY_S and self._clock() < due_s:
                 return 0
-            self._delivered_s = self._clock()
+            self._delivered_s[source] = self._clock()
         return self._take(self._deliveries, wanted, self.rate)
 
     def starts(self, wanted: int) -> int:

@@ -110,7 +110,7 @@ class SourceIntake:
         fleet: FleetFollower,
         kind: AgentKind,
         source: Source,
-        admit: Callable[[int], int],
+        admit: Callable[[int, object], int],
     ) -> None:
         self._admit = admit
         self.kind, self.source = kind, source
@@ -255,7 +255,7 @@ class SourceIntake:
 
     def _deliver(self, until_s: float, stop: threading.Event) -> None:
         due, waves = list(self._due_agents()), self._host.life.context.waves
-        del due[self._admit(len(due)) :]
+        del due[self._admit(len(due), self) :]
         while due and suspended_clock() < until_s and self._is_running(stop):
             wave, due = due[:WAVE_SIZE], due[WAVE_SIZE:]
             # A request is for one partition. But a queue has to keep the order of the records.

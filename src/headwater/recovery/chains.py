@@ -31,7 +31,8 @@ _OVERHEAD_BYTES = 1000
 class SnapshotCache:
     """The most recently used snapshots by partition and offset, up to ``limit_bytes``.
 
-    Offsets are never reused, so no entry is ever out of date. Thread-safe.
+    Offsets are never reused, so no entry is ever out of date. Thread-safe. No read waits for
+    another thread: :meth:`get` takes no lock, and :meth:`put` skips a cache that is in use.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -48,23 +49,26 @@ class SnapshotCache:
 
     def get(self, partition: int, offset: int) -> Snapshot | None:
         """The snapshot, if it is cached."""
-        with self._lock:
-            snapshot = self._snapshots.get((partition, offset))
-            if snapshot is not None:
-                self._snapshots.move_to_end((partition, offset))
-            return snapshot
+        try:
+            self._snapshots.move_to_end((partition, offset))
+        except KeyError:
+            return None
+        return self._snapshots.get((partition, offset))
 
     def put(self, partition: int, offset: int, snapshot: Snapshot) -> None:
         """Cache a snapshot and evict the least recently used ones, unless it alone is too large."""
         size = len(snapshot.payload) + _OVERHEAD_BYTES
-        if size > self._limit_bytes:
+        if size > self._limit_bytes or not self._lock.acquire(blocking=False):
             return
-        with self._lock:
+        try:
             self._drop((partition, offset))
             self._snapshots[(partition, offset)] = snapshot
             self._size_bytes += size
             while self._size_bytes > self._limit_bytes:
-                self._drop(next(iter(self._snapshots)))
+                _, oldest = self._snapshots.popitem(last=False)
+                self._size_bytes -= len(oldest.payload) + _OVERHEAD_BYTES
+        finally:
+            self._lock.release()
 
     def drop(self, partition: int, offset: int) -> None:
         """Remove a snapshot that will not be read again."""

@@ -197,6 +197,7 @@ def test_a_backlog_of_records_lets_begun_work_go_first_but_a_lone_one_does_not_w
     stage = Stage(0)
     admission = Admission(stage.host, stage.lease, lambda: 0.5)
     assert [admission.deliveries(each) for each in (200, 200, 1)] == [200, 0, 1]
+    assert admission.deliveries(200, "another source") == 200
     stage.run(3)
     assert admission.deliveries(200) == 200
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 from headwater.kafka.reader import NEAR, runs
 from headwater.log.fold import Agent, genesis
 from headwater.log.snapshots import Snapshot, full_snapshot
@@ -40,6 +42,15 @@ def test_putting_the_same_again_takes_no_more_room() -> None:
     kept.put(0, 2, made)
     assert kept.get(0, 1) is made
     assert kept.get(0, 2) is made
+
+
+def test_no_read_waits_for_the_commit_of_another_partition() -> None:
+    """A read gets snapshots, and puts those that it had to fetch."""
+    kept, made = SnapshotCache(25_000), snapshot(10_000)
+    with ThreadPoolExecutor(1) as other, kept.batch():
+        kept.put(0, 1, made)
+        assert other.submit(kept.get, 0, 1).result(10) is made
+        other.submit(kept.put, 0, 2, made).result(10)
 
 
 def test_offsets_are_read_in_runs() -> None:
