@@ -12,9 +12,10 @@ from headwater.recovery.bulk import noted_life
 from headwater.state.inbox import CURSOR
 from headwater.state.runtime import set_runtime
 from streams.rebuild import job, rebuild
+from tests.integration.test_overdue import compactor
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
-from tests.support.rebuilding import compacting, lose, say
+from tests.support.rebuilding import lose, say
 
 pytestmark = pytest.mark.kafka
 
@@ -91,7 +92,7 @@ def test_a_new_message_wakes_a_sleeping_agent(rebuilt):
             return headwater.Done(taken[0].payload) if taken else headwater.Wait("*")
 
     damage(rebuilt, "sleeper", 2)
-    with compacting(rebuilt), headwater.host(Desk, config=rebuilt, sleep_after="100ms") as hw:
+    with compactor(rebuilt), headwater.host(Desk, config=rebuilt, sleep_after="100ms") as hw:
         eventually(lambda: noted_life(hw._recovery, "sleeper").sleep, 30, "it sleeps")
         hw.send("sleeper", "new")
         assert hw.result("sleeper", timeout=30) == "new"

@@ -111,7 +111,7 @@ class Appender(FollowedAgent):
         return pending
 
     def raise_version(self, patch: bytes, count: int) -> None:
-        """Send a change and then empty ones, ``count`` in all, each of which extends the one before.
+        """Send a change and then empty ones, ``count`` in all, each extending the one before.
         They are not noted in ``sent``: only a later read shows how many were admitted.
         """
         head, key = self.head, self._agent_id.encode()
