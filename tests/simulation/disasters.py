@@ -105,7 +105,9 @@ class Disaster:
             for log in brokers.cluster.topics[self.config.topic("events")]:
                 position = last_position(hw._recovery.scans.topic("index"), log.number)
                 end = next_offset_in(position) if position else 0
-                log.delete_before(first := self.sim.rng.choice([end, self.sim.rng.randint(0, end)]))
+                sent = [each.offset + 1 for each in log.records if is_inbox(each.key or b"")][-1:]
+                first = min(end, self.sim.rng.choice([end, self.sim.rng.randint(0, end), *sent]))
+                log.delete_before(first)
                 self.world.say("judge", f"events[{log.number}] has {first} to {log.high}")
         done = self._rebuild(self.sim.rng.choice([None, None, *CRASHES]))
         self.blocked = set(done.unprovable)

@@ -28,6 +28,7 @@ from headwater.log.inboxes import (
     is_inbox,
     kept_by_deletion,
     key_entries,
+    least_inbox_version,
     messages_of,
     wake_of,
 )
@@ -39,7 +40,6 @@ from headwater.state.calls import HeldKeys
 from headwater.state.inbox import CURSOR, InboxCursor, StoredMessage
 from headwater.state.life import (
     CHILDREN,
-    REOPENED,
     REPORTED,
     SPAWNED,
     START,
@@ -50,7 +50,7 @@ from headwater.state.model import Document, new_document
 from headwater.state.patch import encode_patch
 from headwater.state.replies import DEFERRED_AS
 from headwater.state.reports import AWAITED, FORMER, RETRY, TOPICS, USUAL_TOPIC
-from headwater.state.runtime import DEFERRED, NEXT, RUNTIME, runtime_of
+from headwater.state.runtime import DEFERRED, RUNTIME, runtime_of
 from headwater.state.spawns import OUTBOX, report_key
 from headwater.state.values import pack
 
@@ -58,8 +58,8 @@ LOST_ERROR = "it was lost in a partial restore"
 _SHARED = (LIMIT_PREFIX, PROGRESS_PREFIX)
 """The states that belong to no agent."""
 _REFERENCES = (
-    *(START, SPAWNED, REPORTED, FORMER, RETRY, CHILDREN, OUTBOX, AWAITED, TOPICS, ATTACHED),
-    *(CURSOR, NEXT, REOPENED),
+    *(START, SPAWNED, REPORTED, FORMER, RETRY),
+    *(CHILDREN, OUTBOX, AWAITED, TOPICS, ATTACHED, CURSOR),
 )
 """The runtime entries that a survey keeps of every agent."""
 
@@ -120,14 +120,6 @@ class _Survivor(NamedTuple):
         parent: str | None = self.runtime.get(START, {}).get("parent")
         return parent
 
-    @property
-    def least_inbox_version(self) -> int:
-        """That of the inbox with the messages and wakes that it has seen."""
-        woken: int = self.runtime.get(NEXT, {}).get("woken", 0)
-        cursor = InboxCursor.of(self.runtime)
-        newest: int = max(cursor.last, self.runtime.get(REOPENED, 0), *cursor.attempts)
-        return max(newest // MAX_BATCH, woken)
-
 
 class LossSurvey:
     """Reads all states of the partitions ``parts``. ``routed`` has the agents with a route, each
@@ -175,7 +167,7 @@ class LossSurvey:
             return
         runtime = {k: v for k, v in runtime_of(document).items() if k in _REFERENCES}
         found = self._survivors[name] = _Survivor(runtime, outcome_of(document))
-        self._refer(self._inbox(name), found.least_inbox_version)
+        self._refer(self._inbox(name), least_inbox_version(runtime_of(document)))
         if found.parent is not None:
             self._refer(found.parent, spawned := runtime.get(SPAWNED, 0))
             if not 0 < spawned < self._life(found.parent).born_version:
