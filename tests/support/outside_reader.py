@@ -270,7 +270,9 @@ class OutsideReader:
         chunks = (self._parts["snapshots", partition, at] for at in record["chunks"])
         payload = bytes(DECOMPRESSORS[record["codec"]](record["payload"] or b"".join(chunks)))
         assert sha256(payload).digest() == record["checksum"]
-        if record["kind"] == "FULL":
+        if record["kind"] == "FULL" and not record["to_version"]:
+            assert unpack(payload) == self.schemas.empty_state
+        elif record["kind"] == "FULL":
             self.schemas.decode("snapshots", "state", record["agent_id"], payload)
         else:
             for patch in unpack(payload):
