@@ -147,7 +147,8 @@ def _refusal(target: Installation, result: RebuiltTables, partial: bool, hint: s
             f"loss with --partial.{hint}"
         )
     if target.has_records("snapshots") and not target.was_interrupted:
-        return (
+        earlier = "an earlier rebuild has accepted a loss, so the tables may need no other. "
+        return earlier * bool(target.forks) + (
             f"{target.config.topic('snapshots')} may have the only copy of the states that cannot "
             "be proved. To accept their loss, delete that topic, and run the command again"
         )

@@ -9,8 +9,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 import headwater
-from consumers.backup import run_once
+from consumers.backup import release, run_once
 from headwater.backup import Archive
+from headwater.backup.names import MANIFEST_KEY
 from headwater.backup.restore import plan_restore, restore
 from headwater.errors import AgentNotFound, Unprovable
 from headwater.kafka.positions import last_position, next_offset_in
@@ -44,7 +45,8 @@ class Disaster:
 
     @property
     def config(self):
-        return self.world.config("judge").with_(backup=f"memory:{OLD}")
+        has_backup = MANIFEST_KEY in memory._named.get(OLD, ())
+        return self.world.config("judge").with_(backup=f"memory:{OLD}" if has_backup else None)
 
     def strike(self):
         """Afterwards no process runs, and all agents can be read."""
@@ -110,6 +112,8 @@ class Disaster:
                 log.delete_before(first)
                 self.world.say("judge", f"events[{log.number}] has {first} to {log.high}")
         done = self._rebuild(self.sim.rng.choice([None, None, *CRASHES]))
+        if self.config.backup is None:
+            release(self.config)
         self.blocked = set(done.unprovable)
         self._take(done.losses, *done.unprovable, *done.uncertain)
         self.named.update(done.uncertain_inboxes)
@@ -119,7 +123,7 @@ class Disaster:
     def _rebuild(self, crash=None):
         for name in ("snapshots", "index")[: self.sim.rng.choice([1, 2, 2])]:
             brokers.cluster.delete(self.config.topic(name))
-        has_backup, results = "backup/manifest" in memory._named.get(OLD, ()), []
+        has_backup, results = self.config.backup is not None, []
 
         def run():
             options = {"partial": self.is_partial, "with_backup": has_backup}
