@@ -41,10 +41,12 @@ class TryAgain(Exception):
 
 
 class Contest(NamedTuple):
-    """A writer's rivals, and the function that takes in the records that have arrived."""
+    """A writer's rivals, and the function that takes in the records that have arrived. It is None
+    if the next attempt needs no turn, as when it reads a record back.
+    """
 
     rivals: RivalQueue
-    read: Callable[[], object]
+    read: Callable[[], object] | None
 
 
 def _give_way(failures: int, contest: Contest | None) -> None:
@@ -53,13 +55,15 @@ def _give_way(failures: int, contest: Contest | None) -> None:
     """
     if failures and not (contest and contest.rivals.has_lost):
         pause(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S) * secrets.randbelow(1000) / 1000)
-    if contest is not None:
+    if contest is None:
+        return
+    if contest.read is not None:
         with suppress(HeadwaterError):  # the attempt reports it
             contest.read()
             while wait_s := contest.rivals.wait_s():
                 pause(wait_s)
                 contest.read()
-        contest.rivals.has_lost = False
+    contest.rivals.has_lost = False
 
 
 def _is_late(deadline_s: float, timeout_s: float, contest: Contest | None) -> bool:
@@ -68,17 +72,15 @@ def _is_late(deadline_s: float, timeout_s: float, contest: Contest | None) -> bo
     return now_s >= deadline_s and not (contest and now_s < contest.rivals.progress_s + timeout_s)
 
 
-def repeat(
-    attempt: Callable[[], T], timeout_s: float, contest: Callable[[], Contest | None] = lambda: None
-) -> T:
+def repeat(attempt: Callable[[], T], timeout_s: float, contest: Contest | None = None) -> T:
     """For a write that joins no group: call ``attempt`` while it raises :class:`TryAgain`."""
     deadline_s, losses = time.monotonic() + timeout_s, 0
     while True:
-        _give_way(losses, contest())
+        _give_way(losses, contest)
         try:
             return attempt()
         except TryAgain as again:
-            if _is_late(deadline_s, timeout_s, contest()):
+            if _is_late(deadline_s, timeout_s, contest):
                 raise again.error from again.error.__cause__
         losses += 1
 

@@ -250,7 +250,8 @@ class InboxWriter(GroupCommit[_Parcel]):
         return waiting[: _fitting([each.write.letters for each in waiting[:MAX_BATCH]])]
 
     def _contest(self) -> Contest:
-        return Contest(self._inbox.rivals, self._inbox.read_arrived)
+        inbox = self._inbox
+        return Contest(inbox.rivals, inbox.read_arrived if inbox.sent is None else None)
 
     def _give_up(self, write: _Outgoing, error: HeadwaterError | None) -> Exception:
         return self._in_doubt() if write in self._batch else self._timed_out()

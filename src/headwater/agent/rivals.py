@@ -34,7 +34,7 @@ class _Rival:
 
 
 class RivalQueue:
-    """One writer's copy of the queue, for one thread at a time. ``own`` names its connection."""
+    """One writer's copy of the queue. ``own`` names its connection."""
 
     def __init__(self, own: bytes, config: Config) -> None:
         self._own, self._config = own, config
@@ -65,7 +65,8 @@ class RivalQueue:
             self.has_lost, self.progress_s = True, now_s
         if now_s - self._swept_s > _FORGET_S:
             since_s, self._swept_s = self._swept_s, now_s
-            self._queue = {k: v for k, v in queue.items() if v.lost_s > since_s or not v.is_absent}
+            known = queue.copy().items()
+            self._queue = {k: v for k, v in known if v.lost_s > since_s or not v.is_absent}
 
     @property
     def is_contended(self) -> bool:
@@ -95,5 +96,5 @@ class RivalQueue:
         return min(known.patience_s(_LEAST_TURN_S, trips=2), _LONGEST_TURN_S)
 
     def _ahead(self) -> list[_Rival]:
-        before = takewhile(lambda entry: entry[0] != self._own, self._queue.items())
+        before = takewhile(lambda entry: entry[0] != self._own, self._queue.copy().items())
         return [each for _, each in before if not each.is_absent]

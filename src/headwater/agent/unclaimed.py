@@ -139,9 +139,9 @@ class UnclaimedSession(WritingSession):
 
     def _contest(self) -> Contest:
         """For a writer that makes its change again after a conflict."""
-        return Contest(
-            self._appender.rivals, lambda: None if self._is_in_doubt else self._catch_up()
-        )
+        appender = self._appender
+        may_send = appender.is_loaded and not (self._is_in_doubt or appender.head.owned)
+        return Contest(appender.rivals, self._catch_up if may_send else None)
 
     def _validate(self, cause: BaseException | None = None) -> None:
         """Raise :class:`Conflict` if a caller that sends nothing has decided from a stale copy."""

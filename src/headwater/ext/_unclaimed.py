@@ -45,7 +45,7 @@ def update(hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
     # One session id for all writers: retention keeps snapshots for each id.
     with hw.agent(agent_id, claim=None, session="shared") as agent:
         is_new = not agent.exists
-        result = repeat(attempt, _PATIENCE_S, agent._contest)
+        result = repeat(attempt, _PATIENCE_S, agent._contest())
         if is_new and agent.exists:
             with suppress(HeadwaterError):  # it only saves space, and the change has been made
                 agent.set_checkpoint_policy(enabled=False)

@@ -65,5 +65,5 @@ def test_lost_races_extend_the_timeout_but_not_without_end(clock, is_race, attem
         raise TryAgain(Conflict("lost"))
 
     with pytest.raises(Conflict):
-        repeat(attempt, 3, lambda: Contest(queue, list))
+        repeat(attempt, 3, Contest(queue, list))
     assert clock.now == attempts

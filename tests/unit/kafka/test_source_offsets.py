@@ -34,6 +34,7 @@ def member(monkeypatch):
     monkeypatch.setattr(source_consumer, "GroupMember", join)
     monkeypatch.setattr(source_consumer, "clients", Mock())
     monkeypatch.setattr(source_consumer, "id_by_full_name", lambda *_: "id")
+    monkeypatch.setattr(source_consumer, "ask_ids", Mock())
     monkeypatch.setattr(source_consumer, "told_ids", lambda _: {"headwater.events": "events"})
     monkeypatch.setattr(source_consumer, "check_unchanged", Mock())
     return member

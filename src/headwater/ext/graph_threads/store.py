@@ -267,11 +267,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
     def _attempt(self, work: Callable[[], T], *, fresh: bool) -> T:
         """With the lock: call ``work``, and again while other writers come first."""
         self._is_stale |= fresh
-        return repeat(partial(self._attempt_once, work), _PATIENCE_S, self._contest_in_lock)
-
-    def _contest_in_lock(self) -> Contest | None:
-        contest: Contest | None = None if (session := self._session) is None else session._contest()
-        return contest
+        return repeat(partial(self._attempt_once, work), _PATIENCE_S)
 
     def _attempt_once(self, work: Callable[[], T]) -> T:
         try:
@@ -344,14 +340,15 @@ class StoredThread(GroupCommit[ThreadWrite]):
         return self.last_put == key  # else the child may have missed them
 
     def _contest(self) -> Contest | None:
-        if (contest := self._contest_in_lock()) is None:
+        if (session := self._session) is None:
             return None
+        rivals, catch_up = session._contest()
 
         def read() -> None:
             with self._lock:
-                contest.read()
+                catch_up()
 
-        return Contest(contest.rivals, read)
+        return Contest(rivals, read if catch_up and rivals.is_contended else None)
 
     def _commit(self, batch: Sequence[QueuedWrite[ThreadWrite]]) -> None:
         with self._lock:
