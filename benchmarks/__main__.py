@@ -18,7 +18,7 @@ BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph", "turns"),
-    *("messages", "year", "lives", "intake", "encryption", "slow", "tables", "scale"),
+    *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
 )
 _OWNERS = {"engine": "lives", "part": "scale"}
 _OWNERS |= dict.fromkeys(("phase", "against", "rounds", "brokers"), "failover")

@@ -219,6 +219,14 @@ class HeadwaterEngine(Engine):
         run = ("node", "run", f"{self._app}:{kind}", "--node-id", name, *options)
         self._spawn(name, headwater_command(*run))
 
+    def start_expiry(self, keep: str) -> int:
+        """Start a retention instance with this ``finished_keep``; the port of its metrics."""
+        port = self._ports["admin"]
+        variables = {"HEADWATER_FINISHED_KEEP": keep, "HEADWATER_NODE_ID": "retain"}
+        variables["HEADWATER_METRICS_LISTEN"] = f"127.0.0.1:{port}"
+        self._spawn("retain", headwater_command("retain"), variables)
+        return port
+
     def stop_node(self, name: str) -> None:
         """Drain a worker, and wait for its end."""
         child = self._children[name]

@@ -205,7 +205,7 @@ def count_requests(params: dict[str, Any]) -> dict[str, Any]:
         windows = [_window(relay, params["window_s"]) for _ in range(params["idle_windows"])]
         idle = min(windows, key=idle_requests)
         found = {"idle_requests_per_s": idle_requests(idle) / params["window_s"]}
-        details = {"idle_requests_per_s": _by_client(idle, params["window_s"])}
+        details = {"idle_requests_per_s": by_client(idle, params["window_s"])}
 
         engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
         time.sleep(_SETTLE_S)
@@ -218,7 +218,7 @@ def count_requests(params: dict[str, Any]) -> dict[str, Any]:
             time.sleep(_SETTLE_S)
             traffic = relay.take_traffic()
             found[f"{prefix}requests_per_life"] = traffic.requests.total() / lives
-            details[f"{prefix}requests_per_life"] = _by_client(traffic, lives)
+            details[f"{prefix}requests_per_life"] = by_client(traffic, lives)
     return found | {"requests": details}
 
 
@@ -233,7 +233,8 @@ def _window(relay: Relay, seconds: float) -> Traffic:
     return relay.take_traffic()
 
 
-def _by_client(traffic: Traffic, divisor: float) -> dict[str, dict[str, float]]:
+def by_client(traffic: Traffic, divisor: float) -> dict[str, dict[str, float]]:
+    """The requests by client and kind, each over ``divisor``."""
     found: dict[str, dict[str, float]] = {}
     for (client, kind), count in traffic.requests.most_common():
         found.setdefault(client, {})[kind] = round(count / divisor, 3)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from dataclasses import replace
 from datetime import timedelta
 
@@ -22,6 +23,7 @@ from .expiry import BackupExpiry
 from .job import PassResult, Retention
 from .monitoring import RetentionMetrics
 from .plan import RetentionPolicy
+from .sharing import ExpiryShare
 
 log = logging.getLogger("headwater.retention")
 
@@ -49,11 +51,14 @@ def run(
     interval = min(interval, step / 2, max(keep, timedelta(seconds=1)))
     if grace is not None:
         policy = replace(policy or RetentionPolicy.configured(config), grace=min(grace, step))
-    monitor, passes = Monitor(config, ProcessRole.RETENTION), RetentionMetrics()
-    monitor.conditions = passes.conditions
+    share = ExpiryShare(config)
+    monitor, passes = Monitor(config, ProcessRole.RETENTION), RetentionMetrics(share)
+    monitor.conditions, monitor.headers = passes.conditions, share.headers
 
     def work(stop: threading.Event) -> None:
-        retention = Retention(config, connect_fleet(config), policy, cache=cache_path(config))
+        retention = Retention(
+            config, connect_fleet(config), policy, cache=cache_path(config), share=share
+        )
         try:
             log.info("retention %s started: a pass every %s", config.node_id, interval)
             monitor.watch(passes)
@@ -71,7 +76,7 @@ def follow(
     stop: threading.Event,
     passes: RetentionMetrics | None = None,
 ) -> None:
-    """Make passes until ``stop`` is set."""
+    """Make passes, and expire agents between them, until ``stop`` is set."""
     passes = passes or RetentionMetrics()
     while not stop.is_set():
         pause = interval
@@ -83,7 +88,6 @@ def follow(
             if stop.is_set():  # the backup's progress may not have been read
                 return
             expiry.update(retention.backups, wall_ms())
-            retention.expire(wall_ms(), stop)
         except ConfigError:
             raise
         except Fenced as error:
@@ -93,7 +97,25 @@ def follow(
                 pause = min(interval, _RETRY)
             log.warning("retention pass failed, next one in %s: %s", pause, error)
             passes.failed(error)
-        stop.wait(pause.total_seconds())
+        _expire_for(pause.total_seconds(), retention, stop)
+
+
+def _expire_for(left_s: float, retention: Retention, stop: threading.Event) -> None:
+    """Until the next pass, however the last one has ended. A backlog leaves no pause."""
+    while not stop.is_set():
+        began_s, every = time.monotonic(), INTERVAL
+        try:
+            retention.expire(wall_ms(), stop)
+        except ConfigError:
+            raise
+        except HeadwaterError as error:
+            every = _RETRY if isinstance(error, RetryableError) else INTERVAL
+            log.warning("expiry failed, and is tried again: %s", error)
+        took_s = time.monotonic() - began_s
+        round_s = max(took_s, min(left_s, every.total_seconds()))
+        stop.wait(round_s - took_s)
+        if (left_s := left_s - round_s) <= 0:
+            return
 
 
 def record_pass(config: Config, done: PassResult, by: str, reason: str = "") -> None:

@@ -391,12 +391,22 @@ class RetentionCache:
         query = "SELECT 1 FROM attachments WHERE name = ?"
         return self._db.execute(query, [name.encode()]).fetchone() is not None
 
-    def expiring(self, now_ms: int) -> Iterator[tuple[str, bool | None]]:
-        """The agents that may have expired, each with what `has_finished` says of it."""
+    def expiring(self, now_ms: int) -> Iterator[tuple[int, str, int]]:
+        """Time of expiry, id and partition of the agents that may have expired, oldest first."""
         for rows in self._scan("expires_at", now_ms):
-            for _, key, part in rows:
-                name = key.decode(errors="replace")
-                yield name, self.agent(key, part).finished.get(name)
+            yield from ((at, key.decode(errors="replace"), part) for at, key, part in rows)
+
+    def has_finished(self, name: str, part: int) -> bool | None:
+        """What `has_finished` says of an agent."""
+        return self.agent(name.encode(), part).finished.get(name)
+
+    def first_expiry(self, parts: Iterable[int]) -> int | None:
+        """The earliest time at which an agent of these partitions may expire."""
+        row = self._db.execute(
+            "SELECT expires_at FROM agents WHERE expires_at IS NOT NULL "
+            f"AND part IN ({','.join(map(str, parts))}) ORDER BY expires_at LIMIT 1"
+        ).fetchone()
+        return None if row is None else int(row[0])
 
     def postpone(self, name: str, expires_at: int | None) -> None:
         """Do not offer an agent for expiry before that time or its next review."""

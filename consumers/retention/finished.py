@@ -2,7 +2,7 @@
 after their last change.
 
 The cache only names candidates. Each is checked against its log, and erased only if it and its
-inboxes are still as they were checked.
+inboxes are still as they were checked. The candidates of a partition share waves.
 """
 
 from __future__ import annotations
@@ -10,10 +10,16 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import suppress
 from datetime import timedelta
-from functools import cached_property
+from enum import Enum, auto
+from itertools import islice
+from queue import Empty, SimpleQueue
+from typing import NamedTuple
 
+from headwater.agent.staging import looking
 from headwater.client import Client
 from headwater.client.hosting import lifecycle_of
 from headwater.config import Config
@@ -30,121 +36,259 @@ from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component
 from headwater.life.expiring import FamilyMember, expired_family, is_shared
 from headwater.life.lifecycle import Lifecycle
-from headwater.recovery import Recovered
 from headwater.state.belongings import attached_to
 from headwater.state.life import parent_of
+from headwater.waves import WAVE_SIZE, Staged
 
 from .cache import RetentionCache
+from .sharing import ExpiryShare
 
 log = logging.getLogger("headwater.retention")
 
 _CLAIM_TIMEOUT = timedelta(seconds=10)
 _LONGEST_S = 600.0
-"""Then the rest waits for the next pass, which a backlog must not hold up."""
+"""Then a round ends, and the next one follows the pass that is due."""
+_UNDER_WAY = 2 * WAVE_SIZE
+"""One wave computes while the other waits for the brokers."""
+_LAST_WAIT_S = 5.0
 _CHECKS = 10
 """How often an agent that has to stay is checked again within its keep time."""
+_RETRY_MS = 1_800_000
+"""The longest pause after an error that needs a person."""
 _MS = timedelta(milliseconds=1)
 
 
-def expire_agents(
-    config: Config,
-    cache: RetentionCache,
-    now_ms: int,
-    stop: threading.Event | None,
-    *,
-    with_idle: bool,
-) -> int:
-    """Erase the agents that have expired at ``now_ms``; their number, without their belongings."""
-    began_s = time.monotonic()
+class ExpiryCandidate(NamedTuple):
+    """An agent that may have been unused for ``keep``."""
 
-    def has_time(seconds: float) -> bool:
-        return time.monotonic() - began_s < seconds and not (stop is not None and stop.is_set())
-
-    with _Expirer(config, cache, now_ms) as expirer:
-        expirer.callback(cache.commit)
-        for owner in cache.unlisted() if with_idle else ():
-            if not (with_idle := has_time(_LONGEST_S / 2)):
-                break
-            expirer.list_attached(owner)
-        for name, finished in cache.expiring(now_ms):
-            if not has_time(_LONGEST_S):
-                break
-            if finished and config.finished_keep:
-                expirer.expire(name, config.finished_keep, is_hosted=True)
-            elif cache.is_attached(name):
-                cache.postpone(name, None)
-            elif with_idle and config.idle_keep:
-                expirer.expire(name, config.idle_keep, is_hosted=False)
-        return expirer.expired
+    agent_id: str
+    keep: timedelta
+    is_hosted: bool
 
 
-class _Expirer(ExitStack):
-    """The expiries of one pass."""
+class ExpiryOutcome(Enum):
+    """What has become of a candidate."""
 
-    def __init__(self, config: Config, cache: RetentionCache, now_ms: int) -> None:
-        super().__init__()
-        self._config = config
-        self._cache = cache
-        self._now_ms = now_ms
-        self.expired = 0
+    ERASED = auto()
+    EXEMPT = auto()
+    """It is gone, or never expires."""
+    STAYS = auto()
+    FAILED = auto()
+    UNDECIDED = auto()
+    """The next round tries again."""
+    OVERLAPS = auto()
+    """Another expiry of this process has a member of its family."""
 
-    @cached_property
-    def _life(self) -> Lifecycle:
-        # Its heartbeats are a client's, and must not pass for the service's.
-        own = self._config.with_(node_id=f"{self._config.node_id}-expiry")
-        return lifecycle_of(self.enter_context(closing(Client(own, follow_index=True))))
 
-    def _look(self, agent_id: str) -> Recovered:
-        return self._life.recovery.look(agent_id)
+class ExpiryRounds:
+    """Expires the candidates that the cache has in the partitions ``own``. Not thread-safe."""
 
-    def list_attached(self, owner: str) -> None:
-        """Note what an agent has attached, which no state but its own says."""
+    def __init__(
+        self,
+        config: Config,
+        cache: RetentionCache,
+        share: ExpiryShare,
+        own: Callable[[], Collection[int]],
+    ) -> None:
+        self._config, self._cache, self._share = config, cache, share
+        self._read_own = own
+        self._own: Collection[int] = ()
+        self._expirer = Expirer(config)
+        self._failed: dict[str, int] = {}
+        """When to try these again. In the cache they stay due, and so count as overdue."""
+
+    def close(self) -> None:
+        """Disconnect until the next round with work."""
+        self._expirer.close()
+
+    def run(self, now_ms: int, stop: threading.Event | None, *, with_idle: bool) -> int:
+        """Erase the agents that have expired at ``now_ms``; their number, without belongings."""
+        began_s, before, has_work = time.monotonic(), self._share.expired, False
+
+        def has_time(seconds: float = _LONGEST_S) -> bool:
+            return time.monotonic() - began_s < seconds and not (stop is not None and stop.is_set())
+
+        self._failed = {name: at for name, at in self._failed.items() if at > now_ms}
         try:
-            attached = attached_to(owner, self._look(owner).agent.document)
-        except Unprovable as error:
-            log.warning("what agent %r has attached is unknown, and may expire: %s", owner, error)
-        else:
-            self._cache.set_attached(owner, attached.keys() - {owner})
+            with_idle = with_idle and self._list_attached(lambda: has_time(_LONGEST_S / 2))
+            candidates = self._candidates(now_ms, with_idle=with_idle)
+            for candidate, outcome in self._expirer.expire(candidates, now_ms, has_time):
+                self._note(candidate, outcome, now_ms)
+                has_work = True
+            while self._expirer.parents:  # they may have been postponed for their children
+                self._cache.make_due(self._expirer.parents.pop().encode())
+            self._note_progress()
+        finally:
+            self._cache.commit()
+            if not has_work:
+                self.close()
+        return self._share.expired - before
 
-    def expire(self, agent_id: str, keep: timedelta, *, is_hosted: bool) -> None:
-        """Erase an agent if it has expired, or else postpone its next check."""
-        keep_ms = keep // _MS
+    def _list_attached(self, has_time: Callable[[], bool]) -> bool:
+        """Note what agents have attached, which only their states say; whether all are known."""
+        owners = self._cache.unlisted()
+        while batch := list(islice(owners, WAVE_SIZE)):
+            if not has_time():
+                return False
+            for owner, attached in self._expirer.attached_to(batch):
+                self._cache.set_attached(owner, attached)
+        return True
+
+    def _candidates(self, now_ms: int, *, with_idle: bool) -> Iterator[ExpiryCandidate]:
+        """The oldest first, in portions that have about a wave for each partition."""
+        cache, config = self._cache, self._config
+        due = (each for each in cache.expiring(now_ms) if each[1] not in self._failed)
+        size = WAVE_SIZE * len(cache.header.partitions)
+        self._own = range(len(cache.header.partitions))
+        while portion := list(islice(due, size)):
+            self._own = self._read_own()
+            self._note_progress()
+            for part, name in sorted((p, name) for _, name, p in portion if p in self._own):
+                if cache.has_finished(name, part) and config.finished_keep:
+                    yield ExpiryCandidate(name, config.finished_keep, is_hosted=True)
+                elif cache.is_attached(name):
+                    cache.postpone(name, None)
+                elif with_idle and config.idle_keep:
+                    yield ExpiryCandidate(name, config.idle_keep, is_hosted=False)
+
+    def _note(self, candidate: ExpiryCandidate, outcome: ExpiryOutcome, now_ms: int) -> None:
+        name, again_at = candidate.agent_id, now_ms + max(candidate.keep // _MS // _CHECKS, 1)
+        self._share.expired += outcome is ExpiryOutcome.ERASED
+        if outcome is ExpiryOutcome.FAILED:
+            self._failed[name] = min(again_at, now_ms + _RETRY_MS)
+        elif outcome is not ExpiryOutcome.UNDECIDED:
+            self._cache.postpone(name, again_at if outcome is ExpiryOutcome.STAYS else None)
+
+    def _note_progress(self) -> None:
+        self._share.note_progress(self._cache.first_expiry(self._own), self._cache.header.read_at)
+
+
+class Expirer:
+    """Checks and erases agents in waves, by a client of its own. For one thread."""
+
+    def __init__(self, config: Config) -> None:
+        self._config = config
+        self._client: Client | None = None
+        self._lock = threading.Lock()
+        self._taken: set[str] = set()
+        """Members of families whose expiries have begun: a second one would call the first off."""
+        self.parents: set[str] = set()
+        """Of the erased agents, until the caller removes them."""
+
+    def close(self) -> None:
+        """Disconnect until it is needed."""
+        client, self._client = self._client, None
+        if client is not None:
+            client.close()
+
+    def _connected(self) -> Lifecycle:
+        if self._client is None:
+            # Its heartbeats are a client's, and must not pass for the service's.
+            own = self._config.with_(node_id=f"{self._config.node_id}-expiry")
+            self._client = Client(own, follow_index=True)
+        return lifecycle_of(self._client)
+
+    def attached_to(self, owners: Collection[str]) -> Iterator[tuple[str, set[str]]]:
+        """Each agent with the ids that it has attached, unless its state is damaged."""
+        life = self._connected()
+        reads = life.context.waves.together(looking(life.recovery, each) for each in owners)
+        for name, read in zip(owners, reads, strict=True):
+            if isinstance(error := read.exception(), Unprovable):
+                log.warning(
+                    "what agent %r has attached is unknown, and may expire: %s", name, error
+                )
+            else:
+                yield name, attached_to(name, read.result().agent.document).keys() - {name}
+
+    def expire(
+        self,
+        candidates: Iterable[ExpiryCandidate],
+        now_ms: int,
+        has_time: Callable[[], bool] = lambda: True,
+    ) -> Iterator[tuple[ExpiryCandidate, ExpiryOutcome]]:
+        """Yield the candidates as they are decided. One that waits holds up no other."""
+        left, later = iter(candidates), list[ExpiryCandidate]()
+        running: dict[Future[ExpiryOutcome], ExpiryCandidate] = {}
+        ended: SimpleQueue[Future[ExpiryOutcome]] = SimpleQueue()
+        self._taken.clear()
+        while True:
+            has_room = len(running) < _UNDER_WAY - WAVE_SIZE // 2 and has_time()
+            if has_room and (wave := list(islice(left, WAVE_SIZE))):
+                life = self._connected()
+                calls = [self._deciding(life, each, now_ms) for each in wave]
+                for future, each in zip(life.context.waves.submit_all(calls), wave, strict=True):
+                    running[future] = each
+                    future.add_done_callback(ended.put)
+            elif running:
+                if (future := _next_ended(ended, has_time)) is None:
+                    return
+                candidate = running.pop(future)
+                if (outcome := future.result()) is ExpiryOutcome.OVERLAPS:
+                    later.append(candidate)
+                else:
+                    yield candidate, outcome
+            elif later:
+                left, later = iter(later), []
+                self._taken.clear()
+            else:
+                return
+
+    def _deciding(
+        self, life: Lifecycle, candidate: ExpiryCandidate, now_ms: int
+    ) -> Staged[ExpiryOutcome]:
+        agent_id, keep, is_hosted = candidate
 
         def is_recent(_: str, at_ms: int) -> bool:
-            return at_ms > self._now_ms - keep_ms
+            return at_ms > now_ms - keep // _MS
 
-        again_at: int | None = self._now_ms + max(keep_ms // _CHECKS, 1)
         try:
-            root = self._look(agent_id)
+            root = yield from looking(life.recovery, agent_id)
             if not root.head.exists or (not is_hosted and is_shared(root)):
-                again_at = None
-            elif family := expired_family(self._life.context, root, is_recent, is_hosted=is_hosted):
-                self._erase(family, keep)
-                again_at = None
+                return ExpiryOutcome.EXEMPT
+            family = yield from expired_family(life.context, root, is_recent, is_hosted=is_hosted)
+            return (yield from self._erasing(life, family, keep)) if family else ExpiryOutcome.STAYS
         except AgentNotFound:
-            again_at = None  # with its parent
+            return ExpiryOutcome.EXEMPT  # with its parent
         except Conflict as error:
             log.info("an expiry is called off: %s", error)
+            return ExpiryOutcome.UNDECIDED
         except HeadwaterError as error:
             log.warning("agent %r has expired, and is not erased yet: %s", agent_id, error)
-            is_in_use = isinstance(error, AgentOwned) and not is_hosted
-            if isinstance(error, RetryableError) and not is_in_use:
-                return
-        self._cache.postpone(agent_id, again_at)
+            if isinstance(error, AgentOwned) and not is_hosted:
+                return ExpiryOutcome.STAYS
+            is_retryable = isinstance(error, RetryableError)
+            return ExpiryOutcome.UNDECIDED if is_retryable else ExpiryOutcome.FAILED
 
-    def _erase(self, family: list[FamilyMember], keep: timedelta) -> None:
+    def _erasing(
+        self, life: Lifecycle, family: list[FamilyMember], keep: timedelta
+    ) -> Staged[ExpiryOutcome]:
+        with self._lock:
+            if not self._taken.isdisjoint(names := [each.found.agent_id for each in family]):
+                return ExpiryOutcome.OVERLAPS
+            self._taken.update(names)
         root, unread = family[0].found, sum(each.unread for each in family)
         # The lease of a dead owner has to expire.
         lease = timedelta(milliseconds=root.head.lease_ms if root.head.owned else 0)
-        timeout = max(_CLAIM_TIMEOUT, 2 * lease)
-        self._life.deleter.expire(family, timeout)
+        yield from life.deleter.expiring(family, max(_CLAIM_TIMEOUT, 2 * lease))
         actor = f"retention:{self._config.node_id}"
         message = f"expired after {format_duration(keep)}"
         message += f"; unread messages: {unread}" if unread else ""
         component = agent_component(root.agent_id)
-        self._life.context.publisher.audit(
+        life.context.publisher.audit(
             audit_record(actor, "agent.erased", component, message=message)
         )
-        self.expired += 1
         if (parent := parent_of(root.agent.document)) is not None:
-            self._cache.make_due(parent.encode())  # it may have been postponed for this child
+            self.parents.add(parent)
+        return ExpiryOutcome.ERASED
+
+
+def _next_ended(
+    ended: SimpleQueue[Future[ExpiryOutcome]], has_time: Callable[[], bool]
+) -> Future[ExpiryOutcome] | None:
+    """None if the time is up, and the rest wait for owners or brokers."""
+    while True:
+        is_last = not has_time()
+        with suppress(Empty):
+            return ended.get(timeout=_LAST_WAIT_S if is_last else 1.0)
+        if is_last:
+            return None

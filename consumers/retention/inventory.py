@@ -14,7 +14,7 @@ from headwater.backup.pin import BACKUP_KEY, BackupPin, decode_pin
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint, decode_state, is_state_key
-from headwater.log.deletions import Deletion, decode_deletion, is_deletion_key
+from headwater.log.deletions import Deletion, decode_deletion, is_deletion_key, used_at
 from headwater.log.inboxes import is_inbox
 from headwater.log.lives import LIFE_KEY, LifeEntry, decode_life
 from headwater.log.snapshots import INCREMENTAL, POSITION_KEY, decode_entry
@@ -151,7 +151,7 @@ def _indexed(name: str, value: bytes, message: Message) -> Indexed | None:
         version=entry.head.version,
         offsets=tuple(p.offset for p in entry.snapshots),
         written_at=message.timestamp()[1],
-        updated_at=entry.head.updated_at if entry.head.exists else None,
+        updated_at=used_at(entry.head) if entry.head.exists else None,
     )
 
 

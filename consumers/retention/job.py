@@ -55,7 +55,7 @@ from headwater.recovery import Recovery
 
 from .cache import RetentionCache
 from .due import ExpiryPolicy
-from .finished import expire_agents
+from .finished import ExpiryRounds
 from .hold import Holder
 from .inventory import (
     Followed,
@@ -79,6 +79,7 @@ from .plan import (
     count_losses,
     make_plan,
 )
+from .sharing import ExpiryShare
 from .traces import TraceRemover
 
 log = logging.getLogger("headwater.retention")
@@ -167,7 +168,8 @@ class Retention:
     """Deletes the records that the policy does not keep, in all partitions of a cluster.
 
     Keeps what it has read in the file ``cache``, or else in a temporary one, so that later passes
-    read only new records, and plan only agents that have changed or are due. Not thread-safe.
+    read only new records, and plan only agents that have changed or are due. With a ``share``, it
+    expires agents only in the partitions of that. Not thread-safe.
     """
 
     def __init__(
@@ -177,6 +179,7 @@ class Retention:
         policy: RetentionPolicy | None = None,
         *,
         cache: Path | None = None,
+        share: ExpiryShare | None = None,
     ) -> None:
         self.policy = policy or RetentionPolicy.configured(config)
         self.config = config
@@ -186,6 +189,10 @@ class Retention:
         self._traces = TraceRemover(config, self._broker)
         self._cache = RetentionCache(cache, keyring_of(config))
         self._expiry = ExpiryPolicy(finished=config.finished_keep, idle=config.idle_keep)
+        own = partial(share.partitions, self._broker) if share else range
+        self._expiries = ExpiryRounds(
+            config, self._cache, share or ExpiryShare(config), partial(own, partitions)
+        )
 
     @property
     def backups(self) -> list[BackupPin]:
@@ -194,6 +201,7 @@ class Retention:
 
     def close(self) -> None:
         """Disconnect."""
+        self._expiries.close()
         self._cache.close()
         self._broker.close()
         self._recovery.close()
@@ -245,8 +253,9 @@ class Retention:
             for _ in self._cache.review(self.policy, self._expiry, now_ms):
                 _check(stop)
             is_current = self._expiry.idle is not None and self._is_compacted()
+            expired = self._expiries.run(now_ms, stop, with_idle=is_current)
             self._broker.end_pass()
-            return expire_agents(self.config, self._cache, now_ms, stop, with_idle=is_current)
+            return expired
 
         if self._expiry != ExpiryPolicy():
             with suppress(_Stopping):

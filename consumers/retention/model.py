@@ -53,7 +53,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 class Indexed(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """An agent's newest index entry: version, and offsets of the snapshots that it lists.
 
-    ``updated_at`` is the time of its last record; None if the agent does not exist.
+    ``updated_at`` is the `used_at` of its head; None if the agent does not exist.
     """
 
     version: int

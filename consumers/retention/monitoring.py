@@ -1,4 +1,4 @@
-"""The results of retention's passes: its metrics, and whether the backup is stale."""
+"""The results of retention's passes: its metrics, a stale backup and overdue expiries."""
 
 from __future__ import annotations
 
@@ -9,11 +9,16 @@ from headwater.backup.pin import BackupPin
 from headwater.fleet.conditions import Condition
 from headwater.process.endpoint import MetricFamily, counter, gauge
 
+from .sharing import ExpiryShare
+
+_OVERDUE_S = 3600
+
 
 class RetentionMetrics:
     """Retention reads the backup's progress in each pass, also while no backup service runs."""
 
-    def __init__(self) -> None:
+    def __init__(self, share: ExpiryShare | None = None) -> None:
+        self._share = share
         self._passes = self._deleted_bytes = 0
         self._failed = 0, ""
         self._complete_s: float | None = None
@@ -38,15 +43,23 @@ class RetentionMetrics:
         return f"its passes fail: {error}" if passes > 1 else ""
 
     def conditions(self) -> list[Condition] | None:
-        """A stale backup; None before the first pass."""
-        return self._stale
+        """A stale backup and overdue expiries; None while neither is known."""
+        overdue_s = (self._share.overdue_s() if self._share else None) or 0
+        if overdue_s <= _OVERDUE_S:
+            return self._stale
+        message = f"the oldest expiry is overdue by {overdue_s / 3600:.1f} hours"
+        return [*(self._stale or ()), Condition("ExpiryOverdue", "fleet", message)]
 
     def metrics(self) -> Iterator[MetricFamily]:
-        """Its totals, and the time of the backup."""
+        """Its totals, the time of the backup, and the delay of expiry."""
         yield counter("retention_passes", "Passes that completed.", self._passes)
         yield counter("retention_deleted_bytes", "Bytes that were deleted.", self._deleted_bytes)
         about = "When the backup last recorded that it was complete."
         yield gauge("backup_complete_timestamp_seconds", about, self._complete_s)
+        if self._share is not None:
+            yield counter("expired_agents", "Agents that expiry has erased.", self._share.expired)
+            about = "Age of the oldest overdue expiry in this instance's partitions."
+            yield gauge("expiry_overdue_seconds", about, self._share.overdue_s())
 
 
 def _stale(pin: BackupPin) -> Condition:

@@ -49,6 +49,7 @@ _REPORTERS = {
     "BackupFailing": ProcessRole.BACKUP,
     "AuditOverdue": ProcessRole.DETECTOR,
     "BackupStale": ProcessRole.RETENTION,
+    "ExpiryOverdue": ProcessRole.RETENTION,
     "ScheduleBlocked": ProcessRole.NODE,
     "SourceDeadLetters": ProcessRole.NODE,
     "SourceBlocked": ProcessRole.NODE,

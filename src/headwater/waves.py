@@ -162,6 +162,23 @@ class Waves:
             self._waiting.append(member)
         return member.outcome
 
+    def submit_all(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
+        """:meth:`submit` for calls that are to share their waves."""
+        with self._changed:
+            return [self.submit(call) for call in calls]
+
+    def gathering(self, calls: Sequence[Staged[T]]) -> Staged[list[T]]:
+        """Make several calls within a staged one, in waves that the others of its wave share.
+        Raises the first of their errors, when all have ended.
+        """
+        if len(calls) <= 1:
+            return [(yield from calls[0])] if calls else []
+        return [each.result() for each in (yield from shared(self._gather_all, item=calls))]
+
+    def _gather_all(self, groups: Sequence[Sequence[Staged[T]]]) -> list[list[Future[T]]]:
+        outcomes = iter(self.together(call for calls in groups for call in calls))
+        return [list(islice(outcomes, len(calls))) for calls in groups]
+
     async def join(self, call: Staged[T], kind: str) -> T:
         """:meth:`submit` for a task. Where that is cancelled, the call is stopped and awaited.
         However many calls of one ``kind`` wait, those of another come in the next wave.

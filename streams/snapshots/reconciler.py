@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from itertools import groupby, islice, takewhile
@@ -32,6 +32,7 @@ from headwater.kafka import clients
 from headwater.kafka.outcomes import raw_headers
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.round_trips import round_trips_of
+from headwater.life.cancelling import CallerProgress
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.settling import settle_life
 from headwater.log.chain import partition_of
@@ -82,6 +83,7 @@ class _Suspect:
     attempts: int = 0
     error: str = ""
     spawns: int = 0
+    progress: CallerProgress = field(default_factory=CallerProgress)
 
     def is_left_to_owner(self, now_s: float, owner_s: float, spawns: int) -> bool:
         """Whether its outbox, which has so many ``spawns``, is new or has shrunk lately."""
@@ -398,6 +400,7 @@ class Reconciler:
             life,
             self._recorded.of(agent_id),
             patient,
+            self._suspects[agent_id].progress,
         )
         self._working[agent_id] = self._pool.submit(self._settle, *job)
 
@@ -409,11 +412,14 @@ class Reconciler:
         life: LifeEntry,
         recorded: RecordedRoutes,
         patient: Callable[[int], bool],
+        progress: CallerProgress,
     ) -> None:
         def propose(after: LifeEntry, offset: int) -> None:
             ledger.lives.propose(agent_id.encode(), life, after, offset)
 
-        settle_life(lifecycle, agent_id, life, recorded, propose, leave_to_owner=patient)
+        settle_life(
+            lifecycle, agent_id, life, recorded, propose, leave_to_owner=patient, progress=progress
+        )
 
     def _collect(self, now_s: float) -> None:
         """An agent stays a suspect until a comparison clears it."""
@@ -423,11 +429,13 @@ class Reconciler:
             else:
                 text, self.settled = "", self.settled + 1
             if (suspect := self._suspects.get(agent_id)) is not None:
-                suspect.error = text
+                suspect.error, suspect.until = text, None
+                if not text and suspect.progress.due_s > now_s:
+                    suspect.due_s = suspect.progress.due_s
+                    continue
                 suspect.attempts += 1
                 if suspect.attempts >= _IMPORT_ATTEMPTS:
                     self._checked(agent_id, suspect.partition)
-                suspect.until = None
                 pause_s = back_off(suspect.attempts, self._grace_s, _LONGEST_BACK_OFF_S)
                 suspect.due_s = now_s + (jittered(pause_s) if text else pause_s)
 

@@ -73,14 +73,14 @@ def test_idle_agents_expire_unless_they_are_in_use_or_attached(hw, config):
 @pytest.mark.long
 def test_an_agent_that_is_owned_or_changes_at_that_moment_stays(hw, config, monkeypatch):
     write(hw, "racing")
-    erase = finished._Expirer._erase
+    erase = finished.Expirer._erasing
 
-    def after_a_change(self, family, keep):
+    def after_a_change(self, life, family, keep):
         if family[0].found.agent_id == "racing":
             write(hw, "racing")
-        erase(self, family, keep)
+        return erase(self, life, family, keep)
 
-    monkeypatch.setattr(finished._Expirer, "_erase", after_a_change)
+    monkeypatch.setattr(finished.Expirer, "_erasing", after_a_change)
     monkeypatch.setattr(finished, "_CLAIM_TIMEOUT", timedelta(0))
     with headwater.connect(config.with_(lease="3s")) as other, other.agent("owned") as agent:
         compact(config)

@@ -13,6 +13,7 @@ from headwater.life.expiring import expired_family
 from headwater.log.limits import Allowance, kind_address
 from headwater.recovery.bulk import noted_life
 from headwater.testing import Harness
+from headwater.waves import alone
 
 SETTINGS = {"max_inbox_messages": 20}
 
@@ -65,10 +66,10 @@ class Stage:
         """What retention does with an agent after its keep time."""
         life = self.life
         root, is_hosted = life.recovery.look(name), bool(noted_life(life.recovery, name).kind)
-        family = expired_family(life.context, root, lambda *_: False, is_hosted=is_hosted)
+        family = alone(expired_family(life.context, root, lambda *_: False, is_hosted=is_hosted))
         with suppress(AgentOwned):
             if root.head.exists and family:
-                life.deleter.expire(family, timedelta(seconds=6))
+                alone(life.deleter.expiring(family, timedelta(seconds=6)))
 
 
 class HarnessStage(Stage):

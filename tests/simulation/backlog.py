@@ -16,12 +16,11 @@ from datetime import datetime, timedelta
 from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import headwater
 import headwater.life.holding
 import headwater.node.node
-from consumers.retention.finished import _Expirer
+from consumers.retention.finished import Expirer
 from headwater.backup import Archive
 from headwater.backup.moment import load_moment
 from headwater.backup.restore import plan_restore, restore
@@ -34,6 +33,7 @@ from headwater.tiers import open_tier
 from tests.simulation import callers, kernel, services, shop
 from tests.simulation.biographies import EVENTS, Biographies
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.expiring import expire_now
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.limited import most_at_once
 from tests.simulation.lives import LivesWorld
@@ -196,14 +196,11 @@ class BacklogWorld(LivesWorld):
 
     def _run_expirer(self, name):
         """The model names the candidates, since retention's cache does so only after seconds."""
-        expirer = _Expirer(self.config(name), Mock(), 0)
+        expirer = Expirer(self.config(name))
         while True:
             self.sim.sleep(0.5)
-            for agent_id in self._finished():
-                expirer._now_ms, before = int(kernel.wall() * 1000), expirer.expired
-                expirer.expire(agent_id, KEEP, is_hosted=True)
-                if expirer.expired > before:
-                    self.say(name, f"has erased {agent_id}")
+            for agent_id in expire_now(expirer, self._finished(), KEEP):
+                self.say(name, f"has erased {agent_id}")
 
     # Callers.
 

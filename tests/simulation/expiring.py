@@ -5,11 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock
 
 import headwater
 import headwater.node.reclaim
-from consumers.retention.finished import _Expirer
+from consumers.retention.finished import Expirer, ExpiryCandidate, ExpiryOutcome
 from headwater.errors import AgentNotFound, InboxFull, RetryableError
 from headwater.log.inboxes import inbox_id, messages_of
 from headwater.node.hosted import kind_of
@@ -21,6 +20,13 @@ from tests.simulation.world import World
 PATIENCE_S = 150.0
 KEEP_S = 0.3
 ROOT, CHILD, ATTACHED = MEMBERS = "case", "case/child", "case/attached"
+
+
+def expire_now(expirer, names, keep, *, is_hosted=True):
+    """The ids that one wave has erased."""
+    candidates = [ExpiryCandidate(name, keep, is_hosted) for name in names]
+    outcomes = expirer.expire(candidates, int(kernel.wall() * 1000))
+    return [each.agent_id for each, outcome in outcomes if outcome is ExpiryOutcome.ERASED]
 
 
 class Case(headwater.HostedAgent):
@@ -69,12 +75,10 @@ class ExpiringWorld(World):
 
     def _run_expirer(self, name):
         """Without retention's cache, which names a candidate only after seconds."""
-        expirer = _Expirer(self.config(name), Mock(), 0)
+        expirer, rng = Expirer(self.config(name)), self.sim.rng
         while True:
-            agent_id, before = self.sim.rng.choice([ROOT, ROOT, *MEMBERS]), expirer.expired
-            expirer._now_ms = int(kernel.wall() * 1000)
-            expirer.expire(agent_id, timedelta(seconds=KEEP_S), is_hosted=True)
-            if expirer.expired > before:
+            wave = dict.fromkeys(rng.choices([ROOT, ROOT, *MEMBERS], k=rng.choice([1, 2, 4])))
+            for agent_id in expire_now(expirer, wave, timedelta(seconds=KEEP_S)):
                 self.say(name, f"has erased {agent_id}")
             self.sim.sleep(0.3 * self.sim.rnd())
 

@@ -6,7 +6,7 @@
 # ruff: noqa: E402 - the project is imported after its surroundings were replaced
 import os
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import product
 
 import pytest
@@ -19,15 +19,16 @@ runner.prepare()
 
 from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import headwater
-from consumers.retention.finished import _Expirer
+from consumers.retention.finished import Expirer
 from headwater.errors import AgentCancelled, AgentNotFound
 from headwater.fleet.records import RouteStatus
 from headwater.life.deleting import _FamilyDeletion
 from headwater.node.hosted import kind_of
-from tests.simulation import family, kernel, services
+from tests.simulation import family, services
+from tests.simulation.expiring import expire_now
 from tests.simulation.world import World
 
 KEEP_S = 1.0
@@ -92,11 +93,11 @@ def exists(hw, name):
     return hw._recovery.look(name).head.exists
 
 
-def expire(name, *, is_hosted=True):
-    config = world.config(f"retention-{world.count()}")
-    with _Expirer(config, Mock(), int(kernel.wall() * 1000)) as expirer:
-        expirer.expire(name, timedelta(seconds=KEEP_S), is_hosted=is_hosted)
-        return expirer.expired
+def expire(*names, is_hosted=True):
+    """With an unused id, so that even one agent takes the path of a wave."""
+    with closing(Expirer(world.config(f"retention-{world.count()}"))) as expirer:
+        keep = timedelta(seconds=KEEP_S)
+        return sorted(expire_now(expirer, [*names, "unused"], keep, is_hosted=is_hosted))
 
 
 def interrupt(call, place, fault, skipped=0):
@@ -272,7 +273,9 @@ def stalled_deletion_spares_a_successors_child(hw):
     hw.start("reused", kind=Ticket, task="family")
     hw.result("reused", timeout=30)
     with patch.object(
-        _FamilyDeletion, "_prevent_creation", lambda *_: world.faults.at_points.pop("walk", list)()
+        _FamilyDeletion,
+        "_prevent_creation",
+        lambda *_: world.faults.at_points.pop("walk", list)() or (),
     ):
         interrupt(delete, "walk", suspend)
     until(lambda: not exists(hw, "reused"))

@@ -471,7 +471,7 @@ _OF_LIVES = (
     Mutation(
         name="spawn-outlives-parent",
         module="headwater.life.deleting",
-        replace={"self._prevent_creation(owner, belonging)": "pass"},
+        replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
         found_by=9,
         only=("lives", "transactions", "erasures", "pauses"),

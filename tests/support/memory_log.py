@@ -23,6 +23,7 @@ from headwater.agent.claim import Claimant, Claimer
 from headwater.agent.context import Context
 from headwater.agent.inboxes import Inboxes
 from headwater.agent.operations import OperationRecorder
+from headwater.agent.owning import writing_deletion
 from headwater.agent.publisher import Publisher
 from headwater.agent.session import Session
 from headwater.agent.transaction import NamedWriter, Transaction, TransactionWriters
@@ -40,6 +41,7 @@ from headwater.log.records import StateChange, parse
 from headwater.recovery import Recovered
 from headwater.recovery.follower import Replica
 from headwater.state.types import Types
+from headwater.waves import alone
 from tests.support.metadata import cluster_metadata
 
 AGENT = "a"
@@ -420,6 +422,7 @@ class MemoryProcess:
         self.claims: MemoryClaims = claims
         publisher = Publisher(log.config)
         self.context = Context(
+            delete=lambda session, erase: alone(writing_deletion(session, erase)),
             permits=None,
             config=log.config,
             recovery=made,

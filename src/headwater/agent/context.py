@@ -46,7 +46,7 @@ class Lives(Protocol):
         """Raise or end the alert for an agent's messages that are set aside."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Context:
     """The client's resources that its sessions use."""
 
@@ -62,7 +62,7 @@ class Context:
     lives: Lives
     inboxes: InboxStore
     permits: PermitStore
-    delete: Callable[[Any, bool], None] = lambda session, erase: session._write_deletion(erase)
+    delete: Callable[[Any, bool], None]
     """Deletes or erases a session's agent, with what belongs to it; called with the turn."""
     restore: Callable[[Any, Recovered, str], Restored] | None = None
     """Restores a session's agent to a past state, for a reason; called with the turn."""

@@ -16,7 +16,13 @@ from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.group_commit import GroupCommit, Lead, QueuedWrite, TryAgain, repeat
-from headwater.agent.staging import awaiting_report, glancing, reading_version
+from headwater.agent.staging import (
+    awaiting_report,
+    glancing,
+    looking_after_barrier,
+    reading_version,
+    seeing_admitted,
+)
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import (
@@ -395,15 +401,19 @@ class InboxWriter(GroupCommit[_Parcel]):
         barrier = self._barriers.append(self._inbox.partition, deadline_s)
         self._inbox.read_through(barrier.offset, barrier.message)
 
-    def delete(self, version: int, *, erase: bool) -> None:
+    def deleting(self, version: int, *, erase: bool) -> Staged[None]:
         """Delete the inbox if it was created before the agent's ``version``. Not thread-safe."""
         deadline_s = time.monotonic() + self._timeout_s
-        self._sync()
+        context, name = self._context, self._inbox.head.agent_id
+        if (yield from in_wave()):
+            self._inbox.load((yield from looking_after_barrier(context, name)))
+        else:
+            self._sync()
         while predates(self._inbox.agent, version) or (erase and self._inbox.head.deleted):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
             self._append("DELETE", ERASES if erase else KEEPS)
-            if self._is_admitted():
+            if (yield from seeing_admitted(context, name, self._inbox.sent)) or self._is_admitted():
                 return
 
     def renew(self, version: int) -> None:

@@ -280,7 +280,11 @@ class Inboxes:
 
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         """See :class:`InboxStore`."""
-        InboxWriter(self.context, self.barriers, agent_id).delete(version, erase=erase)
+        alone(self.deleting(agent_id, version, erase=erase))
+
+    def deleting(self, agent_id: str, version: int, *, erase: bool) -> Staged[None]:
+        """See :class:`InboxStore`."""
+        yield from InboxWriter(self.context, self.barriers, agent_id).deleting(version, erase=erase)
         with self._changed:
             self._writers.pop(agent_id, None)
 

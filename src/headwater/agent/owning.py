@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace
 from typing import TypeVar
 
 from headwater.agent.claim import Claimant, ClaimPolicy, owned_by
 from headwater.agent.context import Context
 from headwater.agent.session import Session
-from headwater.agent.staging import awaiting_report
+from headwater.agent.staging import awaiting_report, looking
 from headwater.agent.unclaimed import UnclaimedSession
-from headwater.errors import AgentNotFound, HeadwaterError
+from headwater.crash import crash_point
+from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError
+from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.fold import Head
+from headwater.recovery import Recovered
 from headwater.threads import current_caller
-from headwater.waves import Staged, apart, in_wave
+from headwater.waves import Staged, alone, apart, in_wave, shared
 
 log = logging.getLogger("headwater.session")
 
@@ -68,6 +72,47 @@ def own(
         raise
 
 
+def owning_in_wave(context: Context, who: Claimant, seen: int) -> Staged[Session | None]:
+    """:func:`own` for an agent that is free. After None, the call is alone and has no claim."""
+    if (yield from in_wave()):
+        found = yield from looking(context.recovery, who.agent_id)
+        owned = yield from shared(_own_free, context, item=(who, found))
+        if isinstance(owned, Session):
+            if owned.version != seen:
+                yield from apart()
+                with ExitStack() as failure:
+                    failure.callback(owned.release_soon)
+                    _check_life(owned, seen)
+                    failure.pop_all()
+            return owned
+        if owned is not None and not isinstance(owned, AgentOwned):
+            raise owned
+        yield from apart()
+    return None
+
+
+def _own_free(
+    context: Context, wanted: Sequence[tuple[Claimant, Recovered]]
+) -> list[Session | HeadwaterError | None]:
+    def objection(head: Head) -> str:
+        return "is not free" if head.owned or not head.exists else ""
+
+    claimants = {who.agent_id: who for who, _ in wanted}
+    known = {found.agent_id: found for _, found in wanted}
+    takeover = context.claimer.takeover(objection=objection)
+    try:
+        with closing(takeover.run(known, lambda r: claimants[r.agent_id], 0.0, known)) as outcomes:
+            owned = {
+                each.who: Session(context, each.who, each.claim) if each.claim else each.error
+                for each in outcomes
+            }
+    except BaseException:
+        for agent_id, tried in takeover.tried.items():
+            context.claims.give_up(agent_id, tried, late=True)
+        raise
+    return [owned.pop(who, None) for who, _ in wanted]
+
+
 def _check_life(session: Session, seen: int) -> None:
     last = session._context.recovery.deletions.last(session.agent_id)
     if last is not None and last.version > seen:
@@ -81,9 +126,29 @@ def undo_claim(session: Session) -> None:
     """
     last = session._context.recovery.deletions.last(session.agent_id)
     if last is not None and last.sequence + 1 == session.recovered.head.sequence:
-        session._in_turn(session._write_deletion, last.erases)
+        session._in_turn(alone, writing_deletion(session, last.erases))
     else:
         session.release()
+
+
+def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False) -> Staged[None]:
+    """With the turn: end a session by a DELETE, and delete the agent's inbox."""
+    context, patch, sent = session._context, ERASES if erase else KEEPS, None
+    if erase:  # the head is kept for ever
+        session._who = replace(session._who, session_id="erased", request_id=None)
+    elif with_owner:
+        session._who = replace(session._who, request_id=WITH_OWNER)
+    session._encoder = context.claimer.encoder(session._who, session.epoch, session._claim.nonce)
+    if (yield from in_wave()) and not session._is_stopped():
+        sent = session._dispatch("DELETE", patch, block=True)
+        yield from awaiting_report(context, sent)
+        if not sent.settled:
+            yield from apart()
+    if session._finish("DELETE", patch, sent):
+        crash_point("session.before_inbox_deleted")
+        yield from context.inboxes.deleting(session.agent_id, session.version, erase=erase)
+    else:
+        session._check_blocked()
 
 
 def release_or_log(session: Session | UnclaimedSession) -> None:

@@ -147,6 +147,9 @@ class InboxStore(Protocol):
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         """Delete the inbox of an agent that was deleted at ``version``, but not a successor's."""
 
+    def deleting(self, agent_id: str, version: int, *, erase: bool) -> Staged[None]:
+        """:meth:`delete` as a staged call."""
+
 
 class SessionInbox:
     """The source of ``state.inbox``. It follows the inbox from its first use on."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from weakref import ref
@@ -43,7 +43,6 @@ from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
 from headwater.log.chain import record_digest
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.fold import VERSIONED, Head
 from headwater.log.notes import encode_note
 from headwater.recovery.travel import Moment, PastState, travel
@@ -623,19 +622,6 @@ class Session(WritingSession):
         self._prepare()
         self._drain()
         self._context.delete(self, as_switch(erase, "erase"))
-
-    def _write_deletion(self, erase: bool, *, with_owner: bool = False) -> None:
-        if erase:  # the head is kept for ever
-            self._who = replace(self._who, session_id="erased", request_id=None)
-        elif with_owner:
-            self._who = replace(self._who, request_id=WITH_OWNER)
-        if erase or with_owner:
-            self._encoder = self._context.claimer.encoder(self._who, self.epoch, self._claim.nonce)
-        if self._finish("DELETE", ERASES if erase else KEEPS):
-            crash_point("session.before_inbox_deleted")
-            self._context.inboxes.delete(self.agent_id, self._version, erase=erase)
-        else:
-            self._check_blocked()
 
     def _finish(self, kind: str, patch: bytes = b"", sent: Pending | None = None) -> bool:
         """Write the session's last record, again after a new claim; whether it was written."""

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 
 from headwater.agent.context import Context
 from headwater.agent.pending import Delivery, Pending
 from headwater.agent.publisher import Publisher
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, RetryableError, TerminalError
 from headwater.kafka.round_trips import RoundTrips, round_trips_of
-from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import agent_heads, look_many
+from headwater.log.deletions import Deletion
+from headwater.log.fold import Head
+from headwater.log.lives import LifeEntry
+from headwater.recovery import Failed, Recovered, Recovery
+from headwater.recovery.bulk import agent_heads, agent_lives, look_many, noted_agent
 from headwater.recovery.checkpoints import glanced_head
+from headwater.recovery.deletions import last_among
 from headwater.waves import Staged, apart, in_wave, shared
 
 _LATE_S = 0.5
@@ -25,10 +30,79 @@ def glancing(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recove
         if found := recovery.glance(agent_id, until, reads_snapshots=False):
             yield from in_wave()  # keeps step with the calls that read
             return found
-        if found := (yield from shared(_look_all, recovery, partition, item=agent_id)):
-            return found
+        read = yield from shared(_look_all, recovery, partition, item=agent_id)
+        if isinstance(read, Recovered):
+            return read
         yield from apart()
     return recovery.glance(agent_id, until) or recovery.look(agent_id)
+
+
+def looking(recovery: Recovery, agent_id: str, until: int | None = None) -> Staged[Recovered]:
+    """:meth:`Recovery.look`. In a wave, it may read beyond ``until``."""
+    if (yield from in_wave()):
+        partition = recovery.partition_of(agent_id)
+        found = yield from shared(_look_all, recovery, partition, item=agent_id)
+        if isinstance(found, Recovered) and found.next_offset >= (until or 0):
+            return found
+        if isinstance(found, Failed) and isinstance(found.error, RetryableError):
+            raise found.error  # or each call would wait for the partition once more
+        yield from apart()
+    return recovery.look(agent_id, until=until)
+
+
+def looking_after_barrier(context: Context, agent_id: str) -> Staged[Recovered]:
+    """:func:`looking` up to the true end: an isolated broker has an older log."""
+    end = yield from shared(_true_ends, context, item=context.recovery.partition_of(agent_id))
+    return (yield from looking(context.recovery, agent_id, end))
+
+
+def _true_ends(context: Context, partitions: Sequence[int]) -> list[int]:
+    deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
+    ends = context.inboxes.true_ends(partitions, deadline_s)
+    return [ends[each] for each in partitions]
+
+
+def reading_life(recovery: Recovery, agent_id: str) -> Staged[tuple[Head, LifeEntry]]:
+    """:func:`noted_agent`."""
+    if (yield from in_wave()):
+        partition = recovery.partition_of(agent_id)
+        if found := (yield from shared(_lives, recovery, partition, item=agent_id)):
+            return found
+        yield from apart()
+    return noted_agent(recovery, agent_id)
+
+
+def _lives(
+    recovery: Recovery, partition: int, ids: Sequence[str]
+) -> list[tuple[Head, LifeEntry] | None]:
+    lives = agent_lives(recovery, partition, set(map(str.encode, ids)), missing_ok=True)
+    found = {entry.head.agent_id: (entry.head, life) for entry, life in lives}
+    return [found.get(agent_id) for agent_id in ids]
+
+
+def reading_deletion(
+    recovery: Recovery, agent_id: str, *, erasing: bool = False
+) -> Staged[Deletion | None]:
+    """:meth:`Deletions.last`."""
+    if (yield from in_wave()):
+        partition = recovery.partition_of(agent_id)
+        with suppress(TerminalError):  # it may be another agent's, or due to an old index
+            found = yield from shared(recovery.deletions.of_many, partition, item=agent_id)
+            return last_among(found, erasing=erasing)
+        yield from apart()
+    return recovery.deletions.last(agent_id, erasing=erasing)
+
+
+def seeing_admitted(context: Context, agent_id: str, sent: Pending | None) -> Staged[bool]:
+    """Whether the wave's read finds a record at the head of its agent. If not, the call is alone
+    from here on, and has to read the record back itself.
+    """
+    if sent is not None and (yield from in_wave()):
+        yield from awaiting_report(context, sent)
+        if (yield from reading_life(context.recovery, agent_id))[0].hash == sent.hash:
+            return True
+        yield from apart()
+    return False
 
 
 def asking_end(recovery: Recovery, agent_id: str) -> Staged[int | None]:
@@ -49,9 +123,11 @@ def _versions(recovery: Recovery, _partition: int, ids: Sequence[str]) -> list[i
     return [found.get(agent_id, 0) for agent_id in ids]
 
 
-def _look_all(recovery: Recovery, _partition: int, ids: Sequence[str]) -> list[Recovered | None]:
-    """None after an error, and for a repeated id, since callers change what they get."""
-    found = {r.agent_id: r for r in look_many(recovery, set(ids)) if isinstance(r, Recovered)}
+def _look_all(
+    recovery: Recovery, _partition: int, ids: Sequence[str]
+) -> list[Recovered | Failed | None]:
+    """None for a repeated id, since callers change what they get."""
+    found = {r.agent_id: r for r in look_many(recovery, set(ids))}
     return [found.pop(agent_id, None) for agent_id in ids]
 
 

@@ -85,6 +85,10 @@ RULES = {
     "BackupStale": AlertRule(
         "Start the backup, or release it if it will not run again.", "backup run"
     ),
+    "ExpiryOverdue": AlertRule(
+        "Agents outlive their keep time. Read retention's log for errors, or add an instance.",
+        "doctor --role retention", FailureType.TIMEOUT,
+    ),
     "AuditOverdue": AlertRule(
         "Damage may go unnoticed. Read the detectors' logs for errors, or add a detector.",
         "verify", severity=Severity.MEDIUM,

@@ -196,6 +196,18 @@ class AgentDirectory:
         with copy.lock:
             return dict(copy.routes.labels.get(agent_id, ()))
 
+    def records_of(self, agent_ids: Iterable[str]) -> list[tuple[Route | None, bool, bool]]:
+        """:meth:`routes`, each with whether the agent has labels, and a message set aside."""
+        read, found = cache(self._read), []
+        for name in agent_ids:
+            with (copy := read(partition_for(_TOPIC, name))).lock:
+                route = copy.routes.get(name)
+            with (copy := read(partition_for(_TOPIC, LABELS + name))).lock:
+                has_labels = bool(copy.routes.labels.get(name))
+            with (copy := read(partition_for(_TOPIC, SET_ASIDE + name))).lock:
+                found.append((route, has_labels, name in copy.routes.set_aside))
+        return found
+
     def recorded(self) -> tuple[dict[str, Route], dict[str, dict[str, str]]]:
         """All routes and all labels that the topic has, by agent."""
         routes, labels = dict[str, Route](), dict[str, dict[str, str]]()
@@ -248,15 +260,15 @@ class AgentDirectory:
         """:meth:`set_status` for any route."""
         self.write(route.agent_id, {route.agent_id: route}, status_note(route))
 
-    def forget(self, agent_id: str) -> None:
-        """Remove the route of a deleted agent."""
-        route = self.route(agent_id)
+    def forget(self, *agent_ids: str) -> None:
+        """Remove the routes of deleted agents."""
+        routes = list(filter(None, self.routes(agent_ids)))
         try:
-            if route is not None:
-                self.write(agent_id, {agent_id: None})
+            if routes:
+                self.derive(dict.fromkeys(each.agent_id for each in routes))
         except AuthenticationFailed:
             # Rights that predate start() suffice to delete: no node claims a deleted agent.
-            if route is not None and not route.node_id:
+            if not all(each.node_id for each in routes):
                 raise
 
     def write(
@@ -269,12 +281,7 @@ class AgentDirectory:
         if records and not self._has_topic():
             connect_fleet(self._config)
         if notes:
-            sender = self._sender_for("events", None)
-            self._partitions = self._partitions or connect_topics(self._config)
-            writer = NoteWriter(self._partitions, self._config.node_id)
-            send_note = partial(writer.send, sender, agent_id)
-            self._store(sender, "events", [(partial(send_note, n), encode_life(n)) for n in notes])
-            crash_point("life.after_note")
+            self.note_all([(agent_id, each) for each in notes])
         if records:
             sender = self._sender_for(_TOPIC, self._topic.identity())
             # A tombstone with a later time than its note would look like an act of its own.
@@ -289,6 +296,16 @@ class AgentDirectory:
                 self._topic.doubt()
                 raise
         return {}
+
+    def note_all(self, notes: Sequence[tuple[str, LifeNote]]) -> Sequence[object]:
+        """Write notes, each for the agent with that id, and return them."""
+        sender = self._sender_for("events", None)
+        self._partitions = self._partitions or connect_topics(self._config)
+        send = partial(NoteWriter(self._partitions, self._config.node_id).send, sender)
+        writes = [(partial(send, name, note), encode_life(note)) for name, note in notes]
+        self._store(sender, "events", writes)
+        crash_point("life.after_note")
+        return notes
 
     def derive(self, records: Mapping[str, Route | None]) -> dict[int, int]:
         """:meth:`write` without notes, for any agents."""

@@ -7,12 +7,14 @@ that change it spawns no more, and its state lists all of its children.
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import defaultdict, deque
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
@@ -53,7 +55,7 @@ from headwater.state.model import Document
 from headwater.state.reports import own_round
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import spawns_of
-from headwater.threads import ElasticThreads, detached, pause
+from headwater.threads import ElasticThreads, detached
 from headwater.waves import Staged, apart, in_wave, shared
 
 _COMPLETION_S = 10.0
@@ -61,6 +63,18 @@ _MANY, _STALLED_S = 100, 8.0
 """So many members are left to their caller, until it has cancelled none for so long."""
 _RECORDING_MS = 3_600_000
 """For so long, the later parts of a list wait for its first."""
+
+
+@dataclass(slots=True)
+class CallerProgress:
+    """What the reconciler keeps between its looks at the request ``note_id``: the ``members`` that
+    it has left to the caller, and how many were ``cancelled``. The next look is at ``due_s``.
+    """
+
+    note_id: str | None = None
+    members: Sequence[str] = ()
+    cancelled: int = -1
+    due_s: float = -math.inf
 
 
 class Cancellation:
@@ -140,9 +154,15 @@ class Cancellation:
             self._write(name, each)
         self._note, self._noted = note, list(notes)
 
-    def resume(self, found: Recovered) -> None:
-        """Complete what the note asks for, which is in the life that was ``found``."""
+    def resume(self, found: Recovered, progress: CallerProgress | None = None) -> None:
+        """Complete what the note asks for, which is in the life that was ``found``. With
+        ``progress``, it only holds many members, for as long as their caller cancels them.
+        """
         self._is_resumed, note = True, self._note
+        if progress is not None and progress.note_id == note.id:
+            if self._is_left_to_caller(progress):
+                return
+            progress = None
         self._noted = [note.part_id(n) for n in range(note.parts)] or [found.agent_id]
         roots = [SelectedLife(found.agent_id, found.version)]
         if note.parts:
@@ -154,7 +174,7 @@ class Cancellation:
         self._survey.add(roots)
         leases_ms = (each.lease_ms for each in self._survey.heads.values())
         self._timeout_s += max(leases_ms, default=0) / 500
-        self._complete(roots)
+        self._complete(roots, progress)
 
     def _end_part(self, name: str, first: LifeEntry) -> None:
         """Drop a later part of a list that is complete, or whose caller has died before the act."""
@@ -162,7 +182,7 @@ class Cancellation:
         if first.cancel is None and is_over:
             self._write_end(name)
 
-    def _complete(self, level: list[SelectedLife]) -> None:
+    def _complete(self, level: list[SelectedLife], progress: CallerProgress | None = None) -> None:
         survey, (root, *_) = self._survey, self._noted
         statuses, act_id = self._life.statuses, self._note.id
         self._hold = FamilyHold(self._context, statuses, root, act_id, self._timeout_s)
@@ -171,8 +191,9 @@ class Cancellation:
         while level:
             survey.add([each for each in level if each.agent_id not in survey.heads])
             self._hold.extend(survey)
-            if self._is_resumed and not visited and self._is_done_by_caller():
-                self._hold.end()
+            if progress is not None and not visited and len(held := survey.held()) > _MANY:
+                progress.note_id, progress.members, progress.cancelled = act_id, list(held), -1
+                self._is_left_to_caller(progress)
                 return
             # Running steps first.
             level.sort(key=lambda each: not ((h := survey.heads.get(each.agent_id)) and h.owned))
@@ -193,19 +214,16 @@ class Cancellation:
             self._write_end(name)
         self._hold.end()
 
-    def _is_done_by_caller(self) -> bool:
-        """Wait while the caller makes progress: two processes would contend for every claim and for
-        the parents' inboxes. Returns whether the request is over.
-        """
-        names, before = [self._noted[0], *self._survey.held()], -1
-        while len(names) > _MANY and self._context.waves.has_threads:
-            request, *members = lives_of(self._context.recovery, names)
-            count = sum(each.is_cancelled for each in members)
-            if request.cancel is None or count <= before:
-                return request.cancel is None
-            before = count
-            pause(_STALLED_S)
-        return False
+    def _is_left_to_caller(self, progress: CallerProgress) -> bool:
+        """Two processes would contend for every claim, and for the parents' inboxes."""
+        now_s = self._context.monotonic
+        if now_s() >= progress.due_s:
+            lives = lives_of(self._context.recovery, progress.members)
+            if (count := sum(each.is_cancelled for each in lives)) <= progress.cancelled:
+                progress.members = ()  # further progress is the reconciler's own
+                return False
+            progress.cancelled, progress.due_s = count, now_s() + _STALLED_S
+        return True
 
     def _cancel(self, batch: Sequence[SelectedLife]) -> None:
         """Cancel those of some agents that have not finished."""
@@ -424,9 +442,11 @@ class Cancellation:
             self._context.directory.set_status(found.agent_id, kind, RouteStatus.RUNNING, epoch)
 
 
-def complete_cancellation(lifecycle: Lifecycle, found: Recovered, note: CancelNote) -> None:
+def complete_cancellation(
+    lifecycle: Lifecycle, found: Recovered, note: CancelNote, progress: CallerProgress | None = None
+) -> None:
     """Continue what a caller has left. Raises :class:`AgentOwned` while an agent is not free."""
-    Cancellation(lifecycle, note, _COMPLETION_S).resume(found)
+    Cancellation(lifecycle, note, _COMPLETION_S).resume(found, progress)
 
 
 def _give_up(session: Session) -> None:

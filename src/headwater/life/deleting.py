@@ -3,26 +3,28 @@
 Agents are stopped from the parent down, so that none spawns another, and each is deleted after its
 belongings, so that any process finds what is left. A note before the first of these steps makes the
 compactor continue.
+
+The steps are staged calls, so that the expiries of a wave share their requests.
 """
 
 from __future__ import annotations
 
-import time
+import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 
 from headwater.agent.append import Appender
-from headwater.agent.barriers import Barriers
 from headwater.agent.claim import same_session
 from headwater.agent.context import Context
 from headwater.agent.doubt import attempts_within_lease
-from headwater.agent.owning import own, releasing
+from headwater.agent.owning import own, owning_in_wave, releasing, writing_deletion
 from headwater.agent.restored import Restored
 from headwater.agent.session import Session
+from headwater.agent.staging import looking, looking_after_barrier, reading_deletion, reading_life
 from headwater.agent.steps import DeletedBySession
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
@@ -36,7 +38,8 @@ from headwater.life.lives import AgentLives
 from headwater.life.repair import Repairer
 from headwater.life.restoring import restore_owned
 from headwater.life.selecting import AgentFinder
-from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
+from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER, Deletion, expiry_request
+from headwater.log.fold import Head
 from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote, UndoNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
@@ -50,10 +53,12 @@ from headwater.state.life import (
     children_of,
     outcome_of,
     parent_of,
+    start_of,
 )
 from headwater.state.model import Document, new_document
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import spawns_of
+from headwater.waves import WAVE_SIZE, Staged, alone, apart, shared
 
 _COMPLETION_TIMEOUT = timedelta(seconds=10)
 
@@ -68,7 +73,7 @@ class _Stopped:
     document: Document
     version: int
     belongings: deque[Belonging]
-    finish: Callable[[], None]
+    finish: Callable[[], Staged[None]]
     check: Callable[[], object]
 
 
@@ -82,38 +87,49 @@ class AgentDeleter:
     def delete(
         self, agent_id: str, erase: bool, timeout: timedelta, version: int | None = None
     ) -> None:
-        """See ``Client.delete``. With ``version``, it is :meth:`expire` at that version."""
+        """See ``Client.delete``. With ``version``, it is :meth:`expiring` at that version."""
         if version is not None:
-            recovery = self._context().recovery
-            _check_version(root := recovery.recover(agent_id), version)
-            self.expire(list(family_of(recovery, root)), timeout)
+            context = self._context()
+            _check_version(root := context.recovery.recover(agent_id), version)
+            alone(self.expiring(alone(family_of(context, root)), timeout))
             return
         with _FamilyDeletion(
             self._lives, Duty.ERASE if erase else Duty.DELETE, timeout
         ) as deletion:
-            deletion.finish(deletion.stop(agent_id))
+            alone(deletion.finish(alone(deletion.stop(agent_id))))
 
-    def expire(self, family: Sequence[FamilyMember], timeout: timedelta) -> None:
+    def expiring(self, family: Sequence[FamilyMember], timeout: timedelta) -> Staged[None]:
         """Erase what `family_of` has found. Raises :class:`Conflict`, and erases nothing, if the
         root has changed since, or if a member has a new or a pending message.
         """
         root = family[0].found
         if any(each.has_pending_message for each in family):
             raise _spared(root.agent_id)
-        life = noted_life(self._context().recovery, root.agent_id)
-        if life.deletion is None:
-            with _FamilyDeletion(self._lives, Duty.EXPIRE, timeout) as deletion:
-                deletion.finish(deletion.seal(family))
-        elif not self.complete(root, life.deletion, life):
-            raise _spared(root.agent_id)
+        head, life = yield from reading_life(self._context().recovery, root.agent_id)
+        if life.deletion is not None:
+            yield from apart()
+            if not self.complete(root, life.deletion, life):
+                raise _spared(root.agent_id)
+            return
+        if head.deleted:
+            raise AgentNotFound(f"agent {root.agent_id!r} was deleted")
+        _check_version(head, root.version)
+        if any(each.found.head.owned for each in family):
+            yield from apart()
+        with _FamilyDeletion(self._lives, Duty.EXPIRE, timeout) as deletion:
+            try:
+                yield from deletion.finish((yield from deletion.seal(family)))
+            except Exception:
+                yield from apart()  # to release its agents
+                raise
 
     def delete_owned(self, session: Session, erase: bool) -> None:
         """See ``Session.delete``; the caller has the session's turn."""
         how = Duty.ERASE if erase else Duty.DELETE
         with _FamilyDeletion(self._lives, how, CLAIM_TIMEOUT) as deletion:
-            stopped = deletion.owned(session, None, has_turn=True)
+            stopped = alone(deletion.owned(session, None, has_turn=True))
             deletion.note(session, stopped)
-            deletion.finish(stopped)
+            alone(deletion.finish(stopped))
         session._block(DeletedBySession(session.agent_id))
 
     def complete(self, found: Recovered, how: Duty, life: LifeEntry) -> bool:
@@ -130,7 +146,8 @@ class AgentDeleter:
             _FamilyDeletion(self._lives, how, timeout) as deletion,
             suppress(AgentNotFound),
         ):
-            deletion.finish(deletion.resume(found, seal, stops=head.epoch != life.deletion_epoch))
+            stopped = alone(deletion.resume(found, seal, stops=head.epoch != life.deletion_epoch))
+            alone(deletion.finish(stopped))
         return not is_past
 
     def restore_owned(self, session: Session, target: Recovered, reason: str) -> Restored:
@@ -162,17 +179,18 @@ class _FamilyDeletion(ExitStack):
         self._erase = how != Duty.DELETE
         self._timeout = timeout
         self._noted = ""
+        self._checking = threading.Lock()
         self._seal: ExpirySeal | None = None
         if self._erase:  # an older compactor would take it for a plain deletion
             context.recovery.formats.require()
 
-    def finish(self, root: _Stopped) -> None:
+    def finish(self, root: _Stopped) -> Staged[None]:
         """Delete what belongs to an agent, and then itself."""
         may_run = self._how != Duty.EXPIRE and children_of(root.document)
         held = holding_family(self._lives, root.agent_id, root.version, self._timeout)
         try:
             with held if may_run else nullcontext():
-                self._walk(root)
+                yield from self._walk(root)
         except AgentOwned as error:
             if not self._noted:
                 raise
@@ -182,28 +200,54 @@ class _FamilyDeletion(ExitStack):
                 error.epoch,
             ) from error
 
-    def _walk(self, root: _Stopped) -> None:
+    def _walk(self, root: _Stopped) -> Staged[None]:
         path, seen = [root], {root.agent_id}
         while path:
             owner = path[-1]
             if not owner.belongings:
-                path.pop().finish()
-            elif (belonging := owner.belongings.popleft()).agent_id not in seen:
-                self._prevent_creation(owner, belonging)
-                with suppress(AgentNotFound):
-                    stopped = self.stop(belonging.agent_id, belonging, owner)
-                    if belonging.relation is not Relation.CHILD:  # it does not name a life
-                        owner.check()
-                    path.append(stopped)
-                    seen.add(belonging.agent_id)
+                yield from path.pop().finish()
+                continue
+            visits = [self._visit(owner, each, seen) for each in self._next_of(owner.belongings)]
+            path += filter(None, (yield from self._context.waves.gathering(visits)))
 
-    def _prevent_creation(self, owner: _Stopped, belonging: Belonging) -> None:
+    def _next_of(self, left: deque[Belonging]) -> Iterable[Belonging]:
+        """Take those that are deleted together. Only an expiry knows that none is running."""
+        taken, most = [left.popleft()], WAVE_SIZE if self._how == Duty.EXPIRE else 1
+        while left and len(taken) < most and left[0].relation is taken[0].relation:
+            taken.append(left.popleft())
+        return dict.fromkeys(taken)
+
+    def _visit(
+        self, owner: _Stopped, belonging: Belonging, seen: set[str]
+    ) -> Staged[_Stopped | None]:
+        """Stop a belonging. Returns it if it has its own, and otherwise deletes it."""
+        if belonging.agent_id in seen:
+            return None
+        yield from self._prevent_creation(owner, belonging)
+        try:
+            stopped = yield from self.stop(belonging.agent_id, belonging, owner)
+        except AgentNotFound:
+            return None
+        if belonging.relation is not Relation.CHILD:  # it does not name a life
+            self._check(owner)
+        seen.add(belonging.agent_id)
+        if stopped.belongings:
+            return stopped
+        yield from stopped.finish()
+        return None
+
+    def _check(self, owner: _Stopped) -> None:
+        with self._checking:  # belongings that have left their wave are one caller to a session
+            owner.check()
+
+    def _prevent_creation(self, owner: _Stopped, belonging: Belonging) -> Staged[None]:
         """Keep what does not exist yet from being created, also by a process that stalls."""
         name, spawn = belonging.agent_id, spawns_of(owner.document).get(belonging.agent_id)
         if spawn is None and belonging.relation is not Relation.ATTACHED:
             return
         with suppress(Unprovable):  # it exists
-            while not (found := self._context.recovery.look(name)).head.exists:
+            while not (found := (yield from looking(self._context.recovery, name))).head.exists:
+                yield from apart()
                 if spawn is not None:
                     start = StartRecord(**spawn.start)._replace(parent=owner.agent_id)
                     report = AgentOutcome(None, "it was deleted")
@@ -236,78 +280,74 @@ class _FamilyDeletion(ExitStack):
             if (session.version, session.epoch) == (deletion.version, deletion.epoch):
                 return
 
-    def seal(self, family: Sequence[FamilyMember]) -> _Stopped:
+    def seal(self, family: Sequence[FamilyMember]) -> Staged[_Stopped]:
         """:meth:`stop` for the root of an expiry, which stops nothing before it is final."""
         context, root = self._context, family[0].found
-        _check_version(context.recovery.recover(root.agent_id), root.version)
         crash_point("expiry.before_claim")
-        session = self._own(root)
+        session = yield from self._own(root, request_id=expiry_request(root.head))
         _check_version(session.recovered, root.version)
         if outcome_of(session._document) is None:
-            life = noted_life(context.recovery, root.agent_id)
+            _, life = yield from reading_life(context.recovery, root.agent_id)
             if life.is_finished:  # by its status alone, which holds for one epoch
+                yield from apart()
                 done = life.kind, RouteStatus.DONE, session.epoch, life.reason, life.cause
                 context.directory.set_route(route_without_node(root.agent_id, *done))
-        self._seal = decide_expiry(context, family, session.epoch)
+        self._seal = yield from decide_expiry(context, family, session.epoch)
         if self._seal is None:
             raise _spared(root.agent_id)
         self._noted = root.agent_id
+        if not context.lease.holds(session._claim.generation):
+            yield from apart()
         session._check_not_fenced()
-        return self.owned(session, None)
+        return (yield from self.owned(session, None))
 
     def stop(
         self, agent_id: str, belonging: Belonging | None = None, owner: _Stopped | None = None
-    ) -> _Stopped:
+    ) -> Staged[_Stopped]:
         """Own an agent. Raises :class:`AgentNotFound` if there is none to delete."""
         try:
-            found = self._context.recovery.look(agent_id)
+            found = yield from looking(self._context.recovery, agent_id)
             if not found.head.exists and (belonging is None or not found.head.deleted):
-                found = self._confirmed(found)
+                found = yield from looking_after_barrier(self._context, agent_id)
         except Unprovable:
             if belonging is not None and belonging.relation is not Relation.ATTACHED:
                 raise  # it may be another agent's
             session = self._own_blindly(agent_id)
         else:
             if not found.head.exists:
-                return self._deleted_before(found, belonging)
+                return (yield from self._deleted_before(found, belonging))
             is_returning = found.head.request_id == WITH_OWNER  # its deletion is being undone
             _check_owner(
                 self._last_state(found) if is_returning else found.agent.document, belonging
             )
             if owner and runtime_of(found.agent.document).get(SPAWNED, 0) > owner.version:
-                owner.check()  # this process may have stalled, and found a successor's child
-            if not self._covers(found):
+                self._check(owner)  # this process may have stalled, and found a successor's child
+            if not (yield from self._covers(found)):
                 raise AgentNotFound(f"agent {agent_id!r} was created after its owner had expired")
             try:
-                session = self._own(found, stops=self._erase or belonging is not None)
+                session = yield from self._own(found, stops=self._erase or belonging is not None)
             except AgentNotFound:  # another deletion came first, which may not have erased it
-                return self.stop(agent_id, belonging, owner)
-        stopped = self.owned(session, belonging)
+                return (yield from self.stop(agent_id, belonging, owner))
+        stopped = yield from self.owned(session, belonging)
         if belonging is None:
             self.note(session, stopped)
         return stopped
 
-    def _covers(self, found: Recovered) -> bool:
+    def _covers(self, found: Recovered) -> Staged[bool]:
         recovery, seal = self._context.recovery, self._seal
-        if seal is None or is_covered(recovery, found, seal):
+        if seal is None or (yield from is_covered(recovery, found, seal)):
             return True
-        return is_covered(recovery, self._confirmed(found), seal)
+        found = yield from looking_after_barrier(self._context, found.agent_id)
+        return (yield from is_covered(recovery, found, seal))
 
-    def _confirmed(self, absent: Recovered) -> Recovered:
-        """The agent after a barrier: an isolated broker may not know that it exists."""
-        context = self._context
-        deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
-        barrier = Barriers(context).append(absent.partition, deadline_s)
-        return context.recovery.look(absent.agent_id, until=barrier.offset + 1)
-
-    def resume(self, found: Recovered, seal: ExpirySeal | None, *, stops: bool) -> _Stopped:
+    def resume(self, found: Recovered, seal: ExpirySeal | None, *, stops: bool) -> Staged[_Stopped]:
         """:meth:`stop` for a deletion that was noted, and never for a successor."""
         if not found.head.exists:
-            return self._deleted_before(found, None)
+            return (yield from self._deleted_before(found, None))
         self._seal, version = seal, None if seal is None else seal.version
-        session = self._own(found, stops=stops and version is None)
+        session = yield from self._own(found, stops=stops and version is None)
         _check_version(session.recovered, version)
-        return self.owned(session, None)
+        return (yield from self.owned(session, None))
 
     def delete_returned(self, present: Recovered, version: int) -> None:
         """Delete what was deleted with an agent at ``version``, and has returned without it. What
@@ -324,20 +364,22 @@ class _FamilyDeletion(ExitStack):
                     owners.append(past)
                 seen.add(each.agent_id)
 
-    def _take_back_undoing(self, agent_id: str) -> None:
-        """Before an erasure hides the state that names what an interrupted undoing has returned."""
-        recovery = self._context.recovery
+    def _take_back_undoing(self, agent_id: str) -> Staged[Deletion | None]:
+        """Before an erasure hides the state that names what an interrupted undoing has returned.
+        Returns the id's last deletion, if this erases what that has kept.
+        """
+        recovery, deletion = self._context.recovery, None
         with suppress(Unprovable):  # or a broken agent could not be erased
-            deletion = recovery.deletions.last(agent_id) if self._erase else None
+            deletion = (yield from reading_deletion(recovery, agent_id)) if self._erase else None
             if deletion is None or deletion.erases:
-                return
+                return None
+            yield from apart()
             life = noted_life(recovery, agent_id)
             if Duty.UNDO in life.owed and life.undo is not None:
-                seal, self._seal = self._seal, None  # these were deleted, and do not expire
-                try:
-                    self.delete_returned(recovery.look(agent_id), life.undo.version)
-                finally:
-                    self._seal = seal
+                # Without the seal: these were deleted, and do not expire.
+                with _FamilyDeletion(self._lives, self._how, self._timeout) as unsealed:
+                    unsealed.delete_returned(recovery.look(agent_id), life.undo.version)
+        return deletion
 
     def _delete_again(self, belonging: Belonging, owner_version: int) -> Recovered | None:
         """Returns its last state, if it belonged to the life that had ``owner_version``."""
@@ -355,19 +397,19 @@ class _FamilyDeletion(ExitStack):
             return None
         if found.head.exists:
             with suppress(AgentNotFound):
-                self.finish(self.stop(found.agent_id, belonging))
+                alone(self.finish(alone(self.stop(found.agent_id, belonging))))
         return last
 
     def owned(
         self, session: Session, belonging: Belonging | None, *, has_turn: bool = False
-    ) -> _Stopped:
+    ) -> Staged[_Stopped]:
         """An agent that this process owns."""
         agent_id, document = session.agent_id, session._document
-        self._take_back_undoing(agent_id)
-        left = deque([*self._belongings(agent_id, document), *self._inherited(agent_id, document)])
-        remove, check = partial(self._remove, session, belonging is not None), session._renew_claim
-        if not has_turn:
-            remove, check = partial(session._in_turn, remove), session._check_not_fenced
+        earlier = yield from self._take_back_undoing(agent_id)
+        left = deque(self._belongings(agent_id, document))
+        left += self._inherited(earlier, document) if earlier else ()
+        remove = partial(self._remove, session, belonging is not None, has_turn)
+        check = session._renew_claim if has_turn else session._check_not_fenced
         return _Stopped(agent_id, document, session.version, left, remove, check)
 
     def _belongings(self, agent_id: str, document: Document) -> Iterator[Belonging]:
@@ -376,13 +418,10 @@ class _FamilyDeletion(ExitStack):
             if not is_guess or each.includes(self._last_state(self._look(each))):
                 yield each
 
-    def _inherited(self, agent_id: str, document: Document) -> Iterator[Belonging]:
+    def _inherited(self, deletion: Deletion, document: Document) -> Iterator[Belonging]:
         """An erasure covers the id's past, and so what was deleted with its predecessor."""
-        recovery = self._context.recovery
+        recovery, agent_id = self._context.recovery, deletion.agent_id
         with suppress(Unprovable):  # or a broken agent could not be erased
-            deletion = recovery.deletions.last(agent_id) if self._erase else None
-            if deletion is None or deletion.erases:
-                return
             last = last_state(recovery, agent_id, deletion.version)
             for each in self._belongings(agent_id, last.agent.document) if last else ():
                 is_unused = not document["session_id"] or each.agent_id.startswith(PAGE_PREFIX)
@@ -392,21 +431,43 @@ class _FamilyDeletion(ExitStack):
     def _look(self, belonging: Belonging) -> Recovered:
         return self._context.recovery.look(belonging.agent_id)
 
-    def _remove(self, session: Session, with_owner: bool) -> None:
-        """With the session's turn: delete one agent."""
-        self._lives.report(session.agent_id, session._document, "it was deleted")
-        crash_point("delete.before_record")
-        session._write_deletion(self._erase, with_owner=with_owner)
-        self._lives.forget(session.agent_id)
+    def _remove(self, session: Session, with_owner: bool, has_turn: bool) -> Staged[None]:
+        """Delete one agent."""
+        session._check_blocked()
+        with nullcontext() if has_turn else session._turn():
+            self._lives.report(session.agent_id, session._document, "it was deleted")
+            crash_point("delete.before_record")
+            yield from writing_deletion(session, self._erase, with_owner=with_owner)
+            yield from self._lives.forgetting(session.agent_id)
 
-    def _own(self, found: Recovered, *, stops: bool = False) -> Session:
+    def _own(
+        self, found: Recovered, *, stops: bool = False, request_id: str | None = None
+    ) -> Staged[Session]:
         context, timeout_s = self._context, self._timeout.total_seconds()
-        if stops and context.directory._has_topic():
-            why = "it is being deleted"
+        who = replace(same_session(found), request_id=request_id)
+        stops, why = stops and context.directory._has_topic(), "it is being deleted"
+        if (session := (yield from owning_in_wave(context, who, found.version))) is not None:
+            self.enter_context(releasing(session))
+            if stops and (yield from self._may_run(session)):
+                yield from apart()
+                self._lives._stop_owned(session, why)
+            return session
+        if stops:
             session = self._lives.seize(found.agent_id, timeout_s, why, found.version)
         else:
-            session = own(context, same_session(found), "wait", timeout_s, found.version)
+            session = own(context, who, "wait", timeout_s, found.version)
         return self.enter_context(releasing(session))
+
+    def _may_run(self, session: Session) -> Staged[bool]:
+        """Whether a node could claim the agent after this session."""
+        context, document = self._context, session._document
+        route = yield from shared(context.directory.routes, item=session.agent_id)
+        if route is not None and route.needs_node:
+            return True
+        if outcome_of(document) is not None:
+            return False
+        _, life = yield from reading_life(context.recovery, session.agent_id)
+        return bool(life.kind or start_of(document))
 
     def _own_blindly(self, agent_id: str) -> Session:
         context = self._context
@@ -415,7 +476,7 @@ class _FamilyDeletion(ExitStack):
             context.claimer.ask_for_release(agent_id, head.node_id, head.epoch)
         return self.enter_context(Repairer(context)._owning(agent_id, self._timeout))
 
-    def _deleted_before(self, found: Recovered, belonging: Belonging | None) -> _Stopped:
+    def _deleted_before(self, found: Recovered, belonging: Belonging | None) -> Staged[_Stopped]:
         """Complete an earlier deletion, or turn it into an erasure."""
         context, agent_id = self._context, found.agent_id
         if not found.head.deleted:
@@ -423,17 +484,17 @@ class _FamilyDeletion(ExitStack):
                 agent_id
             ):
                 context.directory.set_labels(agent_id, {})
-            self._lives.forget(agent_id, with_labels=False)
+            yield from self._lives.forgetting(agent_id, with_labels=False)
             raise AgentNotFound(f"agent {agent_id!r} is not in the log")
-        erasure = context.recovery.deletions.last(agent_id, erasing=True)
+        erasure = yield from reading_deletion(context.recovery, agent_id, erasing=True)
         is_erased = erasure is not None and erasure.version == found.version
-        self._take_back_undoing(agent_id)
+        yield from self._take_back_undoing(agent_id)
         document = self._last_state(found) if self._erase and not is_erased else new_document()
         if document["session_id"]:
             _check_owner(document, belonging)
         left = deque(self._belongings(agent_id, document))  # expiry may have left its thread
         if not self._erase or (is_erased and not left):
-            self._clear(agent_id, found.version, erase=is_erased)
+            yield from self._clear(agent_id, found.version, erase=is_erased)
             raise AgentNotFound(f"agent {agent_id!r} was deleted")
 
         def without_successor() -> Recovered:
@@ -441,17 +502,18 @@ class _FamilyDeletion(ExitStack):
                 raise Conflict(f"agent {agent_id!r} has a successor, and is not erased")
             return latest
 
-        def erase() -> None:
+        def erase() -> Staged[None]:
+            yield from apart()
             latest = found
             while not self._append_deletion(latest, erase=True):
                 latest = without_successor()
-            self._clear(agent_id, latest.version + 1, erase=True)
+            yield from self._clear(agent_id, latest.version + 1, erase=True)
 
         return _Stopped(agent_id, document, found.version - 1, left, erase, without_successor)
 
-    def _clear(self, agent_id: str, version: int, *, erase: bool) -> None:
-        self._context.inboxes.delete(agent_id, version, erase=erase)
-        self._lives.forget(agent_id)
+    def _clear(self, agent_id: str, version: int, *, erase: bool) -> Staged[None]:
+        yield from self._context.inboxes.deleting(agent_id, version, erase=erase)
+        yield from self._lives.forgetting(agent_id)
 
     def _last_state(self, found: Recovered) -> Document:
         """The state, or else the one before its deletion; empty if that is no longer kept."""
@@ -469,6 +531,6 @@ def _spared(agent_id: str) -> Conflict:
     return Conflict(f"agent {agent_id!r} or its family has a message or a change, and stays")
 
 
-def _check_version(found: Recovered, expected: int | None) -> None:
+def _check_version(found: Recovered | Head, expected: int | None) -> None:
     if expected not in (None, found.version):
         raise Conflict(f"agent {found.agent_id!r} was changed meanwhile, and is not deleted")

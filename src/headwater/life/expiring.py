@@ -6,7 +6,7 @@ partition. A sender that meets a seal notes there that the family is spared. The
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import NamedTuple
 
@@ -14,20 +14,25 @@ from headwater.agent.append import Appender
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
 from headwater.agent.inbox_writer import call_off_expiry
+from headwater.agent.staging import looking, reading_life, seeing_admitted
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.fleet.records import RouteStatus
+from headwater.log.deletions import used_at
 from headwater.log.inboxes import InboxChange, inbox_id, messages_of, run_requests, seal_of
 from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.shared import VERSIONS
-from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, Relation, belongings_of
+from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, Belonging, Relation, belongings_of
 from headwater.state.inbox import InboxCursor, has_set_aside
 from headwater.state.life import reopening_message, start_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
+from headwater.waves import Staged, apart, shared
+
+IsRecent = Callable[[str, int], bool]
+"""Given an id and the time of one of its records: whether that is within the keep time."""
 
 
 class FamilyMember(NamedTuple):
@@ -60,48 +65,69 @@ class FamilyMember(NamedTuple):
         return sum(cursor.is_unread(each.id) for each in messages_of(self.inbox.agent.document))
 
 
-def family_of(recovery: Recovery, root: Recovered) -> Iterator[FamilyMember]:
+def family_of(context: Context, root: Recovered) -> Staged[list[FamilyMember]]:
     """An agent, and then all that would expire with it, except for the pages of threads."""
-    left, seen = [(root, False)], {root.agent_id}
-    while left:
-        owner, is_attached = left.pop()
-        yield FamilyMember(owner, _inbox_of(recovery, owner), is_attached)
-        for each in belongings_of(owner.agent_id, owner.agent.document):
-            if each.agent_id not in seen and not each.agent_id.startswith(PAGE_PREFIX):
-                found = recovery.look(each.agent_id)
-                if found.head.exists and each.includes(found.agent.document):
-                    seen.add(each.agent_id)
-                    left.append((found, is_attached or each.relation is not Relation.CHILD))
+    return _surveying(context, root, None)
 
 
 def expired_family(
-    context: Context, root: Recovered, is_recent: Callable[[str, int], bool], *, is_hosted: bool
-) -> list[FamilyMember]:
-    """An agent with what belongs to it; empty unless all of them have expired. ``is_recent`` gets
-    an id and the time of one of its records, and says whether that is within the keep time.
-    """
-    family = []
-    for member in family_of(context.recovery, root):
+    context: Context, root: Recovered, is_recent: IsRecent, *, is_hosted: bool
+) -> Staged[list[FamilyMember]]:
+    """:func:`family_of`; empty unless all members have expired."""
+
+    def has_expired(member: FamilyMember) -> Staged[bool]:
         found, name, document = member.found, member.found.agent_id, member.found.agent.document
         if has_set_aside(document):  # earlier releases ended the alert with the outcome
+            yield from apart()
             context.lives.mark_set_aside(name, document)
         if member.has_pending_message or is_recent(member.inbox.agent_id, member.received_at):
-            return []
-        family.append(member)
+            return False
         if is_hosted and member.is_attached:
-            continue
-        if is_recent(name, found.head.updated_at):
-            return []
-        life = noted_life(context.recovery, name)
+            return True
+        if is_recent(name, used_at(found.head)):
+            return False
+        _, life = yield from reading_life(context.recovery, name)
         situation = _situation(found, life)
         is_idle = not (is_hosted if found is root else start_of(document))
         if is_idle != (situation is Situation.IDLE) or (
             is_idle and is_recent(name, life.labels_at)
         ):
+            return False
+        return RULES[situation, LifeEvent.EXPIRY] is Reaction.DELETE
+
+    family = yield from _surveying(context, root, has_expired)
+    return family if is_hosted or not (yield from _has_host(context.recovery, root)) else []
+
+
+def _surveying(
+    context: Context, root: Recovered, check: Callable[[FamilyMember], Staged[bool]] | None
+) -> Staged[list[FamilyMember]]:
+    """Read a family, one generation at a time; empty as soon as a member fails the ``check``."""
+    recovery, gathering = context.recovery, context.waves.gathering
+
+    def reading(belonging: Belonging, owner: FamilyMember) -> Staged[FamilyMember | None]:
+        found = yield from looking(recovery, belonging.agent_id)
+        if not (found.head.exists and belonging.includes(found.agent.document)):
+            return None
+        is_attached = owner.is_attached or belonging.relation is not Relation.CHILD
+        return FamilyMember(found, (yield from _inbox_of(recovery, found)), is_attached)
+
+    family: dict[str, FamilyMember] = {}
+    level = [FamilyMember(root, (yield from _inbox_of(recovery, root)), False)]
+    while level:
+        if check is not None and not all((yield from gathering(list(map(check, level))))):
             return []
-        if RULES[situation, LifeEvent.EXPIRY] is not Reaction.DELETE:
-            return []
-    return family if is_hosted or not _has_host(context.recovery, root) else []
+        family |= {each.found.agent_id: each for each in level}
+        reads = [
+            reading(each, owner)
+            for owner in level
+            for each in belongings_of(owner.found.agent_id, owner.found.agent.document)
+            if each.agent_id not in family and not each.agent_id.startswith(PAGE_PREFIX)
+        ]
+        # A descendant that is also attached is checked as a descendant.
+        members = sorted(filter(None, (yield from gathering(reads))), key=lambda m: -m.is_attached)
+        level = list({each.found.agent_id: each for each in members}.values())
+    return list(family.values())
 
 
 def _situation(found: Recovered, life: LifeEntry) -> Situation:
@@ -116,11 +142,11 @@ def _situation(found: Recovered, life: LifeEntry) -> Situation:
     return situation_in(document, Situation.DONE if is_current else Situation.STOPPED)
 
 
-def _has_host(recovery: Recovery, thread: Recovered) -> bool:
+def _has_host(recovery: Recovery, thread: Recovered) -> Staged[bool]:
     """A hosted graph of format 3 has not attached its thread."""
     data = thread.agent.document["data"]
     host = data.get("host") if LAYOUT_KEY in data else None
-    return isinstance(host, str) and recovery.look(host).head.exists
+    return isinstance(host, str) and (yield from looking(recovery, host)).head.exists
 
 
 def is_shared(found: Recovered) -> bool:
@@ -130,39 +156,45 @@ def is_shared(found: Recovered) -> bool:
 
 def decide_expiry(
     context: Context, family: Sequence[FamilyMember], epoch: int
-) -> ExpirySeal | None:
+) -> Staged[ExpirySeal | None]:
     """With the root's claim of ``epoch``: the seal if the family expires, None if it is spared."""
     root = family[0].found
     is_alone = not any(belongings_of(root.agent_id, root.agent.document))
     seal = ExpirySeal(root=root.agent_id, epoch=epoch, version=root.version if is_alone else None)
-    if not all(_seal_inbox(context, member, seal) for member in family):
+    sealing = [_seal_inbox(context, member, seal) for member in family]
+    if not all((yield from context.waves.gathering(sealing))):
         return None
     crash_point("expiry.before_note")
     note = DeletionNote(version=root.version, epoch=epoch, how=Duty.EXPIRE, seal=seal)
-    context.directory.write(root.agent_id, {}, LifeNote(at=wall_ms(), deletion=note))
-    return seal if seal.is_final(*noted_agent(context.recovery, root.agent_id)) else None
+    noted = root.agent_id, LifeNote(at=wall_ms(), deletion=note)
+    yield from shared(context.directory.note_all, item=noted)
+    head, life = yield from reading_life(context.recovery, root.agent_id)
+    return seal if seal.is_final(head, life) else None
 
 
-def is_covered(recovery: Recovery, found: Recovered, seal: ExpirySeal) -> bool:
+def is_covered(recovery: Recovery, found: Recovered, seal: ExpirySeal) -> Staged[bool]:
     """Whether an expiry includes the agent that has this id now, which may be a successor."""
     if found.agent_id.startswith(PAGE_PREFIX):
         return True
-    return seal_of(_inbox_of(recovery, found).agent.document) == seal
+    return seal_of((yield from _inbox_of(recovery, found)).agent.document) == seal
 
 
-def _inbox_of(recovery: Recovery, found: Recovered) -> Recovered:
-    return recovery.look(inbox_id(found.agent_id, recovery.partitions), until=found.next_offset)
+def _inbox_of(recovery: Recovery, found: Recovered) -> Staged[Recovered]:
+    return looking(recovery, inbox_id(found.agent_id, recovery.partitions), found.next_offset)
 
 
-def _seal_inbox(context: Context, member: FamilyMember, seal: ExpirySeal) -> bool:
+def _seal_inbox(context: Context, member: FamilyMember, seal: ExpirySeal) -> Staged[bool]:
     """False if a message, or another expiry, has come first."""
     found, inbox, _ = member
-    if (other := seal_of(inbox.agent.document)) and not call_off_expiry(context, other):
-        return False
+    if other := seal_of(inbox.agent.document):
+        yield from apart()
+        if not call_off_expiry(context, other):
+            return False
     crash_point("expiry.before_seal")
     ops = InboxChange(found.agent_id, inbox.agent, InboxCursor.of(None)).ops(found.version, seal)
     who = Claimant(agent_id=inbox.agent_id, session_id="inbox", request_id=None)
     with closing(Appender(context, who, context.config.send_timeout.total_seconds())) as appender:
-        appender.adopt(inbox)
-        appender.append("CHANGE", encode_patch(ops))
-        return bool(appender.outcome())
+        appender.load(inbox)
+        sent = appender.append("CHANGE", encode_patch(ops))
+        is_seen = yield from seeing_admitted(context, inbox.agent_id, sent)
+        return is_seen or bool(appender.outcome())

@@ -20,7 +20,7 @@ from headwater.agent.context import Context
 from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.owning import own, releasing
 from headwater.agent.session import Session
-from headwater.agent.staging import glancing
+from headwater.agent.staging import glancing, looking
 from headwater.agent.steps import complete_step
 from headwater.agent.traces import TRACE
 from headwater.agent.unclaimed import UnclaimedSession
@@ -316,25 +316,30 @@ class AgentLives:
         return route.is_of_life(0 if last is None else last.epoch, "")
 
     def forget(self, agent_id: str, *, with_labels: bool = True) -> None:
+        """:meth:`forgetting` by itself."""
+        alone(self.forgetting(agent_id, with_labels=with_labels))
+
+    def forgetting(self, agent_id: str, *, with_labels: bool = True) -> Staged[None]:
         """Remove from ``routes`` what a deleted agent has left, and nothing of its successor."""
         context, directory = self._context(), self._context().directory
-        route, labels = directory.route(agent_id), with_labels and directory.labels(agent_id)
-        if with_labels:
+        route, has_labels, is_marked = yield from shared(directory.records_of, item=agent_id)
+        labels = {LABELS + agent_id: None} if with_labels and has_labels else {}
+        if with_labels and is_marked:
             directory.unmark_set_aside(agent_id)
         if route is None and not labels:
             return
-        if self.is_routed(context.recovery.look(agent_id), route):
+        if self.is_routed((yield from looking(context.recovery, agent_id)), route):
             return
-        if labels:
-            directory.derive_labels(agent_id, {})
-        directory.forget(agent_id)
+        yield from shared(_derive_all, directory, item=labels)
+        yield from shared(_forget_all, directory, item=agent_id)
         # Those may have been the route and labels of a successor that has just been started.
-        document = context.recovery.look(agent_id).agent.document
+        document = (yield from looking(context.recovery, agent_id)).agent.document
         if (start := start_of(document)) is None or outcome_of(document) is not None:
             return
+        yield from apart()
         head, life = noted_agent(context.recovery, agent_id)
         if life.status in ("", RouteStatus.RUNNING):
-            alone(self._derive_start(agent_id, start, None))
+            yield from self._derive_start(agent_id, start, None)
         else:  # it was stopped since, or is the deleted agent, restored
             records = derived_routes(agent_id, life, head.epoch)
             directory.write(agent_id, {key: each for key, each in records.items() if each})
@@ -459,6 +464,11 @@ def _derive_all(
 ) -> Sequence[object]:
     directory.derive({key: route for each in records for key, route in each.items()})
     return records
+
+
+def _forget_all(directory: AgentDirectory, agent_ids: Sequence[str]) -> Sequence[object]:
+    directory.forget(*agent_ids)
+    return agent_ids
 
 
 def why_done(document: Document, reason: str = "") -> tuple[str, Cause | None]:

@@ -12,7 +12,7 @@ from headwater.agent.unclaimed import UnclaimedSession
 from headwater.errors import AgentOwned, Conflict, Unprovable
 from headwater.fleet.deriving import RecordedRoutes
 from headwater.fleet.records import RouteStatus
-from headwater.life.cancelling import complete_cancellation
+from headwater.life.cancelling import CallerProgress, complete_cancellation
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.rederiving import rederive_life, without_doubtful_status
 from headwater.life.restoring import complete_undo
@@ -41,12 +41,14 @@ def settle_life(
     propose: Callable[[LifeEntry, int], None],
     *,
     leave_to_owner: Callable[[int], bool] = lambda _: False,
+    progress: CallerProgress | None = None,
 ) -> None:
     """Take the next steps towards an entry that owes nothing and agrees with ``recorded``.
 
     The entry may lack what a compactor of format 3 has passed over, so it is checked against the
     state. ``propose`` gets the new one, and the offset below which it has seen the log.
-    ``leave_to_owner`` gets the number of children that an owner has yet to start.
+    ``leave_to_owner`` gets the number of children that an owner has yet to start. ``progress`` is
+    as in `Cancellation.resume`.
     """
     recovery, directory = lifecycle.recovery, lifecycle.directory
     try:
@@ -78,7 +80,7 @@ def settle_life(
     if not _write_routes(lifecycle, life, head, recorded):
         return
     if life.cancel is not None:
-        complete_cancellation(lifecycle, found, life.cancel)
+        complete_cancellation(lifecycle, found, life.cancel, progress)
     elif not (head.owned and leave_to_owner(len(runtime.get(OUTBOX, ())))):
         _do_duties(lifecycle, found, life, last)
         propose(life.without(*Duty), found.next_offset)

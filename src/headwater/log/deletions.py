@@ -7,6 +7,8 @@ no release lists them. Retention never deletes them. The index has copies, for l
 
 from __future__ import annotations
 
+import re
+
 import msgspec
 
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint, mark
@@ -26,6 +28,7 @@ DELETED, ERASED = "!deleted", "!erased"
 DELETION_KEYS = {DELETED: b"!deleted/", ERASED: b"!erased/"}
 """Before an agent's id: the keys of their copies in the index."""
 
+_EXPIRY_REQUEST = re.compile(r"expiry:(\d{1,18}):(\d{1,18})")
 _IDS = {KEEPS: DELETED, ERASES: ERASED}
 _KEY_ENDS = tuple(f"\0{name}".encode() for name in _IDS.values())
 
@@ -76,6 +79,19 @@ def deletion_mark(head: Head, change: StateChange) -> Checkpoint | None:
         return None
     fields = {"metadata": pack_metadata({"epoch": head.epoch}), "deleted": True}
     return mark(head, _IDS[change.patch], CheckpointType.AUTOMATIC.value, **fields)
+
+
+def expiry_request(head: Head) -> str:
+    """The request id of the claim by an expiry that has checked ``head``; see :func:`used_at`."""
+    return f"expiry:{head.version}:{used_at(head)}"
+
+
+def used_at(head: Head) -> int:
+    """The time of an agent's last record, but for those of expiries. Otherwise one that is killed
+    or called off would restart the keep time.
+    """
+    mark = _EXPIRY_REQUEST.fullmatch(head.request_id or "")
+    return int(mark[2]) if mark and int(mark[1]) == head.version else head.updated_at
 
 
 def is_deletion_key(key: bytes) -> bool:

@@ -99,6 +99,8 @@ class Monitor:
         self.problem: Callable[[], str] = lambda: STARTING
         self.metrics: Callable[[], Iterable[MetricFamily]] = tuple
         self.conditions: Callable[[], Sequence[Condition] | None] = tuple
+        self.headers: Callable[[], Iterable[tuple[str, bytes]]] = tuple
+        """Returns further headers for each heartbeat of a service."""
         self._config = config
         self._role = role.lower()
         self._unready_s: float | None = None

@@ -158,7 +158,10 @@ def heartbeats_of(
     heartbeats.report = lambda _: {"role": role.value, "address": address}
     if monitor is not None:
         monitor.heartbeats = heartbeats
-        heartbeats.headers = lambda: condition_headers(monitor.reported_conditions())
+        heartbeats.headers = lambda: (
+            *condition_headers(monitor.reported_conditions()),
+            *monitor.headers(),
+        )
     heartbeats.begin()
     in_order = False
     try:

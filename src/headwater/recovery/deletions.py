@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import product
+
+from confluent_kafka import Message
 
 from headwater.errors import (
     AgentNotFound,
@@ -43,6 +46,12 @@ class _Marks:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
+def last_among(found: Iterable[Deletion], *, erasing: bool) -> Deletion | None:
+    """The last of an agent's deletions; with ``erasing`` the last one that erased it."""
+    wanted = (each for each in found if each.erases >= erasing)
+    return max(wanted, key=lambda each: each.version, default=None)
+
+
 class Deletions:
     """Every answer includes the end of the log. Thread-safe.
 
@@ -60,8 +69,21 @@ class Deletions:
         def read(entry: IndexEntry | None, start: int) -> list[Deletion]:
             return [*self._in_tail(agent_id, entry, start), *self._compacted([agent_id], start)]
 
-        found = [each for each in self._log.from_index(agent_id, read) if each.erases >= erasing]
-        return max(found, key=lambda each: each.version, default=None)
+        return last_among(self._log.from_index(agent_id, read), erasing=erasing)
+
+    def of_many(self, partition: int, agent_ids: Sequence[str]) -> list[list[Deletion]]:
+        """For each agent of a partition, deletions that include its last one and last erasure."""
+        keys = {name.encode() for name in agent_ids}
+        index = self._log.index_of(partition, keys)
+        tails: defaultdict[bytes, list[Message]] = defaultdict(list)
+        for event in self._log.events(partition, keys, index.next_offset):
+            tails[event.key() or b""].append(event)
+        found: dict[str, list[Deletion]] = {name: [] for name in agent_ids}
+        for key, events in tails.items():
+            found[key.decode()] = self._fold(key.decode(), index.entry(key), events)[1]
+        for each in self._compacted(agent_ids, index.next_offset):
+            found[each.agent_id].append(each)
+        return [found[name] for name in agent_ids]
 
     def check_readable(
         self, agent_id: str, version: int, indexed: tuple[IndexEntry | None, int]
@@ -117,8 +139,14 @@ class Deletions:
     def _folded(
         self, agent_id: str, entry: IndexEntry | None, start: int
     ) -> tuple[Head, list[Deletion]]:
+        events = self._log.events(self._log.partition_of(agent_id), {agent_id.encode()}, start)
+        return self._fold(agent_id, entry, events)
+
+    def _fold(
+        self, agent_id: str, entry: IndexEntry | None, events: Iterable[Message]
+    ) -> tuple[Head, list[Deletion]]:
         head, found = genesis(agent_id) if entry is None else entry.head, []
-        for event in self._log.events(self._log.partition_of(agent_id), {agent_id.encode()}, start):
+        for event in events:
             with suppress(UndecodableRecord, UnsupportedFormat):
                 change = parse(event.key(), event.value(), self._log.skips)
                 if admit(head, change) is Admission.ADMITTED:

@@ -61,10 +61,16 @@ class FollowedAgent:
 
     def adopt(self, found: Recovered) -> None:
         """Continue from a recovery of the agent."""
+        self.load(found)
+        self.is_loaded = False
+        self._follow()
+        self.is_loaded = True
+
+    def load(self, found: Recovered) -> None:
+        """:meth:`adopt`, but only the next read subscribes to the log."""
         self.close()
         self.agent, self.next_offset = found.agent, found.next_offset
         self.partition = found.partition
-        self._follow()
         self.is_loaded = True
 
     def read_through(self, offset: int, own: Message | None = None) -> None:

@@ -19,6 +19,7 @@ from headwater.log.inboxes import is_inbox
 from headwater.state.belongings import attached_to
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, Surroundings
+from headwater.waves import alone
 
 
 class MemoryServices:
@@ -91,8 +92,9 @@ class MemoryServices:
                 continue
             if is_hosted or not (name in attached or is_shared(root)):
                 with suppress(AgentOwned, Conflict):
-                    if family := expired_family(life.context, root, is_recent, is_hosted=is_hosted):
-                        life.deleter.expire(family, timedelta(0))
+                    checking = expired_family(life.context, root, is_recent, is_hosted=is_hosted)
+                    if family := alone(checking):
+                        alone(life.deleter.expiring(family, timedelta(0)))
 
     def _is_recent(self, keep_ms: float, agent_id: str, real_ms: int) -> bool:
         """By the Harness's clock, since records have the times of the real one."""

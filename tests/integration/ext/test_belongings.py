@@ -184,6 +184,7 @@ def test_a_stalled_erasure_leaves_the_thread_of_a_successor(hw, other, name, mon
         monkeypatch.undo()
         other.delete(name, erase=True)
         host(other, name)
+        return ()
 
     host(hw, name)
     hw.delete(name)

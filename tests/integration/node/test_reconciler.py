@@ -243,7 +243,7 @@ def test_a_late_clean_up_keeps_the_status_of_a_successor(hw, how, monkeypatch):
         forget(agent_id)
 
     monkeypatch.setattr(directory, "forget", overtaken)
-    monkeypatch.setattr(directory, "labels", lambda _: {"left": "behind"})
+    monkeypatch.setattr(directory, "records_of", lambda _: [(None, True, False)])
     hw._life.lives.forget(name)
     assert written[-1] is (RouteStatus.RUNNING if how == "started" else RouteStatus.STOPPED)
 

@@ -127,6 +127,9 @@ def test_only_finished_agents_and_those_outside_of_nodes_are_offered_for_expiry(
     with closing(RetentionCache()) as cache:
         read_into(cache, shelf)
         with_work(cache, START_MS, expiry=expiry)
-        offered = [list(cache.expiring(START_MS + hours * HOUR_MS)) for hours in (0, 1, 999)]
+        offered = [
+            [(name, cache.has_finished(name, part)) for _, name, part in cache.expiring(at)]
+            for at in (START_MS + hours * HOUR_MS for hours in (0, 1, 999))
+        ]
     finished = [("done", True), ("failed", True)]
     assert offered == [[], finished, [*finished, ("outside", None)]]

@@ -1,0 +1,64 @@
+"""An instance's share of the expiries: which partitions it has, and how far it is behind.
+
+Instances find each other by a header of their heartbeats, since retention has no right to a
+consumer group. A share is only a preference: claims and seals decide between two expiries.
+"""
+
+from __future__ import annotations
+
+import secrets
+from datetime import timedelta
+
+from headwater.clock import suspended_clock, wall_ms
+from headwater.config import Config
+from headwater.fleet.feed import partitions_of
+from headwater.kafka.outcomes import header_pairs
+
+from .kafka import Broker
+
+_HEADER = "expiry"
+_STUCK_S = 900.0
+"""After so long without progress, an instance leaves its partitions to the others."""
+
+
+class ExpiryShare:
+    """Only instances with the same keep times divide the partitions. Thread-safe."""
+
+    def __init__(self, config: Config) -> None:
+        keeps = config.finished_keep, config.idle_keep
+        keeps_ms = [keep // timedelta(milliseconds=1) if keep else 0 for keep in keeps]
+        self._keep_ms = min(filter(None, keeps_ms), default=0)
+        self._lease_ms = config.timing.lease_ms
+        self._group = b"%d %d " % tuple(keeps_ms)
+        self._member = self._group + secrets.token_hex(8).encode()
+        self._moved_s, self._due_at = suspended_clock(), wall_ms()
+        self.expired = 0
+        """The agents that this instance has erased, without their belongings."""
+
+    def headers(self) -> list[tuple[str, bytes]]:
+        """For the instance's next heartbeat."""
+        is_working = self._keep_ms and suspended_clock() < self._moved_s + _STUCK_S
+        return [(_HEADER, self._member)] if is_working else []
+
+    def partitions(self, broker: Broker, count: int) -> range:
+        """Those of ``count`` that it has now, by the heartbeats of the last lease."""
+        topic, found = "heartbeats", {self._member}
+        numbers = range(partitions_of(topic))
+        starts = broker.offsets.since(topic, numbers, wall_ms() - self._lease_ms)
+        for number, end in broker.offsets.upper_ends(topic, numbers).items():
+            for beat in broker.read(topic, number, starts[number], end):
+                found.add(dict(header_pairs(beat)).get(_HEADER) or b"")
+        members = sorted(each for each in found if each.startswith(self._group))
+        return range(members.index(self._member), count, len(members))
+
+    def note_progress(self, first_at: int | None, read_at: int) -> None:
+        """``first_at`` is the earliest expiry that is left, among the agents as of ``read_at``."""
+        unread_at = read_at + self._keep_ms
+        self._due_at = unread_at if first_at is None else min(first_at, unread_at)
+        self._moved_s = suspended_clock()
+
+    def overdue_s(self) -> float | None:
+        """The age of the oldest overdue expiry, which also grows while the instance is stuck. None
+        without any keep time.
+        """
+        return max(0, wall_ms() - self._due_at) / 1000 if self._keep_ms else None
