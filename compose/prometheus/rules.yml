@@ -57,6 +57,16 @@ groups:
         annotations:
           summary: The backup has not been complete for a day.
           runbook: docs/monitoring.md#backupstale
+      - alert: HeadwaterExpiryOverdue
+        # Only retention knows the keep times, so its silence counts, too.
+        expr: >-
+          max(headwater_expiry_overdue_seconds) > 3600
+          or (count(last_over_time(headwater_expiry_overdue_seconds[1d])) and absent_over_time(headwater_expiry_overdue_seconds[1h]))
+        for: 1m
+        labels: {severity: high}
+        annotations:
+          summary: Expiry is more than an hour behind, or has stopped.
+          runbook: docs/monitoring.md#expiryoverdue
       - alert: HeadwaterAuditOverdue
         expr: max(headwater_alerts{alert="AuditOverdue"}) > 0
         for: 1m

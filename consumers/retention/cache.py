@@ -396,10 +396,6 @@ class RetentionCache:
         for rows in self._scan("expires_at", now_ms):
             yield from ((at, key.decode(errors="replace"), part) for at, key, part in rows)
 
-    def has_finished(self, name: str, part: int) -> bool | None:
-        """What `has_finished` says of an agent."""
-        return self.agent(name.encode(), part).finished.get(name)
-
     def first_expiry(self, parts: Iterable[int]) -> int | None:
         """The earliest time at which an agent of these partitions may expire."""
         row = self._db.execute(

@@ -36,11 +36,15 @@ from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component
 from headwater.life.expiring import FamilyMember, expired_family, is_shared
 from headwater.life.lifecycle import Lifecycle
+from headwater.log.inboxes import inbox_id
+from headwater.recovery import Recovered
+from headwater.recovery.bulk import look_many
 from headwater.state.belongings import attached_to
 from headwater.state.life import parent_of
 from headwater.waves import WAVE_SIZE, Staged
 
 from .cache import RetentionCache
+from .inventory import Followed
 from .sharing import ExpiryShare
 
 log = logging.getLogger("headwater.retention")
@@ -48,8 +52,10 @@ log = logging.getLogger("headwater.retention")
 _CLAIM_TIMEOUT = timedelta(seconds=10)
 _LONGEST_S = 600.0
 """Then a round ends, and the next one follows the pass that is due."""
-_UNDER_WAY = 2 * WAVE_SIZE
-"""One wave computes while the other waits for the brokers."""
+_UNDER_WAY = 3 * WAVE_SIZE // 2
+"""With fewer places taken, the next wave begins: one computes while another waits for brokers."""
+_PLACE_BYTES, _PLACES_OF_ATTACHED = 16 << 10, 8
+"""A wave holds its states in memory, so a large one takes several places."""
 _LAST_WAIT_S = 5.0
 _CHECKS = 10
 """How often an agent that has to stay is checked again within its keep time."""
@@ -59,11 +65,12 @@ _MS = timedelta(milliseconds=1)
 
 
 class ExpiryCandidate(NamedTuple):
-    """An agent that may have been unused for ``keep``."""
+    """An agent that may have been unused for ``keep``, and its ``places`` in a wave."""
 
     agent_id: str
     keep: timedelta
     is_hosted: bool
+    places: int = 1
 
 
 class ExpiryOutcome(Enum):
@@ -138,18 +145,19 @@ class ExpiryRounds:
         """The oldest first, in portions that have about a wave for each partition."""
         cache, config = self._cache, self._config
         due = (each for each in cache.expiring(now_ms) if each[1] not in self._failed)
-        size = WAVE_SIZE * len(cache.header.partitions)
-        self._own = range(len(cache.header.partitions))
-        while portion := list(islice(due, size)):
+        self._own = range(count := len(cache.header.partitions))
+        while portion := list(islice(due, WAVE_SIZE * count)):
             self._own = self._read_own()
             self._note_progress()
             for part, name in sorted((p, name) for _, name, p in portion if p in self._own):
-                if cache.has_finished(name, part) and config.finished_keep:
-                    yield ExpiryCandidate(name, config.finished_keep, is_hosted=True)
+                agent = cache.agent(name.encode(), part)
+                places = _places(agent, cache.agent(inbox_id(name, count).encode(), part))
+                if agent.finished.get(name) and config.finished_keep:
+                    yield ExpiryCandidate(name, config.finished_keep, is_hosted=True, places=places)
                 elif cache.is_attached(name):
                     cache.postpone(name, None)
                 elif with_idle and config.idle_keep:
-                    yield ExpiryCandidate(name, config.idle_keep, is_hosted=False)
+                    yield ExpiryCandidate(name, config.idle_keep, is_hosted=False, places=places)
 
     def _note(self, candidate: ExpiryCandidate, outcome: ExpiryOutcome, now_ms: int) -> None:
         name, again_at = candidate.agent_id, now_ms + max(candidate.keep // _MS // _CHECKS, 1)
@@ -190,15 +198,16 @@ class Expirer:
 
     def attached_to(self, owners: Collection[str]) -> Iterator[tuple[str, set[str]]]:
         """Each agent with the ids that it has attached, unless its state is damaged."""
-        life = self._connected()
-        reads = life.context.waves.together(looking(life.recovery, each) for each in owners)
-        for name, read in zip(owners, reads, strict=True):
-            if isinstance(error := read.exception(), Unprovable):
+        for found in look_many(self._connected().recovery, owners):
+            name = found.agent_id
+            if isinstance(found, Recovered):
+                yield name, attached_to(name, found.agent.document).keys() - {name}
+            elif isinstance(error := found.error, Unprovable | AgentNotFound):
                 log.warning(
                     "what agent %r has attached is unknown, and may expire: %s", name, error
                 )
             else:
-                yield name, attached_to(name, read.result().agent.document).keys() - {name}
+                raise error
 
     def expire(
         self,
@@ -212,8 +221,8 @@ class Expirer:
         ended: SimpleQueue[Future[ExpiryOutcome]] = SimpleQueue()
         self._taken.clear()
         while True:
-            has_room = len(running) < _UNDER_WAY - WAVE_SIZE // 2 and has_time()
-            if has_room and (wave := list(islice(left, WAVE_SIZE))):
+            has_room = sum(each.places for each in running.values()) < _UNDER_WAY and has_time()
+            if has_room and (wave := list(_next_wave(left))):
                 life = self._connected()
                 calls = [self._deciding(life, each, now_ms) for each in wave]
                 for future, each in zip(life.context.waves.submit_all(calls), wave, strict=True):
@@ -236,7 +245,7 @@ class Expirer:
     def _deciding(
         self, life: Lifecycle, candidate: ExpiryCandidate, now_ms: int
     ) -> Staged[ExpiryOutcome]:
-        agent_id, keep, is_hosted = candidate
+        agent_id, keep, is_hosted, _ = candidate
 
         def is_recent(_: str, at_ms: int) -> bool:
             return at_ms > now_ms - keep // _MS
@@ -280,6 +289,22 @@ class Expirer:
         if (parent := parent_of(root.agent.document)) is not None:
             self.parents.add(parent)
         return ExpiryOutcome.ERASED
+
+
+def _places(*states: Followed) -> int:
+    """By the size of their current snapshots. That of attached states is unknown."""
+    listed = {at for each in states for entry in each.index.values() for at in entry.offsets}
+    current = [r for each in states for r in each.snapshots.values() if r.offset in listed]
+    size_bytes = sum(each.size for each in current)
+    size_bytes += sum(chunk.size for each in states for chunk in each.chunks.values())
+    return 1 + size_bytes // _PLACE_BYTES + _PLACES_OF_ATTACHED * any(r.attaches for r in current)
+
+
+def _next_wave(left: Iterator[ExpiryCandidate]) -> Iterator[ExpiryCandidate]:
+    places = 0
+    while places < WAVE_SIZE and (candidate := next(left, None)):
+        places += candidate.places
+        yield candidate
 
 
 def _next_ended(

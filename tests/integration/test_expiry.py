@@ -1,20 +1,29 @@
 """Retention's cache against a broker, and the expiry of agents outside of nodes."""
 
-from contextlib import closing
+import secrets
+from contextlib import ExitStack, closing
 from datetime import timedelta
 
 import pytest
 
 import headwater
 from consumers.retention import Retention, finished, job
+from consumers.retention.sharing import ExpiryShare
 from headwater.clock import wall_ms
+from headwater.errors import Unprovable
 from headwater.ext.langgraph import HeadwaterSaver
+from headwater.fleet.records import ProcessRole
+from headwater.process.endpoint import Monitor
+from headwater.process.program import heartbeats_of
+from headwater.waves import Waves
 from tests.integration.ext.test_belongings import add_page, host
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
+from tests.support.fleet import await_compacted
 from tests.support.graphs import on, put
+from tests.support.processes import eventually
 from tests.support.pruned import live
-from tests.support.stage import Stage
+from tests.support.stage import Stage, compacting
 
 pytestmark = pytest.mark.kafka
 
@@ -89,6 +98,61 @@ def test_an_agent_that_is_owned_or_changes_at_that_moment_stays(hw, config, monk
         with agent.change() as state:
             state.status = "still mine"
     assert hw.recover("racing").state.messages == ["paid", "paid"]
+
+
+@pytest.mark.long
+def test_instances_with_the_same_keep_times_divide_the_partitions(config, monkeypatch):
+    def instance(own):
+        share, monitor = ExpiryShare(own), Monitor(own, ProcessRole.RETENTION)
+        monitor.headers = share.headers
+        stack.enter_context(heartbeats_of(own, ProcessRole.RETENTION, monitor))
+        eventually(lambda: monitor.reaches_kafka, 30, "its first heartbeat")
+        return stack.enter_context(closing(Retention(own, 2, share=share)))
+
+    config = config.with_(partitions=2)
+    with headwater.connect(config) as hw, ExitStack() as stack:
+        write(hw, *"abcdefgh")
+        with compacting(config):
+            await_compacted(config, 2)
+        keeps = "1h", "1h", "2h", None
+        first, second, *_ = (instance(config.with_(idle_keep=keep)) for keep in keeps)
+        first.expire(wall_ms() + HOUR_MS)
+        assert len(set(map(hw._recovery.partition_of, hw.agents()))) == 1
+        second.expire(wall_ms() + HOUR_MS)
+        assert not list(hw.agents())
+    monkeypatch.setattr("consumers.retention.sharing._STUCK_S", 0)
+    assert not ExpiryShare(config).headers()
+
+
+@pytest.mark.long
+def test_a_damaged_agent_holds_up_no_other_and_stays_overdue(hw, config, monkeypatch):
+    def damaged(context, root, *arguments, check=finished.expired_family, **options):
+        if root.agent_id == "damaged":
+            raise Unprovable("its inbox is damaged")
+        return check(context, root, *arguments, **options)
+
+    write(hw, "a", "damaged", "z")
+    compact(config)
+    share, due_at = ExpiryShare(config), hw.recover("damaged").head.updated_at + HOUR_MS
+    monkeypatch.setattr("consumers.retention.sharing.wall_ms", lambda: due_at + 1)
+    with closing(Retention(config, 1, share=share)) as retention:
+        with monkeypatch.context() as patch:
+            patch.setattr(finished, "expired_family", damaged)
+            assert (retention.expire(due_at + HOUR_MS), share.overdue_s()) == (2, 0.001)
+        assert (retention.expire(due_at + HOUR_MS), share.overdue_s()) == (0, 0.001)
+        assert (retention.expire(due_at + 2 * HOUR_MS), share.overdue_s()) == (1, 0)
+
+
+@pytest.mark.long
+def test_large_states_make_smaller_waves(hw, config, monkeypatch):
+    sizes, submit = [], Waves.submit_all
+    monkeypatch.setattr(finished, "WAVE_SIZE", 6)
+    monkeypatch.setattr(Waves, "submit_all", lambda w, c: sizes.append(len(c)) or submit(w, c))
+    write(hw, "a", "b", text=secrets.token_bytes(100_000))
+    write(hw, "c", "d", "e")
+    compact(config)
+    with closing(Retention(config, 1)) as retention:
+        assert (retention.expire(wall_ms() + HOUR_MS), sizes) == (5, [1, 1, 3])
 
 
 @pytest.mark.long

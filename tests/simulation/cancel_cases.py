@@ -17,6 +17,7 @@ runner.prepare()
 
 import asyncio
 from functools import partial
+from itertools import chain
 from unittest.mock import patch
 
 import headwater
@@ -306,6 +307,19 @@ def the_compactor_takes_a_large_list_from_a_stalled_caller(hw):
         assert read_routes(hw.config).holds
         assert not are_cancelled(hw, names)
         until(partial(are_cancelled, hw, names))
+
+
+def no_worker_of_the_compactor_waits_for_a_caller(hw):
+    lists = [[f"list-{number}/{each}" for each in range(4)] for number in range(4)]
+    for name in ("single", *chain(*lists)):
+        hw.start(name, kind="Unhosted")
+    with patch.object(cancelling, "_MANY", 3), patch.object(cancelling, "_STALLED_S", 30):
+        for names in lists:
+            cancel_and_die("life.after_note", names)
+        kernel.sim.sleep(4)
+        cancel_and_die("life.after_note", ["single"])
+        until(partial(are_cancelled, hw, ["single"]), 10)
+        until(partial(are_cancelled, hw, list(chain(*lists))))
 
 
 def a_list_without_its_first_part_is_void(hw):

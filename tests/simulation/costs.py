@@ -1,4 +1,4 @@
-"""Counts what a life, an intake record, a takeover and an idle minute cost Kafka.
+"""Counts what a life, an intake record, a takeover, an expiry and an idle minute cost Kafka.
 
 ``python -m tests.simulation.costs [SEED]`` prints the counts as JSON. The run has default settings
 and no faults. It does not import ``world``, which shrinks the product's pages and caches.
@@ -22,14 +22,16 @@ import random
 import threading
 import traceback
 from collections import Counter, defaultdict
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 
 import click
 from confluent_kafka import Producer
 
 import headwater
+from consumers.retention import Retention
 from headwater.cli.services import default_options
+from headwater.clock import wall_ms
 from headwater.kafka.checked import checking_once
 from headwater.node import node
 from headwater.node.hosted import kind_of
@@ -94,6 +96,16 @@ class Resident(headwater.HostedAgent):
             async with agent.change() as state:
                 state.step += 1
             note(agent)
+
+
+class Family(headwater.HostedAgent):
+    """Has as many children as its task says."""
+
+    async def step(self, agent):
+        async with agent.change() as state:
+            for name in ids(f"{agent.agent_id}/", state.task):
+                state.spawn(name, kind=Family, task=0)
+            state.then(headwater.Done())
 
 
 async def call_model():
@@ -168,7 +180,7 @@ def run_services():
 
 
 def run_node(name):
-    kinds = {kind.__name__: kind_of(kind) for kind in (Conversation, Ticket, Resident)}
+    kinds = {kind.__name__: kind_of(kind) for kind in (Conversation, Ticket, Resident, Family)}
     node.run(node.Node(config(name), kinds, node.NodeSettings()), threading.Event())
 
 
@@ -212,6 +224,19 @@ async def takeover(hw, victim):
         await asyncio.gather(moved, asyncio.sleep(2 * WINDOW_S))
 
 
+async def expiry(hw):
+    """Of all agents that have finished so far, of small families, and of a large one."""
+    sizes = dict.fromkeys(ids("family", AGENTS // 2), 2) | {"large": 8 * AGENTS}
+    await asyncio.gather(*(hw.start(name, kind=Family, task=n) for name, n in sizes.items()))
+    await asyncio.sleep(2 * WINDOW_S)
+    count = 6 * AGENTS + len(sizes) + sum(sizes.values())
+    own = config("expiry").with_(finished_keep="1s")
+    with closing(Retention(own, hw.partitions)) as retention, measuring("expiry", count):
+        retention.expire(wall_ms())
+        await asyncio.sleep(WINDOW_S)
+    assert not [name async for name in hw.agents(status="done")]
+
+
 async def warm_and_measure(name, work):
     await asyncio.gather(work(f"warm{len(costs)}"), asyncio.sleep(WINDOW_S))
     with measuring(name, AGENTS):
@@ -232,6 +257,7 @@ async def measure():
         await asyncio.sleep(2 * WINDOW_S)
         await warm_and_measure("life, three nodes", partial(lives, hw))
         await takeover(hw, first)
+        await expiry(hw)
         sim.done = True
 
 

@@ -29,6 +29,7 @@ from opentelemetry.sdk.trace import TracerProvider
 import headwater
 from consumers.backup import run_once
 from consumers.retention import Retention
+from consumers.retention.app import run as run_retention
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService, ServiceSettings
 from headwater.backup.archive import Archive
@@ -225,14 +226,16 @@ class EveryFeature(World):
         self.sim.sleep(40)
 
     def _expiry(self, config):
-        with headwater.connect(config) as hw, closing(Retention(config, 1)) as retention:
+        with headwater.connect(config) as hw:
             self.sim.process("compactor", lambda: Compactor(config).run(threading.Event()))
             hw.start("expired", kind=Order)
             hw.send("expired", "late")
             hw.cancel("expired")
             self.sim.sleep(15)
-            assert retention.expire(wall_ms()) == 1
-        self._kill("compactor")
+            quiet = config.with_(metrics_listen="off")
+            self.sim.process("retention", lambda: run_retention(quiet, stop=threading.Event()))
+            self.sim.sleep(5)
+        self._kill("compactor", "retention")
 
     def _maintenance(self, config):
         with open_tier("memory:backup", config) as tier:

@@ -26,6 +26,7 @@ from consumers.retention.finished import Expirer
 from headwater.errors import AgentCancelled, AgentNotFound
 from headwater.fleet.records import RouteStatus
 from headwater.life.deleting import _FamilyDeletion
+from headwater.log.inboxes import inbox_id
 from headwater.node.hosted import kind_of
 from tests.simulation import family, services
 from tests.simulation.expiring import expire_now
@@ -93,10 +94,10 @@ def exists(hw, name):
     return hw._recovery.look(name).head.exists
 
 
-def expire(*names, is_hosted=True):
+def expire(*names, is_hosted=True, keep_s=KEEP_S):
     """With an unused id, so that even one agent takes the path of a wave."""
     with closing(Expirer(world.config(f"retention-{world.count()}"))) as expirer:
-        keep = timedelta(seconds=KEEP_S)
+        keep = timedelta(seconds=keep_s)
         return sorted(expire_now(expirer, [*names, "unused"], keep, is_hosted=is_hosted))
 
 
@@ -292,6 +293,35 @@ def unread_message_restarts_the_keep_time(hw):
     assert not expire(names[0])
     sim.sleep(2 * KEEP_S)
     assert expire(names[0])
+
+
+def killed_wave_is_completed_within_the_keep_time(hw):
+    """Its claims must not restart that time."""
+    places = "session.after_claim", "expiry.before_note", "life.after_note", "delete.before_record"
+    for place in (*places, "session.before_inbox_deleted"):
+        families = [expired_family(hw) for _ in range(3)]
+        sim.sleep(30)
+        wave = partial(expire, *(names[0] for names in families), keep_s=30)
+        interrupt(wave, place, sim.die)
+        wave()
+        names = [name for each in families for name in each]
+        names += [inbox_id(name, hw.partitions) for name in names]
+        until(lambda names=names: not any(exists(hw, name) for name in names))
+
+
+def wave_leaves_only_those_that_have_to_stay(hw):
+    (root, child, _), spared, other = (expired_family(hw) for _ in range(3))
+    hw.send("held", "first", start=Ticket)
+    hw.result("held", timeout=30)
+    with hw.agent("held"):
+        sim.sleep(2 * KEEP_S)
+        wave = partial(expire, "held", root, child, spared[0], other[0])
+        interrupt(wave, "expiry.before_seal", stall)
+        hw.send(spared[1], "plain")
+        sim.sleep(6)
+        assert not any(exists(hw, name) for name in [child, *other])
+        until(lambda: not exists(hw, root))
+    assert all(exists(hw, name) for name in ["held", *spared])
 
 
 def idle_agents(hw):

@@ -22,6 +22,7 @@ DEAD_CALLERS = (
     "a_hold_outlasts_its_caller_and_the_nodes",
     "the_compactor_completes_a_list",
     "the_compactor_takes_a_large_list_from_a_stalled_caller",
+    "no_worker_of_the_compactor_waits_for_a_caller",
     "a_list_without_its_first_part_is_void",
 )
 

@@ -60,7 +60,8 @@ def stored_records(topics):
 def test_an_outside_reader_decodes_a_run_with_every_feature(tmp_path, is_encrypted):
     command = [sys.executable, "-m", "tests.simulation.every_feature", tmp_path / "records"]
     command += [b64encode(MASTER_KEY)] * is_encrypted
-    subprocess.run(command, cwd=ROOT, env=os.environ | {"PYTHONHASHSEED": "0"}, check=True)
+    variables = {"PYTHONHASHSEED": "0", "XDG_DATA_HOME": str(tmp_path)}
+    subprocess.run(command, cwd=ROOT, env=os.environ | variables, check=True)
     written, schemas = msgpack.decode((tmp_path / "records").read_bytes()), PublishedSchemas()
     reader = read([*written["headwater"], *records_of_insights()], schemas)
     restored = read(written["restored"], schemas)

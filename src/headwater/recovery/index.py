@@ -363,9 +363,14 @@ class IndexFollower:
     """
 
     def __init__(
-        self, config: Config, partitions: int, skips: set[bytes], points: ReaderPool
+        self,
+        config: Config,
+        partitions: int,
+        skips: set[bytes],
+        points: ReaderPool,
+        near: ReaderPool | None = None,
     ) -> None:
-        self._config = config
+        self._config, self._near = config, near
         self._count, self._skips, self._points = partitions, skips, points
         self._kept = FOLLOWED_ENTRIES
         self._partitions: dict[int, IndexTail] = {}
@@ -488,7 +493,7 @@ class IndexFollower:
         first, end = topic.range(partition)
         is_large = end - first > 2 * self._kept
         start = (is_large and find_tail(topic, partition, first, end)) or first
-        pages = PageReader(self._points, partition)
+        pages = PageReader(self._points, partition, near=self._near)
         return start, IndexTail(pages, self._skips, self._kept, is_whole=start == first)
 
 

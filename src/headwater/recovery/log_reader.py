@@ -84,7 +84,7 @@ class LogReader:
         self._renewing, self._is_closed = ElasticThreads(1, "headwater-renewal"), False
         self._index: IndexFollower | None = None
         if follow_index:
-            self._index = IndexFollower(config, partitions, self.skips, self.points)
+            self._index = IndexFollower(config, partitions, self.skips, self.points, self.near)
 
     def close(self) -> None:
         """Stop following the index and close the readers."""

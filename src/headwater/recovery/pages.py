@@ -11,7 +11,7 @@ from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import islice, takewhile
+from itertools import islice, pairwise, takewhile
 
 from confluent_kafka import Message
 
@@ -24,6 +24,7 @@ from headwater.log.pages import (
     REMOVED,
     ROOT_HEADER,
     PageRoot,
+    PageRun,
     RootPointer,
     decode_pointer,
     key_hash,
@@ -35,6 +36,9 @@ from headwater.log.snapshots import POSITION_KEY
 _FIRST_LOOK, _FURTHER = 8, 8
 _CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32
 _MOST_AT_ONCE = 16
+_KEPT_ROWS = 4096
+"""Of each run that outgrows the cached pages: a wave asks for the same keys at each step."""
+_NEAR_OFFSETS = 16
 
 
 class PagesOutdated(Exception):
@@ -91,11 +95,22 @@ class _PageCache:
 
 class PageReader:
     """Finds records and rows below the root of one partition, and keeps the ``cached`` most recent
-    pages. Its calls raise :class:`PagesOutdated`. Thread-safe.
+    pages. ``near`` reads many records that lie close together.
+
+    Its calls raise :class:`PagesOutdated`. Thread-safe.
     """
 
-    def __init__(self, readers: ReaderPool, partition: int, cached: int = _CACHED_PAGES) -> None:
-        self._index = readers.topic("index")
+    def __init__(
+        self,
+        readers: ReaderPool,
+        partition: int,
+        cached: int = _CACHED_PAGES,
+        near: ReaderPool | None = None,
+    ) -> None:
+        self._index, self._near = readers.topic("index"), (near or readers).topic("index")
+        self._cached_pages = cached
+        self._rows: dict[int, tuple[PageRun, dict[bytes, int | None]]] = {}
+        """By level: a run, and what it has for the hashes that were last asked for together."""
         self._partition = partition
         self._pages, self._list_pages = _PageCache(cached), _PageCache(_CACHED_LIST_PAGES)
         self.remember = self._pages.put
@@ -104,7 +119,8 @@ class PageReader:
     def values(self, root: PageRoot, keys: Collection[bytes]) -> dict[bytes, bytes]:
         """The newest values of those keys that have one."""
         wanted = {key: at for key, at in self.offsets(root, keys).items() if at != REMOVED}
-        batches = self._index.pick(self._partition, set(wanted.values())) if wanted else ()
+        offsets = set(wanted.values())
+        batches = self._topic_for(offsets).pick(self._partition, offsets) if wanted else ()
         found = {each.key() or b"": each.value() or b"" for batch in batches for each in batch}
         if found.keys() != wanted.keys():
             raise PagesOutdated
@@ -114,13 +130,28 @@ class PageReader:
         """The offsets in the rows of those keys that have one."""
         left, offsets = {key: key_hash(key) for key in keys}, {}
         for level, run in (each for each in enumerate(root.runs) if each[1].rows):
-            numbers = {key: page_number(each, run.bits) for key, each in left.items()}
-            found = self._cached(self._pages, {run.first + n: (level, n) for n in numbers.values()})
-            for key, number in numbers.items():
-                if (offset := offset_in(found[run.first + number], left[key])) is not None:
+            rows = self._rows_of(level, run, left.values())
+            for key, each in list(left.items()):
+                if (offset := rows[each]) is not None:
                     offsets[key] = offset
                     del left[key]
         return offsets
+
+    def _rows_of(
+        self, level: int, run: PageRun, hashes: Collection[bytes]
+    ) -> Mapping[bytes, int | None]:
+        kept_run, kept = self._rows.get(level, (None, {}))
+        kept = kept if kept_run == run else {}
+        numbers = {each: page_number(each, run.bits) for each in hashes if each not in kept}
+        pages = self._cached(self._pages, {run.first + n: (level, n) for n in numbers.values()})
+        rows = {each: offset_in(pages[run.first + n], each) for each, n in numbers.items()}
+        if len(rows) > _MOST_AT_ONCE and 2 * len(run.offsets) > self._cached_pages:
+            self._rows[level] = run, dict([*kept.items(), *rows.items()][-_KEPT_ROWS:])
+        return rows | {each: kept[each] for each in hashes if each in kept}
+
+    def _topic_for(self, offsets: Collection[int]) -> Topic:
+        close = sum(b - a <= _NEAR_OFFSETS for a, b in pairwise(sorted(offsets)))
+        return self._near if close > max(_MOST_AT_ONCE, len(offsets) / 2) else self._index
 
     def each(self, offsets: Sequence[int]) -> Iterator[tuple[int, bytes]]:
         """Offset and value of any number of pages, which are not kept."""
@@ -169,7 +200,7 @@ class PageReader:
     def _read(self, offsets: set[int]) -> dict[int, bytes]:
         if not offsets:
             return {}
-        found = self._index.pick_values(self._partition, offsets)
+        found = self._topic_for(offsets).pick_values(self._partition, offsets)
         if len(found) < len(offsets):
             raise PagesOutdated
         return found

@@ -449,6 +449,51 @@ def test_through_a_rebuild_after_pruning_that_is_killed_once(tmp_path, monkeypat
 
 
 @pytest.mark.kafka
+@pytest.mark.fault
+@LEVEL
+@pytest.mark.timeout(3 * PATIENCE_S)
+def test_with_expiry_the_number_of_stored_agents_levels_off(tmp_path, monkeypatch):
+    """Tickets arrive as fast as the desk answers them, and never wait for retention."""
+
+    def answer(numbers):
+        refund = numbers[0]
+        topics.submit(*((n, json.dumps(question(n, refund=9 * (n == refund)))) for n in numbers))
+        await_asking(hw, refund)
+        reply = hw.call(f"ticket-{refund}", True, topic="approval-1", timeout=PATIENCE_S)
+        assert reply == "Refund approved."
+        results.wait_for(numbers)
+
+    def is_level():
+        """The later half of the tickets has added less than a tenth of its number."""
+        half = len(stored) // 2
+        return half >= 10 and max(stored[half:]) < max(stored[:half]) + half * batch / 10
+
+    batch, stored = TICKETS // 5, []
+    with ExitStack() as stack:
+        kafka = stack.enter_context(LocalKafka())  # the example's topics have no prefix
+        config = fresh_config(kafka, partitions=2, profile="default", lease="20s")
+        monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
+        topics.create_topics()
+        variables = stack.enter_context(mock_server(FiveAtOnce(lambda: None)))
+        run = stack.enter_context(programs(config, tmp_path))
+        results = stack.enter_context(closing(Results()))
+        hw = stack.enter_context(headwater.connect(config))
+        run.start("compactor", "headwater", ["services", "compactor"])
+        for name in ("retention-a", "retention-b"):
+            run.start(name, "headwater", ["retain"], HEADWATER_FINISHED_KEEP="5s")
+        start_node(run, "a", FIRST_RELEASE, **variables)
+        while not is_level():
+            assert len(stored) < 50, f"the stored agents keep growing: {stored}"
+            answer(range(len(stored) * batch, (len(stored) + 1) * batch))
+            stored.append(len(list(hw.agents())))
+        print(f"stored after each {batch} tickets: {stored}")
+        eventually(lambda: not list(hw.agents()), PATIENCE_S, "all agents have expired", 1)
+        refunds = Counter(each["refund"] for each in results.read_to_the_end().values())
+        assert refunds == {9: len(stored), 0: len(stored) * (batch - 1)}
+        assert [each for each in verify(hw._recovery) if not each.ok] == []
+
+
+@pytest.mark.kafka
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_one_command_starts_everything(tmp_path):

@@ -128,7 +128,7 @@ def test_only_finished_agents_and_those_outside_of_nodes_are_offered_for_expiry(
         read_into(cache, shelf)
         with_work(cache, START_MS, expiry=expiry)
         offered = [
-            [(name, cache.has_finished(name, part)) for _, name, part in cache.expiring(at)]
+            [(n, cache.agent(n.encode(), p).finished.get(n)) for _, n, p in cache.expiring(at)]
             for at in (START_MS + hours * HOUR_MS for hours in (0, 1, 999))
         ]
     finished = [("done", True), ("failed", True)]

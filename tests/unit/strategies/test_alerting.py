@@ -7,11 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 from consumers.retention.monitoring import RetentionMetrics
+from consumers.retention.sharing import ExpiryShare
 from consumers.retention.traces import redact_audit
 from consumers.strategies.alerting import AlertWatch
 from consumers.strategies.escalation import Escalator
 from headwater import Config
 from headwater.backup.pin import BackupPin
+from headwater.config import Config
 from headwater.errors import ConfigError
 from headwater.fleet.alerts import condition_name, current_alerts, firing, route_conditions
 from headwater.fleet.conditions import Condition
@@ -191,6 +193,22 @@ def test_instances_that_die_together_are_no_crash_loop(fleet):
     for _ in started:
         fleet.kill()
     assert fleet.after(30) == []
+
+
+def test_expiry_is_overdue_with_a_backlog_and_while_retention_is_stuck(fleet, monkeypatch):
+    share = ExpiryShare(Config(bootstrap_servers="unused", finished_keep="1h"))
+    passes, retention, hour_ms = RetentionMetrics(share), fleet.start("RETENTION"), 3_600_000
+    passes.succeeded(0, [], 0)
+
+    def at(hours):
+        monkeypatch.setattr("consumers.retention.sharing.wall_ms", lambda: hours * hour_ms)
+        retention.conditions = passes.conditions()
+        return fleet.after(30)
+
+    share.note_progress(0, read_at=hour_ms)
+    assert (at(1), at(2)) == ([], ["ExpiryOverdue OPEN"])
+    share.note_progress(None, read_at=2 * hour_ms)
+    assert (at(4), at(5)) == (["ExpiryOverdue RESOLVED"], ["ExpiryOverdue OPEN"])
 
 
 def test_a_backup_is_stale_after_a_third_of_its_hold(fleet):

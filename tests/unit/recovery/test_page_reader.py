@@ -1,0 +1,25 @@
+"""Look-ups of many keys in a run that has more pages than a reader caches."""
+
+from types import SimpleNamespace
+
+from headwater.log.pages import PageRoot, PageRun, cut, rows_of
+from headwater.recovery.pages import PageReader
+
+
+def test_a_wave_reads_its_pages_once_and_by_large_fetches():
+    def pool(name):
+        def pick_values(_, offsets):
+            reads.append(name)
+            return {offset: pages[offset] for offset in offsets}
+
+        return SimpleNamespace(topic=lambda _: SimpleNamespace(pick_values=pick_values))
+
+    pages, reads = [], []
+    reader = PageReader(pool("points"), 0, cached=2, near=pool("near"))
+    for shift in (0, 1):  # the second run replaces the first
+        rows = {b"agent-%d" % number: number + shift for number in range(100)}
+        root = PageRoot(runs=(PageRun(len(pages), 6, len(rows)),))
+        pages += cut(rows_of(rows), 6)
+        for _ in range(3):
+            assert reader.offsets(root, [*rows, b"absent"]) == rows
+    assert reads == ["near", "near"]
