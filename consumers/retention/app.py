@@ -52,8 +52,8 @@ def run(
     if grace is not None:
         policy = replace(policy or RetentionPolicy.configured(config), grace=min(grace, step))
     share = ExpiryShare(config)
-    monitor, passes = Monitor(config, ProcessRole.RETENTION), RetentionMetrics(share)
-    monitor.conditions, monitor.headers = passes.conditions, share.headers
+    monitor, passes = Monitor(config, ProcessRole.RETENTION, share.headers), RetentionMetrics(share)
+    monitor.conditions = passes.conditions
 
     def work(stop: threading.Event) -> None:
         retention = Retention(

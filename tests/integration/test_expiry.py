@@ -103,8 +103,8 @@ def test_an_agent_that_is_owned_or_changes_at_that_moment_stays(hw, config, monk
 @pytest.mark.long
 def test_instances_with_the_same_keep_times_divide_the_partitions(config, monkeypatch):
     def instance(own):
-        share, monitor = ExpiryShare(own), Monitor(own, ProcessRole.RETENTION)
-        monitor.headers = share.headers
+        share = ExpiryShare(own)
+        monitor = Monitor(own, ProcessRole.RETENTION, share.headers)
         stack.enter_context(heartbeats_of(own, ProcessRole.RETENTION, monitor))
         eventually(lambda: monitor.reaches_kafka, 30, "its first heartbeat")
         return stack.enter_context(closing(Retention(own, 2, share=share)))

@@ -229,6 +229,9 @@ async def expiry(hw):
     sizes = dict.fromkeys(ids("family", AGENTS // 2), 2) | {"large": 8 * AGENTS}
     await asyncio.gather(*(hw.start(name, kind=Family, task=n) for name, n in sizes.items()))
     await asyncio.sleep(2 * WINDOW_S)
+    async with headwater.connect(config("operator")) as operator:
+        with measuring("cancellation", sizes["large"]):
+            await asyncio.gather(operator.cancel("large"), asyncio.sleep(2 * WINDOW_S))
     count = 6 * AGENTS + len(sizes) + sum(sizes.values())
     own = config("expiry").with_(finished_keep="1s")
     with closing(Retention(own, hw.partitions)) as retention, measuring("expiry", count):

@@ -12,7 +12,7 @@ import secrets
 from collections import defaultdict, deque
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -23,11 +23,12 @@ from headwater.agent.claim import Taken, release_command, same_session
 from headwater.agent.current import current_agent
 from headwater.agent.owning import releasing, releasing_in_wave, undo_claim
 from headwater.agent.session import Session
+from headwater.agent.staging import looking
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.clock import wall_ms
 from headwater.config.levels import WEAK
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed
+from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed, Unprovable
 from headwater.fleet.commands import EPOCHS
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import CommandAgent, Route, RouteStatus
@@ -37,6 +38,7 @@ from headwater.life.lifecycle import Lifecycle
 from headwater.life.lives import patience_s, why_done
 from headwater.life.reporting import Report
 from headwater.log.fold import Head
+from headwater.log.inboxes import inbox_id, run_requests
 from headwater.log.lives import CancelNote, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
@@ -48,6 +50,7 @@ from headwater.state.life import (
     children_of,
     is_failing,
     outcome_of,
+    reopening_message,
     set_cancelled,
     start_of,
 )
@@ -231,7 +234,7 @@ class Cancellation:
         deadline_s, is_last = now_s() + self._timeout_s, False
         batch = [each for each in batch if each.agent_id not in self._ended]
         while batch:
-            checked = survey.on_threads(self._needs_claim, survey.read(batch)[0])
+            checked = survey.in_waves(self._needs_claim, survey.read(batch)[0])
             if not (members := {each.agent_id: each for each, needs in checked if needs}):
                 return
             seen = {name: each.head for name, each in members.items()}
@@ -379,18 +382,23 @@ class Cancellation:
         self._context.directory.derive({each.agent_id: each for each in routes})
         return routes
 
-    def _has_work(self, found: Recovered) -> bool:
+    def _has_work(self, found: Recovered) -> Staged[bool]:
         document = found.agent.document
+        if start_of(document) is None:
+            yield from apart()
         if not self._kind_of(found):
             raise _not_found(found.agent_id)
         if cancel_reason(document) is not None:
             self._cancelled.add(found.agent_id)
-        return bool(_is_cleaning(document) or spawns_of(document) or self._is_open(found))
+        return bool(
+            _is_cleaning(document) or spawns_of(document) or (yield from self._is_open(found))
+        )
 
-    def _needs_claim(self, found: Recovered) -> bool:
+    def _needs_claim(self, found: Recovered) -> Staged[bool]:
         """If it does not, this does all else for it."""
-        if self._is_open(found):
+        if (yield from self._is_open(found)):
             return True
+        yield from apart()
         if _is_cleaning(found.agent.document):
             life = noted_life(self._context.recovery, found.agent_id)
             self._route(found, life, is_free=not found.head.owned)
@@ -407,13 +415,23 @@ class Cancellation:
             self._ended.add(name)
         self._children[name] = [SelectedLife(each, version, name) for each in children_of(document)]
 
-    def _is_open(self, found: Recovered) -> bool:
+    def _is_open(self, found: Recovered) -> Staged[bool]:
         """Whether its state has to be changed."""
         document = found.agent.document
         if _is_cleaning(document):
             return not self._note.cleans_up
         if RULES[situation_in(document), LifeEvent.CANCEL] is Reaction.CANCEL:
+            if start_of(document) is None:
+                yield from apart()
             return not self._has_returned_done(found)
+        if cancel_reason(document) is None and (yield from in_wave()):
+            recovery = self._context.recovery
+            name = inbox_id(found.agent_id, recovery.partitions)
+            with suppress(Unprovable):  # logged below
+                inbox = (yield from looking(recovery, name)).agent.document
+                if not reopening_message(document, run_requests(inbox)):
+                    return False
+            yield from apart()
         return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
 
     def _has_returned_done(self, found: Recovered) -> bool:

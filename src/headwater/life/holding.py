@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import timedelta
-from functools import partial
 from typing import NamedTuple, TypeVar
 
 from headwater.agent.claim import CLAIM_TRIPS
@@ -56,7 +55,7 @@ class FamilySurvey:
     a member has to be acted on.
     """
 
-    def __init__(self, lives: AgentLives, has_work: Callable[[Recovered], bool]) -> None:
+    def __init__(self, lives: AgentLives, has_work: Callable[[Recovered], Staged[bool]]) -> None:
         self._lives, self._context, self._has_work = lives, lives._context(), has_work
         self.heads: dict[str, Head] = {}
         """Also of the children that are still in an outbox."""
@@ -77,7 +76,7 @@ class FamilySurvey:
                 for head in (each for each in absent if each.agent_id in spawned):
                     self.heads[head.agent_id] = head
                     self._mark(head.agent_id, spawned[head.agent_id])
-                for each, has_work in self.on_threads(self._has_work, found):
+                for each, has_work in self.in_waves(self._has_work, found):
                     children += self._take(each, has_work=has_work)
                     spawns = spawns_of(each.agent.document).items()
                     spawned |= {name: spawn.start["kind"] for name, spawn in spawns}
@@ -135,11 +134,11 @@ class FamilySurvey:
         }
         return list(members.values()), [r.head for r in read.values() if not r.head.exists]
 
-    def on_threads(
-        self, call: Callable[[Recovered], R], members: Sequence[Recovered]
+    def in_waves(
+        self, call: Callable[[Recovered], Staged[R]], members: Sequence[Recovered]
     ) -> Iterator[tuple[Recovered, R]]:
         """Call it for several members at once. Leaves out those for which it fails."""
-        outcomes = self._context.waves.together(beside(partial(call, each)) for each in members)
+        outcomes = self._context.waves.together(map(call, members))
         for each, outcome in zip(members, outcomes, strict=True):
             if (error := outcome.exception()) is None:
                 yield each, outcome.result()
@@ -261,7 +260,8 @@ def holding_family(
     hold.end()
 
 
-def _may_step(found: Recovered) -> bool:
+def _may_step(found: Recovered) -> Staged[bool]:
+    yield from ()
     return outcome_of(found.agent.document) is None
 
 

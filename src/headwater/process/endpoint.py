@@ -91,16 +91,18 @@ class Monitored(Protocol):
 class Monitor:
     """What a process reports about itself. ``problem`` and ``metrics`` are those of its work;
     ``conditions`` returns what it observes that needs a person, or None while that is unknown.
+    ``headers`` returns further headers for each heartbeat of a service.
     """
 
-    def __init__(self, config: Config, role: str) -> None:
+    def __init__(
+        self, config: Config, role: str, headers: Callable[[], Iterable[tuple[str, bytes]]] = tuple
+    ) -> None:
         self.address = ""
         self.heartbeats: Heartbeats | None = None
         self.problem: Callable[[], str] = lambda: STARTING
         self.metrics: Callable[[], Iterable[MetricFamily]] = tuple
         self.conditions: Callable[[], Sequence[Condition] | None] = tuple
-        self.headers: Callable[[], Iterable[tuple[str, bytes]]] = tuple
-        """Returns further headers for each heartbeat of a service."""
+        self.headers = headers
         self._config = config
         self._role = role.lower()
         self._unready_s: float | None = None
