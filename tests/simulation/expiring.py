@@ -26,7 +26,9 @@ def expire_now(expirer, names, keep, *, is_hosted=True):
     """The ids that one wave has erased."""
     candidates = [ExpiryCandidate(name, keep, is_hosted) for name in names]
     outcomes = expirer.expire(candidates, int(kernel.wall() * 1000))
-    return [each.agent_id for each, outcome in outcomes if outcome is ExpiryOutcome.ERASED]
+    with suppress(RetryableError):  # it cannot connect, and the service would try again
+        return [each.agent_id for each, outcome in outcomes if outcome is ExpiryOutcome.ERASED]
+    return []
 
 
 class Case(headwater.HostedAgent):

@@ -15,8 +15,12 @@ life              |    26.3 |       25.1 |     15.7 |    32.9 |               22
 life, three nodes |    26.5 |       25.1 |     29.5 |    44.8 |               23.7 |         96.2
 intake record     |    19.3 |       10.6 |     16.3 |    11.3 |               22.7 |         58.8
 takeover          |     9.5 |        2.5 |     41.5 |    58.3 |               37.7 |        192.7
+cancellation      |     inf |        inf |      4.3 |     inf |                inf |          inf
+expiry            |     inf |        inf |      6.9 |    60.8 |                inf |          inf
 """
-"""Counts as last measured. `requests` and `kB read` are those of nodes and clients."""
+"""Counts as last measured. `requests` and `kB read` are those of nodes and clients. `inf` is for
+counts that mostly depend on what the audit and the compactor happen to do at that time."""
+MOST_REQUESTS_OF_EXPIRY = 15
 MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.35}
 OTHER_MARGIN = 1.15
 """Any change of the code gives another schedule, and so other batches."""
@@ -34,6 +38,9 @@ def total(costs, case, measure):
 
 
 def overruns(costs):
+    requests = total(costs, "expiry", "requests") + total(costs, "expiry", "services' requests")
+    if requests > MOST_REQUESTS_OF_EXPIRY:
+        yield f"expiry: {requests:.1f} requests in all processes"
     for case, *budgets in ROWS:
         for measure, budget in zip(MEASURES, map(float, budgets), strict=True):
             if (found := total(costs, case, measure)) > budget * MARGINS.get(measure, OTHER_MARGIN):
@@ -44,8 +51,11 @@ def overruns(costs):
 
 def table(costs):
     lines = [" | ".join([" " * 17, *MEASURES])]
-    for case, *_ in ROWS:
-        cells = (f"{total(costs, case, each):{len(each)}.1f}" for each in MEASURES)
+    for case, *budgets in ROWS:
+        cells = (
+            (budget if budget == "inf" else f"{total(costs, case, each):.1f}").rjust(len(each))
+            for each, budget in zip(MEASURES, budgets, strict=True)
+        )
         lines.append(" | ".join([case.ljust(17), *cells]))
     return "\n".join(lines)
 

@@ -209,6 +209,17 @@ def start_node(run, name, release, *options, **env):
     return started
 
 
+def own_desk(stack, tmp_path, monkeypatch):
+    kafka = stack.enter_context(LocalKafka())  # the example's topics have no prefix
+    config = fresh_config(kafka, partitions=2, profile="default", lease="20s")
+    monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
+    topics.create_topics()
+    variables = stack.enter_context(mock_server(FiveAtOnce(lambda: None)))
+    run = stack.enter_context(programs(config, tmp_path))
+    results = stack.enter_context(closing(Results()))
+    return config, variables, run, results
+
+
 def await_asking(hw, number):
     def is_asking():
         with suppress(headwater.errors.AgentNotFound):
@@ -405,13 +416,7 @@ def test_through_a_rebuild_after_pruning_that_is_killed_once(tmp_path, monkeypat
             return hashes(reader), lists, sorted(reader.agents(labels={"customer": "eve"}))
 
     with ExitStack() as stack:
-        kafka = stack.enter_context(LocalKafka())  # the example's topics have no prefix
-        config = fresh_config(kafka, partitions=2, profile="default", lease="20s")
-        monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
-        topics.create_topics()
-        variables = stack.enter_context(mock_server(FiveAtOnce(lambda: None)))
-        run = stack.enter_context(programs(config, tmp_path))
-        results = stack.enter_context(closing(Results()))
+        config, variables, run, results = own_desk(stack, tmp_path, monkeypatch)
         running = start("a", FIRST_RELEASE)
         answer(QUARTERS[0])
         await_compacted(config, 2)
@@ -470,13 +475,7 @@ def test_with_expiry_the_number_of_stored_agents_levels_off(tmp_path, monkeypatc
 
     batch, stored = TICKETS // 5, []
     with ExitStack() as stack:
-        kafka = stack.enter_context(LocalKafka())  # the example's topics have no prefix
-        config = fresh_config(kafka, partitions=2, profile="default", lease="20s")
-        monkeypatch.setenv("HEADWATER_BOOTSTRAP_SERVERS", config.bootstrap_servers)
-        topics.create_topics()
-        variables = stack.enter_context(mock_server(FiveAtOnce(lambda: None)))
-        run = stack.enter_context(programs(config, tmp_path))
-        results = stack.enter_context(closing(Results()))
+        config, variables, run, results = own_desk(stack, tmp_path, monkeypatch)
         hw = stack.enter_context(headwater.connect(config))
         run.start("compactor", "headwater", ["services", "compactor"])
         for name in ("retention-a", "retention-b"):
