@@ -54,7 +54,7 @@ _LONGEST_S = 600.0
 """Then a round ends, and the next one follows the pass that is due."""
 _UNDER_WAY = 3 * WAVE_SIZE // 2
 """With fewer places taken, the next wave begins: one computes while another waits for brokers."""
-_PLACE_BYTES, _PLACES_OF_ATTACHED = 16 << 10, 8
+_PLACE_BYTES, _PLACES_OF_ATTACHED = 16 << 10, 2
 """A wave holds its states in memory, so a large one takes several places."""
 _LAST_WAIT_S = 5.0
 _CHECKS = 10
@@ -229,10 +229,10 @@ class Expirer:
                     running[future] = each
                     future.add_done_callback(ended.put)
             elif running:
-                if (future := _next_ended(ended, has_time)) is None:
+                if (done := _next_ended(ended, has_time)) is None:
                     return
-                candidate = running.pop(future)
-                if (outcome := future.result()) is ExpiryOutcome.OVERLAPS:
+                candidate = running.pop(done)
+                if (outcome := done.result()) is ExpiryOutcome.OVERLAPS:
                     later.append(candidate)
                 else:
                     yield candidate, outcome
@@ -292,11 +292,11 @@ class Expirer:
 
 
 def _places(*states: Followed) -> int:
-    """By the size of their current snapshots. That of attached states is unknown."""
+    """By the size of their current snapshots. Any compressed one may have attachments."""
     listed = {at for each in states for entry in each.index.values() for at in entry.offsets}
     current = [r for each in states for r in each.snapshots.values() if r.offset in listed]
     size_bytes = sum(each.size for each in current)
-    size_bytes += sum(chunk.size for each in states for chunk in each.chunks.values())
+    size_bytes += sum(sum(each.chunks.get(r.key, {}).values()) for each in states for r in current)
     return 1 + size_bytes // _PLACE_BYTES + _PLACES_OF_ATTACHED * any(r.attaches for r in current)
 
 

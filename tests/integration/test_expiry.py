@@ -148,7 +148,10 @@ def test_large_states_make_smaller_waves(hw, config, monkeypatch):
     sizes, submit = [], Waves.submit_all
     monkeypatch.setattr(finished, "WAVE_SIZE", 6)
     monkeypatch.setattr(Waves, "submit_all", lambda w, c: sizes.append(len(c)) or submit(w, c))
-    write(hw, "a", "b", text=secrets.token_bytes(100_000))
+    config = config.with_(max_state_bytes=4 << 20)
+    with headwater.connect(config) as large:
+        write(large, "a", text=secrets.token_bytes(2 << 20))  # its snapshot has chunks
+    write(hw, "b", text=secrets.token_bytes(100_000))
     write(hw, "c", "d", "e")
     compact(config)
     with closing(Retention(config, 1)) as retention:

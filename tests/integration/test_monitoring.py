@@ -91,8 +91,9 @@ def fleet(headwater_kafka, tmp_path_factory):
             "node": ["tests.support.ailing", "--no-supervise", "--data-dir", home / "node"],
         }
         commands = {role.lower(): each for role, each in SERVICES.items()} | {"node": "node run"}
+        variables = {"CURED": f"{home}/cured", "HEADWATER_FINISHED_KEEP": "1d"}
         running = {
-            name: start(started, name, *each.split(), *options.get(name, ()), CURED=f"{home}/cured")
+            name: start(started, name, *each.split(), *options.get(name, ()), **variables)
             for name, each in commands.items()
         }
         addresses = {name: await_ready(each) for name, each in running.items()}

@@ -473,7 +473,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
-        found_by=9,
+        found_by=11,
         only=("lives", "transactions", "erasures", "pauses"),
         focus="spawn.before",
     ),

@@ -13,7 +13,6 @@ from consumers.strategies.alerting import AlertWatch
 from consumers.strategies.escalation import Escalator
 from headwater import Config
 from headwater.backup.pin import BackupPin
-from headwater.config import Config
 from headwater.errors import ConfigError
 from headwater.fleet.alerts import condition_name, current_alerts, firing, route_conditions
 from headwater.fleet.conditions import Condition
