@@ -73,6 +73,7 @@ def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
         patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
         for module in (doubt, deleting):
             patch.setattr(module, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
+        patch.setattr(doubt, "has_deleted", lambda *_: False)  # as if each were lost
         with pytest.raises(Unavailable, match=f"each attempt to write {what}"):
             hw.delete(name, erase=True)
     hw.delete(name, erase=True)

@@ -23,6 +23,7 @@ from unittest.mock import patch
 
 import headwater
 from consumers.retention.finished import Expirer
+from headwater.agent.pending import Pending
 from headwater.errors import AgentCancelled, AgentNotFound
 from headwater.fleet.records import RouteStatus
 from headwater.life.deleting import _FamilyDeletion
@@ -322,6 +323,27 @@ def wave_leaves_only_those_that_have_to_stay(hw):
         assert not any(exists(hw, name) for name in [child, *other])
         until(lambda: not exists(hw, root))
     assert all(exists(hw, name) for name in ["held", *spared])
+
+
+def deletion_that_is_reported_late_spares_a_successor(hw):
+    def suspend():
+        sim.pause(next(p for p in reversed(sim.processes) if p.name.startswith("caller")), 20)
+        sim.sleep(0.1)
+
+    def late(report, *arguments, take=Pending.__call__):
+        world.faults.at_points.pop("report", list)()
+        take(report, *arguments)
+
+    hw.start("late", kind=Ticket)
+    hw.result("late", timeout=30)
+    sim.sleep(2 * KEEP_S)
+    with patch.object(Pending, "__call__", late):
+        arm = partial(world.faults.at_points.update, report=suspend)
+        interrupt(partial(expire, "late"), "delete.before_record", arm)
+        until(lambda: "report" not in world.faults.at_points)
+    hw.start("late", kind="Unhosted")
+    sim.sleep(25)
+    assert exists(hw, "late")
 
 
 def idle_agents(hw):

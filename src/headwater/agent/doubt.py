@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from headwater.agent.claim import Claim, Claimant, ClaimAttempt, Claimer
+from headwater.agent.context import Context
 from headwater.agent.pending import Pending, Settled
 from headwater.errors import ChangesDropped, InDoubt, Unavailable
 from headwater.kafka.errors import to_headwater
@@ -32,6 +33,17 @@ def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAt
         if claim.admitted or not (head.owned and ours):
             return claim
         epoch = head.epoch
+
+
+def has_deleted(context: Context, claim: Claim, sent: Pending) -> bool:
+    """Whether a DELETE counts that was reported late. A new claim must not settle that: it would
+    revive the id, or take a successor that has no owner yet.
+    """
+    recovery, found = context.recovery, claim.recovered
+    deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
+    with recovery.reaching(context.inboxes.true_ends([found.partition], deadline_s)):
+        last = recovery.deletions.last(found.agent_id)
+    return last is not None and last.epoch == claim.epoch and last.version >= sent.version
 
 
 def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterator[None]:

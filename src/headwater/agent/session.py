@@ -70,7 +70,7 @@ class Session(WritingSession):
         self._send = context.publisher.send
         self._heads: HeadFollower | None = None
         self._invalidated: HeadwaterError | None = None
-        self._admitted_offset = -1
+        self._admitted_offset, self._is_deleting = -1, False
         self._tried: list[ClaimAttempt] = []
         self._transaction: ref[Any] = ref(type(self))
         """The transaction that joined last."""
@@ -419,6 +419,8 @@ class Session(WritingSession):
             self._check_blocked()
             if pending.has_failed or not pending.wait_is_over():
                 raise doubt.in_doubt_error(self.agent_id, pending)
+            if self._is_deleting and doubt.has_deleted(self._context, self._claim, pending):
+                return
             # Its report has no offset, the lease lapsed before it (a broker's failover can do
             # that), or the doubt is about another record: the log knows whether this one counts.
             self._settle_all()
@@ -625,6 +627,7 @@ class Session(WritingSession):
 
     def _finish(self, kind: str, patch: bytes = b"", sent: Pending | None = None) -> bool:
         """Write the session's last record, again after a new claim; whether it was written."""
+        self._is_deleting = kind == "DELETE"
         try:
             for _ in doubt.attempts_within_lease(self.agent_id, f"its {kind}", self._patience_s):
                 if sent is None and self._is_stopped():
