@@ -6,7 +6,7 @@
 # ruff: noqa: E402 - the project is imported after its surroundings were replaced
 import os
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import product
 
 import pytest
@@ -19,15 +19,18 @@ runner.prepare()
 
 from datetime import timedelta
 from functools import partial
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import headwater
-from consumers.retention.finished import _Expirer
+from consumers.retention.finished import Expirer
+from headwater.agent.pending import Pending
 from headwater.errors import AgentCancelled, AgentNotFound
 from headwater.fleet.records import RouteStatus
 from headwater.life.deleting import _FamilyDeletion
+from headwater.log.inboxes import inbox_id
 from headwater.node.hosted import kind_of
-from tests.simulation import family, kernel, services
+from tests.simulation import family, services
+from tests.simulation.expiring import expire_now
 from tests.simulation.world import World
 
 KEEP_S = 1.0
@@ -92,11 +95,11 @@ def exists(hw, name):
     return hw._recovery.look(name).head.exists
 
 
-def expire(name, *, is_hosted=True):
-    config = world.config(f"retention-{world.count()}")
-    with _Expirer(config, Mock(), int(kernel.wall() * 1000)) as expirer:
-        expirer.expire(name, timedelta(seconds=KEEP_S), is_hosted=is_hosted)
-        return expirer.expired
+def expire(*names, is_hosted=True, keep_s=KEEP_S):
+    """With an unused id, so that even one agent takes the path of a wave."""
+    with closing(Expirer(world.config(f"retention-{world.count()}"))) as expirer:
+        keep = timedelta(seconds=keep_s)
+        return sorted(expire_now(expirer, [*names, "unused"], keep, is_hosted=is_hosted))
 
 
 def interrupt(call, place, fault, skipped=0):
@@ -272,7 +275,9 @@ def stalled_deletion_spares_a_successors_child(hw):
     hw.start("reused", kind=Ticket, task="family")
     hw.result("reused", timeout=30)
     with patch.object(
-        _FamilyDeletion, "_prevent_creation", lambda *_: world.faults.at_points.pop("walk", list)()
+        _FamilyDeletion,
+        "_prevent_creation",
+        lambda *_: world.faults.at_points.pop("walk", list)() or (),
     ):
         interrupt(delete, "walk", suspend)
     until(lambda: not exists(hw, "reused"))
@@ -289,6 +294,56 @@ def unread_message_restarts_the_keep_time(hw):
     assert not expire(names[0])
     sim.sleep(2 * KEEP_S)
     assert expire(names[0])
+
+
+def killed_wave_is_completed_within_the_keep_time(hw):
+    """Its claims must not restart that time."""
+    places = "session.after_claim", "expiry.before_note", "life.after_note", "delete.before_record"
+    for place in (*places, "session.before_inbox_deleted"):
+        families = [expired_family(hw) for _ in range(3)]
+        sim.sleep(30)
+        wave = partial(expire, *(names[0] for names in families), keep_s=30)
+        interrupt(wave, place, sim.die)
+        wave()
+        names = [name for each in families for name in each]
+        names += [inbox_id(name, hw.partitions) for name in names]
+        until(lambda names=names: not any(exists(hw, name) for name in names))
+
+
+def wave_leaves_only_those_that_have_to_stay(hw):
+    (root, child, _), spared, other = (expired_family(hw) for _ in range(3))
+    hw.send("held", "first", start=Ticket)
+    hw.result("held", timeout=30)
+    with hw.agent("held"):
+        sim.sleep(2 * KEEP_S)
+        wave = partial(expire, "held", root, child, spared[0], other[0])
+        interrupt(wave, "expiry.before_seal", stall)
+        hw.send(spared[1], "plain")
+        sim.sleep(6)
+        assert not any(exists(hw, name) for name in [child, *other])
+        until(lambda: not exists(hw, root))
+    assert all(exists(hw, name) for name in ["held", *spared])
+
+
+def deletion_that_is_reported_late_spares_a_successor(hw):
+    def suspend():
+        sim.pause(next(p for p in reversed(sim.processes) if p.name.startswith("caller")), 20)
+        sim.sleep(0.1)
+
+    def late(report, *arguments, take=Pending.__call__):
+        world.faults.at_points.pop("report", list)()
+        take(report, *arguments)
+
+    hw.start("late", kind=Ticket)
+    hw.result("late", timeout=30)
+    sim.sleep(2 * KEEP_S)
+    with patch.object(Pending, "__call__", late):
+        arm = partial(world.faults.at_points.update, report=suspend)
+        interrupt(partial(expire, "late"), "delete.before_record", arm)
+        until(lambda: "report" not in world.faults.at_points)
+    hw.start("late", kind="Unhosted")
+    sim.sleep(25)
+    assert exists(hw, "late")
 
 
 def idle_agents(hw):

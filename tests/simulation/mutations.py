@@ -472,9 +472,9 @@ _OF_LIVES = (
     Mutation(
         name="spawn-outlives-parent",
         module="headwater.life.deleting",
-        replace={"self._prevent_creation(owner, belonging)": "pass"},
+        replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
-        found_by=9,
+        found_by=11,
         only=("lives", "transactions", "erasures", "pauses"),
         focus="spawn.before",
     ),

@@ -7,12 +7,14 @@ that change it spawns no more, and its state lists all of its children.
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import defaultdict, deque
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import closing
+from contextlib import closing, suppress
 from contextvars import copy_context
+from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
@@ -21,11 +23,12 @@ from headwater.agent.claim import Taken, release_command, same_session
 from headwater.agent.current import current_agent
 from headwater.agent.owning import releasing, releasing_in_wave, undo_claim
 from headwater.agent.session import Session
+from headwater.agent.staging import looking
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.clock import wall_ms
 from headwater.config.levels import WEAK
 from headwater.crash import crash_point
-from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed
+from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed, Unprovable
 from headwater.fleet.commands import EPOCHS
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import CommandAgent, Route, RouteStatus
@@ -35,6 +38,7 @@ from headwater.life.lifecycle import Lifecycle
 from headwater.life.lives import patience_s, why_done
 from headwater.life.reporting import Report
 from headwater.log.fold import Head
+from headwater.log.inboxes import inbox_id, run_requests
 from headwater.log.lives import CancelNote, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
@@ -46,6 +50,7 @@ from headwater.state.life import (
     children_of,
     is_failing,
     outcome_of,
+    reopening_message,
     set_cancelled,
     start_of,
 )
@@ -53,7 +58,7 @@ from headwater.state.model import Document
 from headwater.state.reports import own_round
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import spawns_of
-from headwater.threads import ElasticThreads, detached, pause
+from headwater.threads import ElasticThreads, detached
 from headwater.waves import Staged, apart, in_wave, shared
 
 _COMPLETION_S = 10.0
@@ -61,6 +66,18 @@ _MANY, _STALLED_S = 100, 8.0
 """So many members are left to their caller, until it has cancelled none for so long."""
 _RECORDING_MS = 3_600_000
 """For so long, the later parts of a list wait for its first."""
+
+
+@dataclass(slots=True)
+class CallerProgress:
+    """What the reconciler keeps between its looks at the request ``note_id``: the ``members`` that
+    it has left to the caller, and how many were ``cancelled``. The next look is at ``due_s``.
+    """
+
+    note_id: str | None = None
+    members: Sequence[str] = ()
+    cancelled: int = -1
+    due_s: float = -math.inf
 
 
 class Cancellation:
@@ -140,9 +157,15 @@ class Cancellation:
             self._write(name, each)
         self._note, self._noted = note, list(notes)
 
-    def resume(self, found: Recovered) -> None:
-        """Complete what the note asks for, which is in the life that was ``found``."""
+    def resume(self, found: Recovered, progress: CallerProgress | None = None) -> None:
+        """Complete what the note asks for, which is in the life that was ``found``. With
+        ``progress``, it only holds many members, for as long as their caller cancels them.
+        """
         self._is_resumed, note = True, self._note
+        if progress is not None and progress.note_id == note.id:
+            if self._is_left_to_caller(progress):
+                return
+            progress = None
         self._noted = [note.part_id(n) for n in range(note.parts)] or [found.agent_id]
         roots = [SelectedLife(found.agent_id, found.version)]
         if note.parts:
@@ -154,7 +177,7 @@ class Cancellation:
         self._survey.add(roots)
         leases_ms = (each.lease_ms for each in self._survey.heads.values())
         self._timeout_s += max(leases_ms, default=0) / 500
-        self._complete(roots)
+        self._complete(roots, progress)
 
     def _end_part(self, name: str, first: LifeEntry) -> None:
         """Drop a later part of a list that is complete, or whose caller has died before the act."""
@@ -162,7 +185,7 @@ class Cancellation:
         if first.cancel is None and is_over:
             self._write_end(name)
 
-    def _complete(self, level: list[SelectedLife]) -> None:
+    def _complete(self, level: list[SelectedLife], progress: CallerProgress | None = None) -> None:
         survey, (root, *_) = self._survey, self._noted
         statuses, act_id = self._life.statuses, self._note.id
         self._hold = FamilyHold(self._context, statuses, root, act_id, self._timeout_s)
@@ -171,8 +194,9 @@ class Cancellation:
         while level:
             survey.add([each for each in level if each.agent_id not in survey.heads])
             self._hold.extend(survey)
-            if self._is_resumed and not visited and self._is_done_by_caller():
-                self._hold.end()
+            if progress is not None and not visited and len(held := survey.held()) > _MANY:
+                progress.note_id, progress.members, progress.cancelled = act_id, list(held), -1
+                self._is_left_to_caller(progress)
                 return
             # Running steps first.
             level.sort(key=lambda each: not ((h := survey.heads.get(each.agent_id)) and h.owned))
@@ -193,19 +217,16 @@ class Cancellation:
             self._write_end(name)
         self._hold.end()
 
-    def _is_done_by_caller(self) -> bool:
-        """Wait while the caller makes progress: two processes would contend for every claim and for
-        the parents' inboxes. Returns whether the request is over.
-        """
-        names, before = [self._noted[0], *self._survey.held()], -1
-        while len(names) > _MANY and self._context.waves.has_threads:
-            request, *members = lives_of(self._context.recovery, names)
-            count = sum(each.is_cancelled for each in members)
-            if request.cancel is None or count <= before:
-                return request.cancel is None
-            before = count
-            pause(_STALLED_S)
-        return False
+    def _is_left_to_caller(self, progress: CallerProgress) -> bool:
+        """Two processes would contend for every claim, and for the parents' inboxes."""
+        now_s = self._context.monotonic
+        if now_s() >= progress.due_s:
+            lives = lives_of(self._context.recovery, progress.members)
+            if (count := sum(each.is_cancelled for each in lives)) <= progress.cancelled:
+                progress.members = ()  # further progress is the reconciler's own
+                return False
+            progress.cancelled, progress.due_s = count, now_s() + _STALLED_S
+        return True
 
     def _cancel(self, batch: Sequence[SelectedLife]) -> None:
         """Cancel those of some agents that have not finished."""
@@ -213,7 +234,7 @@ class Cancellation:
         deadline_s, is_last = now_s() + self._timeout_s, False
         batch = [each for each in batch if each.agent_id not in self._ended]
         while batch:
-            checked = survey.on_threads(self._needs_claim, survey.read(batch)[0])
+            checked = survey.in_waves(self._needs_claim, survey.read(batch)[0])
             if not (members := {each.agent_id: each for each, needs in checked if needs}):
                 return
             seen = {name: each.head for name, each in members.items()}
@@ -361,18 +382,23 @@ class Cancellation:
         self._context.directory.derive({each.agent_id: each for each in routes})
         return routes
 
-    def _has_work(self, found: Recovered) -> bool:
+    def _has_work(self, found: Recovered) -> Staged[bool]:
         document = found.agent.document
+        if start_of(document) is None:
+            yield from apart()
         if not self._kind_of(found):
             raise _not_found(found.agent_id)
         if cancel_reason(document) is not None:
             self._cancelled.add(found.agent_id)
-        return bool(_is_cleaning(document) or spawns_of(document) or self._is_open(found))
+        return bool(
+            _is_cleaning(document) or spawns_of(document) or (yield from self._is_open(found))
+        )
 
-    def _needs_claim(self, found: Recovered) -> bool:
+    def _needs_claim(self, found: Recovered) -> Staged[bool]:
         """If it does not, this does all else for it."""
-        if self._is_open(found):
+        if (yield from self._is_open(found)):
             return True
+        yield from apart()
         if _is_cleaning(found.agent.document):
             life = noted_life(self._context.recovery, found.agent_id)
             self._route(found, life, is_free=not found.head.owned)
@@ -389,13 +415,23 @@ class Cancellation:
             self._ended.add(name)
         self._children[name] = [SelectedLife(each, version, name) for each in children_of(document)]
 
-    def _is_open(self, found: Recovered) -> bool:
+    def _is_open(self, found: Recovered) -> Staged[bool]:
         """Whether its state has to be changed."""
         document = found.agent.document
         if _is_cleaning(document):
             return not self._note.cleans_up
         if RULES[situation_in(document), LifeEvent.CANCEL] is Reaction.CANCEL:
+            if start_of(document) is None:
+                yield from apart()
             return not self._has_returned_done(found)
+        if cancel_reason(document) is None and (yield from in_wave()):
+            recovery = self._context.recovery
+            name = inbox_id(found.agent_id, recovery.partitions)
+            with suppress(Unprovable):  # logged below
+                inbox = (yield from looking(recovery, name)).agent.document
+                if not reopening_message(document, run_requests(inbox)):
+                    return False
+            yield from apart()
         return bool(is_asked_again(self._context, found.agent_id, document, found.next_offset))
 
     def _has_returned_done(self, found: Recovered) -> bool:
@@ -424,9 +460,11 @@ class Cancellation:
             self._context.directory.set_status(found.agent_id, kind, RouteStatus.RUNNING, epoch)
 
 
-def complete_cancellation(lifecycle: Lifecycle, found: Recovered, note: CancelNote) -> None:
+def complete_cancellation(
+    lifecycle: Lifecycle, found: Recovered, note: CancelNote, progress: CallerProgress | None = None
+) -> None:
     """Continue what a caller has left. Raises :class:`AgentOwned` while an agent is not free."""
-    Cancellation(lifecycle, note, _COMPLETION_S).resume(found)
+    Cancellation(lifecycle, note, _COMPLETION_S).resume(found, progress)
 
 
 def _give_up(session: Session) -> None:
