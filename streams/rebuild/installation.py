@@ -148,13 +148,17 @@ class Installation:
         lags = source_lags(clients.admin(self.config), self.config, timeout_s).lags
         return [progress_id(kind, topic, n) for (kind, topic), each in lags.items() for n in each]
 
-    def check_limits(self, staged: Sequence[StagedPartition], warn: Callable[[str], None]) -> None:
+    def check_limits(
+        self, staged: Sequence[StagedPartition], warn: Callable[[str], None], mend_bytes: int = 0
+    ) -> None:
         """Raise :class:`ConfigError` unless the brokers will take these records."""
         sizes = {
             name: max(getattr(part, name.removeprefix("dead-")).largest_bytes() for part in staged)
             for name in (*TABLES, "checkpoints", "dead-letters")
         }
         sizes["index"] = max(sizes["index"], _PAGE_BYTES)
+        if mend_bytes:
+            sizes["events"] = mend_bytes
         if not sizes["dead-letters"]:
             del sizes["dead-letters"]
         self._tables = new_tables(self.topics, self.partitions)

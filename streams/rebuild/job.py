@@ -93,8 +93,9 @@ def rebuild(
             plan = MendingPlan(target, archive, parts)
         result = _findings(parts, plan, has_backup=archive is not None)
         result.refused = _refusal(target, result, partial, last_location(pins.values()))
-        if result.refused is None:
-            target.check_limits([part.staged for part in parts], result.warnings.append)
+        if partial or result.refused is None:  # also before it advises deleting a table
+            staged, mend_bytes = [part.staged for part in parts], plan.largest_bytes if plan else 0
+            target.check_limits(staged, result.warnings.append, mend_bytes)
         if lock is not None and result.refused is None:
             target.check_unchanged()
             crash_point("rebuild.proved")

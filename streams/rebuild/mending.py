@@ -18,6 +18,7 @@ from headwater.fleet.records import Route, RouteStatus
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent, genesis
 from headwater.log.inboxes import is_inbox
+from headwater.log.large import PART_BYTES
 from headwater.log.lives import LIFE_KEY, NO_LIFE, life_in
 from headwater.log.progress import PROGRESS_PREFIX, SourceProgress
 from headwater.log.records import READERS
@@ -47,6 +48,12 @@ class MendingPlan:
         self.events = [each for number in range(len(parts)) for each in self._events_of(number)]
         earlier = parts[0].history.losses if target.was_interrupted else []
         self.losses = merged([*earlier, *self._losses()])
+
+    @property
+    def largest_bytes(self) -> int:
+        """The size of the largest record to append; at least 1, for its notes."""
+        sizes = (len(each.mend.patch) for each in self.events if each.mend)
+        return min(max(sizes, default=1), PART_BYTES)
 
     def owners(self, names: Iterable[str]) -> list[str]:
         """The agents of the inboxes among these ids."""

@@ -58,11 +58,11 @@ def alter(config, name, key, value):
     eventually(lambda: described_settings(config, name)[key].value == str(value), 60, key)
 
 
-def assert_refused(config, cause):
+def assert_refused(config, cause, **options):
     before = present_binding(config)
     for is_dry in (True, False):
         with pytest.raises(ConfigError, match=f"{cause}.*No table was deleted"):
-            rebuild(config, dry_run=is_dry)
+            rebuild(config, dry_run=is_dry, **options)
     assert present_binding(config) == before
 
 
@@ -85,6 +85,19 @@ def test_batches_fit_a_lower_size_limit_and_a_larger_record_is_refused(headwater
     alter(config, "snapshots", "max.message.bytes", 100_000)
     assert rebuild(config).replaced
     assert states(config) == before
+
+
+@pytest.mark.long
+def test_a_mend_that_events_would_refuse_shows_before_any_advice_to_delete(headwater_kafka):
+    written(config := config_of(headwater_kafka))
+    with headwater.connect(config) as hw:
+        hw.send("chat-0", "lost")
+        compact(config)
+        prune(config)
+        for number in range(4):
+            hw.send("chat-0", random.Random(number).randbytes(50_000))
+    alter(config, "events", "max.message.bytes", 100_000)
+    assert_refused(config, "events has max.message.bytes", partial=True)
 
 
 @pytest.mark.long

@@ -63,10 +63,10 @@ def rebuild(
     if done.replaced:
         record_in_audit(config, "tables.rebuilt", "fleet", f"rebuilt {tables}: {summary}", reason)
         say(f"{tables} are rebuilt")
+        if done.unprovable:
+            say("first, for each unprovable agent: `headwater repair AGENT --dry-run`")
         say("next: start the services and nodes. If you have set a backup location, set a new one")
         say("keep the former backup until `headwater backup verify --compare` passes the new one")
-        if done.unprovable:
-            say("then, for each unprovable agent: `headwater repair AGENT --dry-run`")
     else:
         say(f"nothing was changed: {done.refused or 'this was a dry run'}")
     if as_json:
