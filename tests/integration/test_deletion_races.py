@@ -11,6 +11,7 @@ from headwater.agent.claim import Takeover, same_session
 from headwater.agent.lease import Lease
 from headwater.agent.owning import own
 from headwater.life import deleting
+from headwater.waves import alone
 from tests.support.clusters import fresh_config
 
 pytestmark = pytest.mark.kafka
@@ -123,7 +124,7 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
     found = hw.recover(name)
 
     def send_after_deletion(*arguments):
-        owner._in_turn(owner._write_deletion, False)
+        owner._in_turn(lambda: alone(owning.writing_deletion(owner, erase=False)))
         return send(*arguments)
 
     async def send_in_wave():
