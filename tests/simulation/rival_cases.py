@@ -24,8 +24,10 @@ from headwater.ext._unclaimed import update
 from tests.simulation.world import World
 
 WRITES = 5
-ROUNDS = {"new": 4, "update": 4}
-"""A writer that has just loaded the state does not know the queue, and may overtake it."""
+ROUNDS = {"new": float("inf"), "update": 4}
+"""A writer that has just loaded the state does not know the queue, and may overtake it. So "new"
+checks only that no write is refused or lost.
+"""
 
 
 def call(hw):
