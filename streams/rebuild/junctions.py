@@ -60,7 +60,7 @@ class PartitionHistory:
 
     @property
     def losses(self) -> list[Losses]:
-        """Those that earlier rebuilds have found."""
+        """The losses that earlier rebuilds have found."""
         return [note.losses for note in self.notes if note.losses]
 
     def has_accepted(self, start: int, end: int) -> bool:

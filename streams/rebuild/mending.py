@@ -31,7 +31,7 @@ from .notes import NotedEvent, RebuildNote, loss_notes, merged
 
 
 class MendingPlan:
-    """``losses`` are those that ``events`` mend, and the ones of an interrupted run."""
+    """The ``events`` to append, and the ``losses`` that they or an interrupted run mend."""
 
     def __init__(
         self, target: Installation, archive: Archive | None, parts: Sequence[DerivedPartition]
