@@ -12,7 +12,6 @@ from headwater.kafka.positions import PositionCheck
 from headwater.log.fold import Agent
 from headwater.log.inboxes import is_inbox
 from headwater.recovery.chains import SnapshotReader
-from headwater.state.model import new_document
 from headwater.upgrade.spool import Spool
 
 from .evidence import ReplayEvidence
@@ -31,8 +30,7 @@ class DerivedPartition:
     """The ``staged`` records, which prove so many ``agents`` after so many ``replayed`` events.
 
     The events in ``gap`` are lost. The ids in ``salvaged`` lack changes, and are blocked. These are
-    ``unprovable``, as are damaged ones. The ``uncertain`` ones may lack changes, and ``forgetful``
-    inboxes were deleted in the gap.
+    ``unprovable``, as are damaged ones. The ``uncertain`` ones may lack changes.
     """
 
     events: PartitionEvents
@@ -41,7 +39,6 @@ class DerivedPartition:
     gap: tuple[int, int] | None
     replayed: int
     uncertain: list[str]
-    forgetful: set[str]
     salvaged: dict[str, SalvagedState]
     unprovable: dict[str, str]
     agents: int = 0
@@ -95,7 +92,6 @@ class Derivation:
                 gap=gap,
                 replayed=replay.replayed,
                 uncertain=uncertain,
-                forgetful=evidence.forgetful,
                 salvaged=salvaged,
                 unprovable=reasons,
                 warnings=warnings,
@@ -175,7 +171,7 @@ def _salvaged(
     for name in names:
         reader = SnapshotReader(store.events.partition, store.fetch_snapshots)
         agent = (entry := store.entry(name.encode())) and agent_at(reader, entry)
-        document = agent.document if isinstance(agent, Agent) else new_document()
+        document = agent.document if isinstance(agent, Agent) else None
         states[name] = SalvagedState(store.head(name.encode()), document)
     if states:
         salvage(store, {name.encode(): each for name, each in states.items()}, history.mends)

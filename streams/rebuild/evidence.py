@@ -58,8 +58,6 @@ class ReplayEvidence:
         self, store: ScratchStore, partitions: int, history: PartitionHistory, *, have_gap: bool
     ) -> None:
         self.history, self._head = history, store.head
-        self.forgetful: set[str] = set()
-        """The deleted inboxes that no longer know which records of sources they have had."""
         self._store, self._partitions, self._have_gap = store, partitions, have_gap
         self._ahead: dict[bytes, _Sighting] = {}
         self._confirmed: set[bytes] = set()
@@ -132,16 +130,13 @@ class ReplayEvidence:
                     self._delete(Deletion.of(found))
 
     def _delete(self, deletion: Deletion) -> None:
-        key, index = deletion.agent_id.encode(), self._store.index
-        head = replace(deletion.head, request_id=self.history.request_ids.get(deletion.hash))
+        key, head, index = deletion.agent_id.encode(), deletion.head, self._store.index
         self._forked.discard(key)
         index.put(key, encode_entry(IndexEntry(head, head.hash, ())))
         if not is_inbox(key):
             life = life_in(index.get(LIFE_KEY + key))
             life = after_missed_deletion(life, deletion.version, deletion.epoch, deletion.at)
             index.put(LIFE_KEY + key, encode_life(life))
-        elif head.request_id is None:
-            self.forgetful.add(head.agent_id)
 
     def read_index(self, topic: Topic, *, is_recent: bool) -> None:
         """Compare with the former index, which ``is_recent`` if it includes the deleted events."""

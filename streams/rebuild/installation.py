@@ -29,7 +29,7 @@ from headwater.kafka.layout import (
 from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.positions import PositionCheck, lacks_markers, last_position, next_offset_in
 from headwater.kafka.reader import ReaderPool
-from headwater.kafka.source_groups import source_lags
+from headwater.kafka.source_groups import GroupOffsets, group_offsets
 from headwater.log.lists import decode_rows
 from headwater.log.progress import progress_id
 from headwater.log.skips import encode_skip
@@ -142,11 +142,11 @@ class Installation:
                     table.take_message(message)
         return table.all()
 
-    def source_states(self) -> list[str]:
-        """The ids of the progress that the sources' consumer groups should have."""
-        timeout_s = self.config.read_timeout.total_seconds()
-        lags = source_lags(clients.admin(self.config), self.config, timeout_s).lags
-        return [progress_id(kind, topic, n) for (kind, topic), each in lags.items() for n in each]
+    def source_groups(self) -> dict[str, GroupOffsets]:
+        """The sources' consumer groups, by the ids of the progress that they should have."""
+        admin, timeout_s = clients.admin(self.config), self.config.read_timeout.total_seconds()
+        found = group_offsets(admin, self.config, timeout_s)
+        return {progress_id(*source): offsets for source, offsets in found}
 
     def check_limits(
         self, staged: Sequence[StagedPartition], warn: Callable[[str], None], mend_bytes: int = 0

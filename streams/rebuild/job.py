@@ -135,6 +135,8 @@ def _findings(
             result.gaps.append(
                 f"{part.events.topic.name}[{number}]: {offsets} were deleted, and {why}"
             )
+    for name in result.losses.lost:
+        result.unprovable.pop(name, None)
     result.is_whole = not (result.gaps or result.unprovable or (plan and plan.events))
     return result
 

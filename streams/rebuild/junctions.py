@@ -51,8 +51,6 @@ class PartitionHistory:
         """By agent, the offset and note of its last block, unless a repair has followed."""
         self.notes: list[RebuildNote] = []
         """Those of no agent."""
-        self.request_ids: dict[bytes, str] = {}
-        """By the digest of a DELETE. An inbox keeps the offsets of its sources there."""
         self._store = store
         self._claims: defaultdict[bytes, dict[int, tuple[int, bytes]]] = defaultdict(dict)
         """By agent and epoch, the offset and digest of each claim since its last other record."""
@@ -76,8 +74,6 @@ class PartitionHistory:
         for event, change in store.changes(store.position.next_offset, store.events.end):
             key, offset = change.agent_id.encode(), offset_of(event)
             note = note_in(event) if change.kind in ("BARRIER", *RESETTING) else None
-            if change.kind == "DELETE" and change.request_id:
-                self.request_ids[change.digest] = change.request_id
             if note is not None:
                 self._take_noted(key, offset, change, note)
             elif change.kind == "CLAIM":

@@ -2,32 +2,37 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
-from headwater.backup.losses import Losses, LossSurvey, Remnants
+from headwater.backup.losses import LossSurvey, Remnants
 from headwater.backup.mends import Mend
 from headwater.backup.partial import remnants_in
 from headwater.backup.view import BackupView
 from headwater.errors import UndecodableRecord
 from headwater.fleet.deriving import status_note
 from headwater.fleet.records import Route, RouteStatus
+from headwater.kafka.source_groups import GroupOffsets
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent, genesis
-from headwater.log.inboxes import is_inbox
+from headwater.log.inboxes import MAX_BATCH, inbox_id, is_inbox, messages_of
 from headwater.log.large import PART_BYTES
-from headwater.log.lives import LIFE_KEY, NO_LIFE, life_in
+from headwater.log.lives import LIFE_KEY, NO_LIFE, life_in, ops_in
 from headwater.log.progress import PROGRESS_PREFIX, SourceProgress
 from headwater.log.records import READERS
 from headwater.log.snapshots import IndexEntry, decode_entry
+from headwater.state.inbox import InboxCursor
+from headwater.state.life import outcome_of
 from headwater.state.model import Document
 
 from .derivation import DerivedPartition
 from .installation import Installation
 from .notes import NotedEvent, RebuildNote, loss_notes, merged
+from .rereading import RewoundSource
 
 
 class MendingPlan:
@@ -37,17 +42,23 @@ class MendingPlan:
         self, target: Installation, archive: Archive | None, parts: Sequence[DerivedPartition]
     ) -> None:
         self._parts = parts
-        self._states = {n: s.document for part in parts for n, s in part.salvaged.items()}
+        self._states: dict[str, Document | None] = {}
         """In place of the staged ones."""
-        self._remnants = [self._remnants_of(part) for part in parts]
+        self._sources: defaultdict[str, list[RewoundSource]] = defaultdict(list)
+        """By kind."""
+        routes = target.routes()
+        hosted = {each.agent_id for each in routes if each.kind}
+        self._remnants = [self._remnants_of(part, hosted) for part in parts]
         if any(part.has_new_gap for part in parts):
-            self._rewind_sources(archive, target.source_states())
-        self._routes = {each.agent_id: each for each in self._in_doubt(target.routes())}
+            self._rewind_sources(archive, target.source_groups())
+        self._routes = {each.agent_id: each for each in self._in_doubt(routes)}
         epochs = {name: route.epoch for name, route in self._routes.items()}
-        self._survey = LossSurvey(self._remnants, epochs, keeps_routes=True)
+        self._survey = LossSurvey(
+            self._remnants, epochs, keeps_routes=True, adjust_inbox=self._adjust_inbox
+        )
         self.events = [each for number in range(len(parts)) for each in self._events_of(number)]
         earlier = parts[0].history.losses if target.was_interrupted else []
-        self.losses = merged([*earlier, *self._losses()])
+        self.losses = merged([*earlier, self._survey.losses()])
 
     @property
     def largest_bytes(self) -> int:
@@ -69,7 +80,7 @@ class MendingPlan:
         if gaps:
             yield (NotedEvent(n, READERS, RebuildNote(gap=gap)) for n, gap in gaps.items())
 
-    def _remnants_of(self, part: DerivedPartition) -> Remnants:
+    def _remnants_of(self, part: DerivedPartition, hosted: set[str]) -> Remnants:
         entries, lives = dict[str, IndexEntry](), {}
         for key, value in part.staged.entries():
             name = key.removeprefix(LIFE_KEY).decode(errors="replace")
@@ -89,15 +100,23 @@ class MendingPlan:
 
         heads = {name: entry.head for name, entry in entries.items()}
         heads |= {n: replace(genesis(n), sequence=1) for n in part.unprovable.keys() - heads.keys()}
-        deleted = {name for name, each in part.salvaged.items() if each.deletion}
+        ended = set()
+        for name, each in part.salvaged.items():
+            self._states[name] = each.document
+            if deletion := each.deletion:
+                heads[name] = replace(heads[name], deleted=True, request_id=deletion.request_id)
+                ended.add(name)
+            elif each.lacks_beginning and name in hosted and not outcome_of(each.document):
+                self._states[name] = None  # after a repair, a node would run it without its task
+                ended.add(name)
         return Remnants(
-            heads=heads | {name: replace(heads[name], deleted=True) for name in deleted},
+            heads=heads,
             lives=lives,
             states=states,
             is_damaged=part.is_damaged,
             is_loss_known=not part.gap,
-            behind=part.salvaged.keys() - deleted,
-            blocked={name for name in part.unprovable.keys() - deleted if not is_inbox(name)},
+            behind=part.salvaged.keys() - ended,
+            blocked={name for name in part.unprovable.keys() - ended if not is_inbox(name)},
         )
 
     def _number(self, name: str) -> int:
@@ -111,27 +130,43 @@ class MendingPlan:
             if route.kind and (route.agent_id in unsure or head is None or not head.exists):
                 yield route
 
-    def _rewind_sources(self, archive: Archive | None, expected: Iterable[str]) -> None:
-        """Return each source to its progress in the backup, or else to its first record. A gap in
-        any partition may have had its messages, and inboxes drop the records that they have had.
-        """
-        for name in expected:
+    def _rewind_sources(self, archive: Archive | None, groups: Mapping[str, GroupOffsets]) -> None:
+        """A gap in any partition may have had the messages of any source."""
+        for name in groups:
             remnants = self._remnants[self._number(name)]
             if remnants.is_damaged and name not in remnants.heads:
                 remnants.behind.add(name)
         for number, remnants in enumerate(self._remnants):
-            names = {name for name in remnants.heads if name.startswith(PROGRESS_PREFIX)}
-            earlier = _states_in(archive, number, names) if archive and names else {}
-            for name, document in list(remnants.states(names)):
-                if rewound := earlier.get(name) or (document and _from_the_start(document)):
-                    self._states[name] = rewound
-                    remnants.behind.add(name)
+            if not (names := {n for n in remnants.heads if n.startswith(PROGRESS_PREFIX)}):
+                continue
+            backed_up = _states_in(archive, number, names) if archive else {}
+            found = {}
+            for name, document in remnants.states(names):
+                earlier, newest = map(_progress_in, (backed_up.get(name), document))
+                if newest := newest or earlier:
+                    group = groups.get(name, GroupOffsets())
+                    found[name.encode()] = RewoundSource(name, earlier, newest, group)
+            events = self._parts[number].events
+            for _, change in events.changes(0, events.end, found):
+                if change.kind in ("CHANGE", "RESTORE"):
+                    found[change.agent_id.encode()].take(ops_in(change.patch))
+            for key, source in found.items():
+                self._states[key.decode()] = source.document()
+                self._sources[source.kind].append(source)
+                remnants.behind.add(key.decode())
 
-    def _losses(self) -> Iterator[Losses]:
-        yield (found := self._survey.losses())
-        if any(offset is not None for offset in found.lost_progress.values()):
-            forgetful = (name for part in self._parts for name in part.forgetful)
-            yield Losses(lost_inboxes=tuple(self.owners(forgetful)))
+    def _adjust_inbox(self, name: str, cursor: InboxCursor, inbox: Document) -> None:
+        """Let it accept the repeated records of sources, unless the agent has taken them."""
+        number, own = self._number(name), inbox_id(name, len(self._parts))
+        remnants, salvaged = self._remnants[number], self._parts[number].salvaged.get(own)
+        head = salvaged.before.head if salvaged else remnants.heads.get(own, genesis(own))
+        has_taken_later = cursor.last // MAX_BATCH > head.version
+        lacks_unread = cursor.passed - {each.id for each in messages_of(inbox)}
+        for source in self._sources[remnants.lives.get(name, NO_LIFE).kind]:
+            if salvaged and not has_taken_later:
+                source.take_back(inbox, salvaged.before.document)
+            elif has_taken_later and not (lacks_unread or name in remnants.blocked):
+                source.withhold_from(inbox)
 
     def _events_of(self, number: int) -> Iterator[NotedEvent]:
         part, remnants = self._parts[number], self._remnants[number]
@@ -162,10 +197,5 @@ def _states_in(archive: Archive, number: int, names: set[str]) -> Mapping[str, D
     )
 
 
-def _from_the_start(document: Document) -> Document | None:
-    if (progress := SourceProgress.of(document)) is None:
-        return None
-    for first in progress.marks[:1]:
-        start = min(first.offset + (first.earliest_ms is None), progress.next_offset)
-        document["metadata"]["waiting"] = [[start, progress.position]] * (start < progress.position)
-    return document
+def _progress_in(document: Document | None) -> SourceProgress | None:
+    return None if document is None else SourceProgress.of(document)

@@ -11,8 +11,8 @@ from contextlib import suppress
 
 from headwater.errors import Unprovable
 from headwater.kafka.offsets import offset_of
-from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance
-from headwater.log.inboxes import is_inbox
+from headwater.log.fold import OUTSIDE, Admission, Agent, Head, admit, advance
+from headwater.log.inboxes import inherit_offsets, is_inbox
 from headwater.log.large import ReadEvents, joined
 from headwater.log.limits import LIMIT_PREFIX
 from headwater.log.lives import ops_in
@@ -24,6 +24,7 @@ from headwater.state.model import Document, new_document
 from headwater.state.patch import SPLICE, Op, PatchError, apply_patch
 from headwater.state.reports import AWAITED
 from headwater.state.runtime import RUNTIME, replay_runtime, runtime_of
+from headwater.state.values import copy_value
 
 from .scratch import ScratchStore
 
@@ -32,15 +33,23 @@ _ENTRY_DEPTH = 3
 
 
 class SalvagedState:
-    """Begins with a replayed state. ``deletion`` is the DELETE that ends its events, if any."""
+    """Begins with a replayed state, which is ``before`` the loss. ``deletion`` is the DELETE that
+    ends its events, if any.
+    """
 
-    def __init__(self, head: Head, document: Document) -> None:
+    def __init__(self, head: Head, document: Document | None) -> None:
         self.deletion: StateChange | None = None
+        is_empty = document is not None and not document["session_id"]
+        self.lacks_beginning = is_empty or not head.exists
+        document = document or new_document()
         runtime = runtime_of(document)
         self._taken = runtime.get(CHILDREN, {}).keys() - runtime.get(AWAITED, ())
         if not is_inbox(head.agent_id):
             document = new_document() | {"tool_contexts": {RUNTIME: runtime}}
-        self.document, self._head = document, head
+        else:
+            inherit_offsets(Agent(head, document))
+        self.before, self._head = Agent(head, document), head
+        self.document: Document = copy_value(document)
         self._last: StateChange | None = None
         """Not applied yet: the next record may show that it lost against a missing one."""
 

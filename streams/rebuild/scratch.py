@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import chain
 
 from confluent_kafka import Message
 
@@ -13,13 +12,13 @@ from headwater.backup.newest import NewestRecords, newest_records
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.encryption.local import temporary_cipher
-from headwater.errors import UndecodableRecord, UnsupportedFormat
+from headwater.errors import UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, decode_checkpoint
 from headwater.log.deadletters import decode_letter
 from headwater.log.deletions import ERASED, decode_deletion, is_deletion_key
 from headwater.log.fold import Head, genesis
 from headwater.log.lists import Rows
-from headwater.log.records import StateChange, parse
+from headwater.log.records import StateChange
 from headwater.log.skips import Skip
 from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
 
@@ -93,16 +92,9 @@ class ScratchStore:
     def changes(
         self, start: int, until: int, keys: Container[bytes | None] | None = None
     ) -> Iterator[tuple[Message, StateChange]]:
-        """The readable events of a range, up to one that would park the replay."""
+        """`PartitionEvents.changes`, with the skips that were decided."""
         skipped = frozenset(skip.digest for skip in self.skips.values())
-        for event in chain.from_iterable(self.events.batches(start, until)):
-            try:
-                if keys is None or event.key() in keys:
-                    yield event, parse(event.key(), event.value(), skipped)
-            except UndecodableRecord:
-                continue
-            except UnsupportedFormat:
-                return
+        return self.events.changes(start, until, keys, skipped)
 
     def erased_below(self, key: bytes) -> int:
         """The first version that is not erased, of the agent with whose id a key begins."""

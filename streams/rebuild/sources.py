@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Container, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 
 from confluent_kafka import Message
 
@@ -12,9 +13,18 @@ from headwater.backup.moment import EventTail, PartitionCut, gaps, load_tail, ta
 from headwater.backup.names import START, Manifest
 from headwater.backup.pin import BackupPin
 from headwater.config import Config
-from headwater.errors import ConfigError, CorruptData, HeadwaterError, PointNotFound, Unavailable
+from headwater.errors import (
+    ConfigError,
+    CorruptData,
+    HeadwaterError,
+    PointNotFound,
+    Unavailable,
+    UndecodableRecord,
+    UnsupportedFormat,
+)
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import Topic
+from headwater.log.records import StateChange, parse
 from headwater.text import without_password
 from headwater.tiers import open_tier
 
@@ -48,6 +58,23 @@ class PartitionEvents:
         for batch in self._older.batches() if self._older and start < self.first else ():
             yield [each for each in batch if start <= offset_of(each) < until]
         yield from self.topic.batches(self.partition, max(start, self.first), until)
+
+    def changes(
+        self,
+        start: int,
+        until: int,
+        keys: Container[bytes | None] | None = None,
+        skipped: frozenset[bytes] = frozenset(),
+    ) -> Iterator[tuple[Message, StateChange]]:
+        """The readable events of a range, up to one that would park the replay."""
+        for event in chain.from_iterable(self.batches(start, until)):
+            try:
+                if keys is None or event.key() in keys:
+                    yield event, parse(event.key(), event.value(), skipped)
+            except UndecodableRecord:
+                continue
+            except UnsupportedFormat:
+                return
 
     def fetch(self, offsets: Sequence[int]) -> dict[int, bytes]:
         """The values of the events that exist, by offset."""

@@ -5,17 +5,12 @@ import random
 from contextlib import contextmanager, suppress
 
 import pytest
-from confluent_kafka.admin import NewTopic
 
 import headwater
-from headwater import AgentNotFound, HostedAgent, Limit, ResultTimeout, Source, Unprovable, Wait
+from headwater import Limit, ResultTimeout, Unprovable
 from headwater.backup.losses import LOST_ERROR, Losses
-from headwater.kafka import clients
 from headwater.log.chain import partition_of
 from headwater.log.inboxes import inbox_id
-from headwater.log.progress import progress_id
-from headwater.node.hosted import kind_of
-from headwater.node.node import Node, NodeSettings
 from headwater.recovery.verify import verify
 from headwater.upgrade.topic_set import TopicSet
 from headwater.wire import MARKER
@@ -78,6 +73,16 @@ def assert_repeatable(config):
     assert (records(config, "events"), states(config)) == (events, before)
 
 
+def ids_in(partition):
+    names = (f"agent-{number}" for number in range(20))
+    return [each for each in names if partition_of(each.encode(), 2) == partition]
+
+
+def lose_events(config, partition):
+    compact(config)
+    delete_events(config, partition, TopicSet(config).ranges("events", 2)[partition][1])
+
+
 def take(hw, name, *topics):
     with hw.agent(name) as agent, agent.change() as state:
         return [each.payload for each in state.inbox.take(*topics)]
@@ -114,7 +119,7 @@ def test_an_inbox_keeps_the_messages_after_the_gap_and_continues_above_all_ids(c
 
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["noted", "deleted", "index_written"])
-def test_the_run_after_a_killed_one_names_the_same_losses(config, gap, place):
+def test_the_run_after_a_killed_one_names_the_same_losses(config, gap, place, tmp_path):
     with headwater.connect(config) as hw:
         say(hw, "account", "opened")
         say(hw, "blocked", "one")
@@ -131,6 +136,9 @@ def test_the_run_after_a_killed_one_names_the_same_losses(config, gap, place):
     assert list(rebuilt(config).unprovable) == ["blocked"]
     with headwater.connect(config) as hw, pytest.raises(Unprovable):
         hw.get("blocked")
+    back_up(config, tmp_path / "new")
+    done = command(config, "backup", "verify", "--to", str(tmp_path / "new"))
+    assert "so it needs a repair" in done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(
@@ -196,10 +204,7 @@ def test_agents_and_inboxes_return_with_a_backup_that_turns_up(config, gap, tmp_
 @pytest.mark.long
 def test_a_parent_gets_the_reports_that_another_partition_has_lost(config, tmp_path):
     config = config.with_(partitions=2)
-    names = [f"agent-{number}" for number in range(20)]
-    (parent, lost, *_), (kept, other, *_) = (
-        [each for each in names if partition_of(each.encode(), 2) == number] for number in (0, 1)
-    )
+    (parent, lost, *_), (kept, other, *_) = ids_in(0), ids_in(1)
     with headwater.connect(config) as hw:
         with hw.agent(parent) as agent, agent.change() as state:
             state.spawn(kept, kind=Search, task="it")
@@ -208,8 +213,7 @@ def test_a_parent_gets_the_reports_that_another_partition_has_lost(config, tmp_p
             eventually(lambda: hw.inbox(parent), 60, "the report")
         with hw.agent(other) as agent, agent.change() as state:
             state.spawn(lost, kind=Search, task="it")
-        compact(config)
-    delete_events(config, 0, TopicSet(config).ranges("events", 2)[0][1])
+    lose_events(config, 0)
 
     losses = rebuilt(config).losses
 
@@ -259,46 +263,21 @@ def test_a_limit_grants_permits_again(config, gap):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("is_progress_lost", [True, False])
-def test_a_source_delivers_the_records_of_the_gap_again(config, tmp_path, is_progress_lost):
+def test_a_child_whose_start_is_lost_does_not_run_without_its_task(config, tmp_path):
     config = config.with_(partitions=2)
-    topic = config.topic("orders")
-
-    class Reader(HostedAgent):
-        sources = (Source(topic, decode=bytes.decode),)
-
-        def step(self, agent):
-            with agent.change() as state:
-                state.messages.extend(each.payload for each in state.inbox.take())
-            return Wait()
-
-    def read(*texts):
-        def has_all():
-            with suppress(AgentNotFound):
-                return hw.get(name).state.messages == list(texts)
-
-        produce(config, "orders", name.encode(), texts[-1].encode())
-        node = Node(
-            config.with_(node_id="n"), {"Reader": kind_of(Reader)}, NodeSettings(replicas=0)
-        )
-        node.start()
-        try:
-            with headwater.connect(config) as hw:
-                eventually(has_all, 60, str(texts))
-        finally:
-            node.drain("the test has read them")
-
-    progress, admin = progress_id("Reader", topic, 0), clients.admin(config)
-    damaged = partition_of(progress.encode(), 2) ^ (not is_progress_lost)
-    name = next(each for each in "abcdefgh" if partition_of(each.encode(), 2) == damaged)
-    admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(60)
-    read("kept")
-    back_up(config, tmp_path)
-    read("kept", "lost")
-    compact(config)
-    delete_events(config, damaged, TopicSet(config).ranges("events", 2)[damaged][1])
-    assert rebuilt(config).losses.lost_progress == {progress: 1}
-    read("kept", "lost", "new")
+    parent, child = ids_in(1)[0], ids_in(0)[0]
+    with headwater.connect(config) as hw:
+        back_up(config, tmp_path)
+        with hw.agent(parent) as agent, agent.change() as state:
+            state.spawn(child, kind=Search, task="it")
+        lose_events(config, 0)
+        say(hw, child, "after the gap")
+    planned, done = rebuild(config, dry_run=True), rebuilt(config)
+    assert planned.losses.lost_children == done.losses.lost_children == {parent: (child,)}
+    assert planned.unprovable == done.unprovable == {}
+    with headwater.connect(config) as hw:
+        assert take(hw, parent) == [{"agent_id": child, "value": None, "error": LOST_ERROR}]
+        assert list(hw.agents()) == [parent]
     assert_repeatable(config)
 
 

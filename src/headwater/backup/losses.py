@@ -124,14 +124,21 @@ class _Survivor(NamedTuple):
 class LossSurvey:
     """Reads all states of the partitions ``parts``. ``routed`` has the agents with a route, each
     with its epoch. If the cluster ``keeps_routes``, outdated agents continue above those epochs.
+    ``adjust_inbox`` may change the inbox of an agent that has lost messages.
 
     ``mends`` lets the surviving agents continue, by partition. ``owners`` has the agent of each
     inbox.
     """
 
     def __init__(
-        self, parts: Sequence[Remnants], routed: Mapping[str, int], *, keeps_routes: bool = False
+        self,
+        parts: Sequence[Remnants],
+        routed: Mapping[str, int],
+        *,
+        keeps_routes: bool = False,
+        adjust_inbox: Callable[[str, InboxCursor, Document], None] = lambda *_: None,
     ) -> None:
+        self._adjust_inbox = adjust_inbox
         self.owners: dict[str, str] = {}
         self._parts, self._routed, self._keeps_routes = parts, routed, keeps_routes
         self._survivors: dict[str, _Survivor] = {}
@@ -276,9 +283,10 @@ class LossSurvey:
                 document["metadata"]["events_id"] = ""  # so its group's later offset is void
                 self._offsets[name] = max(0, progress.next_offset)
             return Mend.restoring(head, document)
-        if document and is_inbox(name) and self._head(owner := self.owners.get(name, name)).deleted:
-            kept = None if owner in self._gone else kept_by_deletion(Agent(head, document))
-            return Mend(head, "DELETE", KEEPS, kept)
+        if document and is_inbox(name):
+            owner, inbox = self.owners.get(name, name), Agent(self._head(name), document)
+            is_lost = owner in self._gone or not self._head(owner).deleted
+            return Mend(head, "DELETE", KEEPS, kept_by_deletion(inbox, is_lost=is_lost))
         return Mend(head, "DELETE", KEEPS)
 
     def _is_affected(self, name: str) -> bool:
@@ -317,6 +325,7 @@ class LossSurvey:
             keys = key_entries(self._repeated_reports(name), cursor.last, wall_ms())
             messages += InboxRequest.to_wake(version), InboxRequest.to_continue(cursor.shift, keys)
             self._note_lost_calls(name, runtime, found)
+            self._adjust_inbox(name, cursor, found)
         head, held = self.newest_head(self._inbox(name)), HeldKeys.of(runtime, wall_ms())
         is_reused = head.deleted or self._life(name).born_version > 0
         inbox = Agent(replace(head, deleted=is_reused), found)

@@ -19,7 +19,7 @@ _OF_AGENTS = {
 
 def print_losses(found: Losses, *, lost: str) -> None:
     """One line for each. ``lost`` is the text for an agent that is gone."""
-    from headwater.log.progress import PROGRESS_PREFIX, describe_source
+    from headwater.log.progress import PROGRESS_PREFIX, source_of
 
     for field, text in {"lost": lost, **_OF_AGENTS}.items():
         for name in getattr(found, field):
@@ -35,4 +35,5 @@ def print_losses(found: Losses, *, lost: str) -> None:
     for name, offset in found.lost_progress.items():
         remedy = "to read lost records again, reset its consumer group"
         remedy = remedy if offset is None else f"it is read again from offset {offset}"
-        say(f"lost: source {describe_source(name)}: its progress; {remedy}")
+        kind, partition = source_of(name)
+        say(f"lost: source {partition} for {kind}: its progress; {remedy}")

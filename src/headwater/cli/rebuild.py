@@ -65,8 +65,10 @@ def rebuild(
         say(f"{tables} are rebuilt")
         if done.unprovable:
             say("first, for each unprovable agent: `headwater repair AGENT --dry-run`")
+            say("the messages that it has taken stay taken: to repeat one, send it with a new key")
         say("next: start the services and nodes. If you have set a backup location, set a new one")
-        say("keep the former backup until `headwater backup verify --compare` passes the new one")
+        if not no_backup:
+            say("keep the old backup until `headwater backup verify --compare` passes the new one")
     else:
         say(f"nothing was changed: {done.refused or 'this was a dry run'}")
     if as_json:

@@ -144,8 +144,7 @@ class SourcePartition:
 
     def position_of(self, offset: int) -> SourcePosition:
         """By which an inbox knows a record, and takes no other one for it."""
-        stream = f"{self.topic}[{self.number}]:{self.progress.history_at(offset)}"
-        return SourcePosition(stream, offset, self.progress.reading)
+        return self.progress.position_of(f"{self.topic}[{self.number}]", offset)
 
     def advance(self) -> SourceProgress:
         """Bring ``progress`` up to date."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, KafkaException
@@ -22,6 +23,8 @@ class SourceLags(NamedTuple):
 
     lags: GroupLags
     is_complete: bool
+    committed: GroupLags
+    """The offsets that nodes have committed, without the ones that a person has set since."""
 
 
 def source_lags(
@@ -41,12 +44,14 @@ def source_lags(
         )[name]
         for name in names
     }
-    found, is_complete = GroupLags(), not listed.errors
+    found, committed, is_complete = GroupLags(), GroupLags(), not listed.errors
     for name, answer in answers.items():
         try:
             places = [each for each in answer.result().topic_partitions if each.offset >= 0]
             if places and name.endswith(f".{(topic := places[0].topic)}"):
-                lags = found[name[len(prefix) : -len(topic) - 1], topic] = {}
+                source = name[len(prefix) : -len(topic) - 1], topic
+                lags = found[source] = {}
+                committed[source] = {p.partition: p.offset for p in places if p.metadata}
                 offsets = {each.partition: each.offset for each in places}
                 numbers = admin.list_topics(topic, timeout_s).topics[topic].partitions.keys()
                 if unread := numbers - offsets.keys():  # an empty partition has no commit
@@ -56,4 +61,23 @@ def source_lags(
                 is_complete &= ends.keys() >= numbers
         except (KafkaException, HeadwaterError):
             is_complete = False
-    return SourceLags(found, is_complete)
+    return SourceLags(found, is_complete, committed)
+
+
+class GroupOffsets(NamedTuple):
+    """The offset that a node has ``committed``, and the partition's ``oldest``; -1 if unknown."""
+
+    committed: int = -1
+    oldest: int = -1
+
+
+def group_offsets(
+    admin: AdminClient, config: Config, timeout_s: float
+) -> Iterator[tuple[tuple[str, str, int], GroupOffsets]]:
+    """For each kind, topic and partition of :func:`source_lags`."""
+    groups = source_lags(admin, config, timeout_s)
+    for (kind, topic), lags in groups.lags.items():
+        committed = groups.committed[kind, topic]
+        oldest = told_offsets(admin, topic, committed.keys() & lags, EARLIEST, timeout_s)
+        for n in lags:
+            yield (kind, topic, n), GroupOffsets(committed.get(n, -1), oldest.get(n, -1))

@@ -45,6 +45,8 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     sequence: int
     hash: bytes
     at: int
+    request_id: str | None = None
+    """An inbox keeps the offsets of its sources there."""
 
     @classmethod
     def of(cls, marked: Checkpoint) -> Deletion:
@@ -57,12 +59,14 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             sequence=marked.sequence,
             hash=marked.hash,
             at=marked.created_at,
+            request_id=marked.request_id,
         )
 
     @property
     def head(self) -> Head:
         """The head that a successor's first record extends."""
-        place = {name: getattr(self, name) for name in ("version", "epoch", "sequence", "hash")}
+        names = "version", "epoch", "sequence", "hash", "request_id"
+        place = {name: getattr(self, name) for name in names}
         return msgspec.structs.replace(genesis(self.agent_id), deleted=True, **place)
 
     def covers(self, change: StateChange) -> bool:

@@ -221,9 +221,36 @@ def former_offsets(inbox: Agent) -> dict[str, list[int]]:
     return dict(inbox.document["metadata"].get(_FORMER, ()))
 
 
-def kept_by_deletion(inbox: Agent) -> str | None:
-    """The request id for the inbox's DELETE."""
-    return msgspec.json.encode(offsets).decode() if (offsets := offsets_of(inbox)) else None
+def kept_by_deletion(inbox: Agent, *, is_lost: bool = False) -> str | None:
+    """The request id for the inbox's DELETE. If its agent ``is_lost``, its records may return."""
+    offsets = former_offsets(inbox) if is_lost else offsets_of(inbox)
+    return msgspec.json.encode(offsets).decode() if offsets else None
+
+
+def raise_position(inbox: Document, position: SourcePosition) -> None:
+    """Change an inbox as if it had had all records up to this one."""
+    metadata = inbox["metadata"]
+    if position.offset > metadata.get(_SOURCES, {}).get(position.stream, -1):
+        metadata.setdefault(_SOURCES, {})[position.stream] = position.offset
+        metadata[_READING] = max(position.reading, metadata.get(_READING, 0))
+
+
+def withdraw_messages(
+    inbox: Document, ids: Collection[int], streams: Iterable[str], before: Document
+) -> None:
+    """Remove messages and their keys, and return their streams to the offsets in ``before``."""
+    inbox["messages"] = [each for each in inbox["messages"] if each[0] not in ids]
+    inbox["data"] = {digest: each for digest, each in inbox["data"].items() if each[0] not in ids}
+    offsets, earlier = (each["metadata"].get(_SOURCES, {}) for each in (inbox, before))
+    for stream in streams:
+        offsets.pop(stream, None)
+        offsets |= {stream: earlier[stream]} if stream in earlier else {}
+
+
+def inherit_offsets(inbox: Agent) -> None:
+    """Give the state of a deleted inbox the offsets that its successor's first patch would set."""
+    if offsets := former_offsets(inbox):
+        inbox.document["metadata"][_FORMER] = offsets
 
 
 def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:

@@ -15,7 +15,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import asdict, replace
 
-from headwater.log.inboxes import INBOX_PREFIX
+from headwater.log.inboxes import INBOX_PREFIX, SourcePosition
 from headwater.state.ids import prefixed_id
 from headwater.state.model import Document
 from headwater.state.patch import REMOVE, SET, Op
@@ -35,11 +35,11 @@ def progress_id(kind: str, topic: str, partition: int) -> str:
     return prefixed_id(f"{PROGRESS_PREFIX}{partition}:", f"{topic}:{kind}")
 
 
-def describe_source(state_id: str) -> str:
-    """The topic, partition and kind in a :func:`progress_id`."""
+def source_of(state_id: str) -> tuple[str, str]:
+    """The kind in a :func:`progress_id`, and the partition, as in ``tickets[3]``."""
     partition, _, rest = state_id.removeprefix(PROGRESS_PREFIX).partition(":")
     topic, _, kind = rest.partition(":")
-    return f"{topic}[{partition}] for {kind}"
+    return kind, f"{topic}[{partition}]"
 
 
 class RecordMark(NamedTuple):
@@ -164,6 +164,10 @@ class SourceProgress(msgspec.Struct, frozen=True, kw_only=True):
         """A name that no other record with this offset in this partition has had."""
         seen = next((f":{at}" for first, at in reversed(self.reuses) if first <= offset), "")
         return self.topic_id + seen
+
+    def position_of(self, partition: str, offset: int) -> SourcePosition:
+        """By which an inbox knows a record of a partition such as ``tickets[3]``."""
+        return SourcePosition(f"{partition}:{self.history_at(offset)}", offset, self.reading)
 
 
 def _offset(mark: RecordMark) -> int:

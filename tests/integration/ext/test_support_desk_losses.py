@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.long]
 
 
 @pytest.mark.timeout(3 * PATIENCE_S)
-def test_the_accounts_are_exact_apart_from_the_named_losses(tmp_path, monkeypatch):
+def test_the_accounts_are_exact_after_a_partial_rebuild(tmp_path, monkeypatch):
     def start(name):
         words = ["services", "compactor", "detector", "strategies"]
         return (
@@ -83,7 +83,7 @@ def test_the_accounts_are_exact_apart_from_the_named_losses(tmp_path, monkeypatc
         assert (done["replaced"], len(done["gaps"]), done["unprovable"]) == (True, 2, {})
         named = {*done["losses"]["lost"], *done["losses"]["lost_inboxes"]}
         named = {number for number in NUMBERS if f"ticket-{number}" in named}
-        assert named <= set(QUARTERS[1])
+        assert named <= {*QUARTERS[1]} & {*REFUNDS}  # the others have expired
         start("b")
         answer(QUARTERS[3])
         hw = stack.enter_context(headwater.connect(config))
@@ -93,5 +93,4 @@ def test_the_accounts_are_exact_apart_from_the_named_losses(tmp_path, monkeypatc
         eventually(lambda: has_results(NUMBERS), PATIENCE_S, "all results")
         eventually(lambda: not list(hw.agents()), PATIENCE_S, "all agents have expired", 1)
         assert has_results(NUMBERS)
-        assert {number for number in NUMBERS if results[number] != 1} <= named
-        assert max(results.values()) <= 2
+        assert results == Counter(NUMBERS)
