@@ -451,9 +451,19 @@ class EffectBlock:
     def _end_call(self, result: Any) -> None:
         """Note that the call was made, with its result if that can be stored."""
         crash_point("effect.called")
-        made, size_bytes = self._with_result(
-            replace(self._begun, ended_at=self._writer.local.now_ms()), result
-        )
+        try:
+            made = self._keep_outcome(result)
+        except Exception:  # from a signal, which must not leave a known outcome unknown
+            self._keep_outcome(result)
+            raise
+        self._failures.call_returned(self._key, self._failures_before, has_key=self._explicit)
+        self._attempt.use(self._key)
+        self._mine.unsent.add(self._id)
+        self._recorded = made
+
+    def _keep_outcome(self, result: Any) -> RecordedEffect:
+        ended = replace(self._begun, ended_at=self._writer.local.now_ms())
+        made, size_bytes = self._with_result(ended, result)
         if self._note is not None:
             inputs, outputs = self._digest()
             self._note = self._note._replace(inputs=inputs, outputs=outputs)
@@ -465,10 +475,7 @@ class EffectBlock:
             replaces=self._replaces,
         )
         self._writer.local.put(self._id, outcome)
-        self._failures.call_returned(self._key, self._failures_before, has_key=self._explicit)
-        self._attempt.use(self._key)
-        self._mine.unsent.add(self._id)
-        self._recorded = made
+        return made
 
     def _with_result(self, made: RecordedEffect, result: Any) -> tuple[RecordedEffect, int]:
         """The second attempt saves a result whose class was not named, for when it is, and one that
