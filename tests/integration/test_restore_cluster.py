@@ -206,8 +206,10 @@ def test_a_restore_excludes_services(config, hw, grown, headwater_kafka, tmp_pat
     url = str(tmp_path / "b")
     once(config, url)
     new = fresh_config(headwater_kafka, partitions=hw.partitions, profile="default", backup=url)
-    with heartbeats_of(new, ProcessRole.COMPACTOR), pytest.raises(Conflict, match="compactor"):
-        restored(new, url)
+    with heartbeats_of(new, ProcessRole.COMPACTOR) as compactor:
+        compactor.announce(wait=True)  # or only the check after the restore's writes sees it
+        with pytest.raises(Conflict, match="compactor"):
+            restored(new, url)
     assert f"restore-cluster --from {url}" in restore_advice(new, hw.partitions)
     with closing(Readers(new, 2)) as readers, closing(KafkaStore(new, 0, readers)) as suspended:
         assert not suspended.take_over().records
@@ -230,7 +232,8 @@ def test_a_dry_run_is_refused_like_the_restore(config, hw, grown, headwater_kafk
     dry_run = ("restore-cluster", "--from", str(tmp_path), "--dry-run")
     assert _invoke(new, *dry_run).exit_code == 0
     assert new.topic("events") not in clients.metadata(clients.admin(new), new).topics
-    with heartbeats_of(new, ProcessRole.COMPACTOR):
+    with heartbeats_of(new, ProcessRole.COMPACTOR) as compactor:
+        compactor.announce(wait=True)
         beside = _invoke(new, *dry_run)
     assert beside.exit_code and "stop `headwater up`" in beside.output
     assert "holds events" in _invoke(config, *dry_run).output
