@@ -2,7 +2,7 @@
 
 import gc
 import sys
-from concurrent.futures import wait
+from concurrent.futures import Future, wait
 from types import SimpleNamespace
 
 from confluent_kafka import Uuid
@@ -25,9 +25,24 @@ def test_no_id_is_kept_even_if_its_answer_is_never_read(hw):
 
 
 def test_the_ids_of_a_mended_client_are_left_alone():
-    leak, held = identity._IdLeak(), Uuid(3, 4)
+    leak, held = identity._IdLeak("2.16.2"), Uuid(3, 4)
     found = leak.take_id(SimpleNamespace(topic_id=Uuid(1, 2)))
     references = sys.getrefcount(held)
     leak.take_id(SimpleNamespace(topic_id=held))
     after = sys.getrefcount(held)
     assert (found, after) == (str(Uuid(1, 2)), references)
+
+
+def test_an_id_that_an_unknown_release_still_uses_is_not_freed():
+    held = Uuid(3, 4)
+    references = sys.getrefcount(held)
+    identity._IdLeak("99.0.0").take_id(SimpleNamespace(topic_id=held))
+    after = sys.getrefcount(held)
+    assert after == references
+
+
+def test_an_unreadable_answer_does_not_leave_its_caller_waiting():
+    asked, answer = Future(), Future()
+    answer.set_result(object())
+    identity._pass_id(asked, answer)
+    assert isinstance(asked.exception(0), AttributeError)

@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
+import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException, TopicCollection, Uuid
 from confluent_kafka.admin import AdminClient
 
@@ -25,6 +26,7 @@ _WATCH_S = 2.0
 _ASK_S = 3.0
 _NO_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """What the client reports for brokers without topic ids, such as Kafka before 2.8."""
+_LEAKING_RELEASES = ("2.14.2", "2.15.0", "2.15.1", "2.16.0", "2.16.1", "2.16.2")
 
 AskedIds = dict[str, Future[str]]
 
@@ -78,34 +80,39 @@ def _describe(admin: AdminClient, topics: list[str], timeout_s: float) -> AskedI
 
 
 def _pass_id(asked: Future[str], answer: Future[Any]) -> None:
-    if (error := answer.exception()) is not None:
-        asked.set_exception(error)
-    else:
-        asked.set_result(_leak.take_id(answer.result()))
+    try:
+        if (error := answer.exception()) is None:
+            asked.set_result(_leak.take_id(answer.result()))
+        else:
+            asked.set_exception(error)
+    except Exception as failure:  # noqa: BLE001 - the caller waits without a timeout
+        asked.set_exception(failure)
 
 
 class _IdLeak:
-    """confluent-kafka 2.16 keeps a reference to each id that it returns (in
+    """confluent-kafka keeps a reference to each id that it returns (in
     ``Admin_c_TopicDescription_to_py``), and has no other request for ids. This drops that
-    reference. One answer without it shows a mended release, whose ids are left alone from then on.
+    reference, but only in releases known to leak it: a count cannot tell a leaked reference from
+    one in use. One answer without it shows a patched build, whose ids are left alone from then on.
     """
 
-    is_present = True
+    def __init__(self, release: str) -> None:
+        self.is_present = release in _LEAKING_RELEASES and sys.implementation.name == "cpython"
 
     def take_id(self, description: Any) -> str:
         """Remove the id from a description that no other code uses."""
         found, control = description.topic_id, Uuid(0, 0)
-        if type(found) is Uuid:
+        if self.is_present and type(found) is Uuid:
             description.topic_id = None
             surplus = sys.getrefcount(found) - sys.getrefcount(control)
             if surplus <= 0:
                 self.is_present = False
-            elif surplus == 1 and self.is_present:
+            elif surplus == 1:
                 ctypes.pythonapi.Py_DecRef(ctypes.py_object(found))
         return str(found)
 
 
-_leak = _IdLeak()
+_leak = _IdLeak(str(confluent_kafka.__version__))
 
 
 def told_id(asked: Future[str], topic: str) -> str | None:
