@@ -357,7 +357,10 @@ class SharedLog(GroupCommit[_Apply]):
             self._acknowledge()
 
     def _send(self, batch: Sequence[_Write]) -> None:
-        session = self._session = self._session or self._open()
+        if (session := self._session) is None:
+            session = self._session = self._open()
+            if session._contest().rivals.wait_s():
+                raise Unavailable("other processes wait to write this shared state; try again")
         session._shows_newer, self._sent = False, {}
         session._catch_up()
         with session.change(level=EVENTUAL) as state:

@@ -21,13 +21,11 @@ from headwater.kafka.errors import NO_OFFSET, to_headwater
 from headwater.kafka.follower import Notify
 from headwater.log.chain import record_digest
 from headwater.log.fold import PATCHING, Admission, Head, advance
+from headwater.log.races import CONNECTION_BYTES, NO_OPS, racer_of, still_waiting
 from headwater.log.records import Encoder, StateChange, parse
+from headwater.recovery import Recovered
 from headwater.recovery.followed import FollowedAgent
 from headwater.threads import current_caller
-
-_NO_OPS = b"\x90"
-_CONNECTION_BYTES = 8
-"""How much of the incarnation in such a record is its connection's; the rest is random."""
 
 
 class AttemptEncoder:
@@ -53,7 +51,7 @@ class AttemptEncoder:
         return Flight(self._lease, -1).add(digest, head.version + 1), value
 
     def _new_encoder(self, epoch: int) -> Encoder:
-        unique = secrets.token_bytes(INCARNATION_BYTES - _CONNECTION_BYTES)
+        unique = secrets.token_bytes(INCARNATION_BYTES - CONNECTION_BYTES)
         return Encoder(
             agent_id=self._who.agent_id,
             epoch=epoch,
@@ -61,7 +59,7 @@ class AttemptEncoder:
             session_id=self._who.session_id,
             request_id=self._who.request_id,
             node_id=self._lease.node_id,
-            incarnation=self._lease.incarnation[:_CONNECTION_BYTES] + unique,
+            incarnation=self._lease.incarnation[:CONNECTION_BYTES] + unique,
             lease_ms=0,
         )
 
@@ -89,7 +87,7 @@ class Appender(FollowedAgent):
         """The head that it extends, and where the records after that begin."""
         self._has_gap = False
         """Whether a recovery has taken the place of some of these records."""
-        self.rivals = RivalQueue(context.lease.incarnation[:_CONNECTION_BYTES], context.config)
+        self.rivals = RivalQueue(context.lease.incarnation[:CONNECTION_BYTES], context.config)
         self._sent_s = 0.0
 
     def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> Pending:
@@ -115,7 +113,7 @@ class Appender(FollowedAgent):
         They are not noted in ``sent``: only a later read shows how many were admitted.
         """
         head, key = self.head, self._agent_id.encode()
-        for each in (patch, *[_NO_OPS] * (count - 1)):
+        for each in (patch, *[NO_OPS] * (count - 1)):
             pending, value = self._encoder.extend(head, "CHANGE", each, wall_ms())
             self._context.publisher.send(self.partition, key, value, pending)
             head = advance(head, parse(key, value))
@@ -187,14 +185,17 @@ class Appender(FollowedAgent):
             sent.settled, sent.dropped = passes is True, passes is False
         super().recover(until)
 
+    def load(self, found: Recovered) -> None:
+        """Continue from a recovery, and queue behind the losers that it has read."""
+        self.rivals.load(still_waiting(found._losers, found.head))
+        super().load(found)
+
     def _note(self, change: StateChange, admission: Admission) -> None:
         is_admitted = admission is Admission.ADMITTED
         if is_admitted and self.sent is not None and change.digest == self.sent.hash:
             self.sent.settled = True
-        is_refused = admission in (Admission.CONFLICT, Admission.STALE)
-        has_lost = is_refused and change.kind == "CHANGE" and change.patch != _NO_OPS
-        if change.nonce is None and (is_admitted or has_lost):
-            self.rivals.note(change.incarnation[:_CONNECTION_BYTES], is_admitted=is_admitted)
+        if (who := racer_of(change, admission)) is not None:
+            self.rivals.note(who, is_admitted=is_admitted)
 
     def _check_open(self) -> None:
         """Raise if nothing may be sent any more: writing parts can take long."""

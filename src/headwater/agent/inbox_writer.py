@@ -231,6 +231,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             inbox.adopt(found)
         if (
             not inbox.read_arrived()
+            or inbox.rivals.is_contended
             or self._needs_agent
             or inbox.head.version < self._least_version
             or seal_of(inbox.agent.document)
@@ -289,6 +290,8 @@ class InboxWriter(GroupCommit[_Parcel]):
                 self._read_agent()
         self._inbox.glance()
         self._inbox.read_arrived(block=True)
+        if self._inbox.rivals.wait_s():  # loading the inbox has revealed a queue
+            return {}
         head, agent_version = self._inbox.head, 0
         if not head.exists:
             agent_version = self._agent_version()

@@ -49,6 +49,12 @@ class RivalQueue:
         self.progress_s = -math.inf
         """When this writer last lost a race, or waited for its turn. Timeouts count from then."""
 
+    def load(self, losers: dict[bytes, int]) -> None:
+        """Add the losers that a recovery has found, each with its losses."""
+        for who, losses in losers.items():
+            if losses <= _MOST_LOSSES:
+                self._queue.setdefault(who, _Rival(losses, time.monotonic()))
+
     def note(self, who: bytes, *, is_admitted: bool) -> None:
         """Take in the next record of the log."""
         now_s, queue = time.monotonic(), self._queue

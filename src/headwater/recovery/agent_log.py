@@ -65,16 +65,11 @@ class AgentLog:
         """Whether the next record is one that the follower may not have seen."""
         return bool(self._ahead)
 
-    def read(self, agent: Agent | None = None, *, block: bool = True) -> Records:
-        """The records that have arrived, whether admitted or not. Those that extend ``agent`` have
-        their whole patches; the caller folds each before it asks for the next.
+    def read(self, agent: Agent | None = None, until: int = 0, *, block: bool = True) -> Records:
+        """The records that have arrived or are below ``until``, whether admitted or not. Those that
+        extend ``agent`` have their whole patches; the caller folds each before it reads the next.
         """
-        return self._records(self._arrived(), block, agent)
-
-    def admitted(self, agent: Agent, until: int = 0, *, block: bool = True) -> Records:
-        """As :meth:`read`, with the records below ``until``, but only those that extend it."""
-        records = self._records(max(until, self._arrived()), block, agent)
-        return (each for each in records if admit(agent.head, each[1]) is Admission.ADMITTED)
+        return self._records(max(until, self._arrived()), block, agent)
 
     def read_through(self, offset: int, own: Message | None = None) -> Records:
         """The records up to ``offset``, whether admitted or not; waits for them.

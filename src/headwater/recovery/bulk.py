@@ -39,6 +39,7 @@ from headwater.log.lives import (
     after_record,
     decode_life_note,
 )
+from headwater.log.races import Losers
 from headwater.log.records import parse
 from headwater.log.snapshots import (
     PROOF_ERRORS,
@@ -322,7 +323,7 @@ def _recover(
         try:
             with span("recovery", agent_id=agent_id, bulk=True):
                 agent, warning = _prove(recovery, portion.partition, found, agent_id)
-                recovery.fold_tail(agent, found.tail)
+                recovery.fold_tail(agent, found.tail, losers := Losers())
         except PROOF_ERRORS:
             # Alone it is recovered from a newer index entry, or from another layer.
             yield _recover_alone(recovery, agent_id)
@@ -346,6 +347,7 @@ def _recover(
             tail_records=len(tail),
             seconds=time.perf_counter() - started,
             warnings=(warning,) if warning else (),
+            _losers=losers,
         )
 
 

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 from headwater.clock import suspended_clock
 from headwater.errors import HeadwaterError, RetryableError, TooStale
-from headwater.log.fold import Agent, fold
+from headwater.log.fold import Admission, Agent, fold
 from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.past import CausalPast
+from headwater.log.races import note_race
 from headwater.loops import LoopThreads, Restart
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.agent_log import AgentLog
@@ -261,9 +262,12 @@ class Replica:
         found, shared, next_offset, *_ = held.state
         agent, records, added_bytes = held.agent, held.log, 0
         is_fetched = block or records.has_read_ahead
+        losers = found._losers.copy()
         try:
-            for offset, change in records.admitted(agent, until, block=block):
-                fold(agent, change)
+            for offset, change in records.read(agent, until, block=block):
+                note_race(losers, agent.head, change, admission := fold(agent, change))
+                if admission is not Admission.ADMITTED:
+                    continue
                 next_offset, added_bytes = offset + 1, added_bytes + len(change.patch)
                 if agent.head.deleted:
                     self._drop(held)
@@ -280,6 +284,8 @@ class Replica:
             if is_fetched:
                 records.subscription.add_past(_unknown_past(found.partition, next_offset))
             self._grow(held, added_bytes)
+        if losers != found._losers:
+            found = replace(found, _losers=losers)
         end, past = records.next_offset, records.subscription.past
         held.state = ReplicaState(found, shared, next_offset, end, past, held.size_bytes)
         held.is_torn = False

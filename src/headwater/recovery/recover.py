@@ -42,6 +42,7 @@ from headwater.log.fold import (
     new_agent,
 )
 from headwater.log.large import joined
+from headwater.log.races import Losers, note_race
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots import PROOF_ERRORS, IndexEntry, check_time, prove_chain
 from headwater.recovery.chains import SnapshotCache, SnapshotReader
@@ -102,6 +103,8 @@ class Recovered:
     types: Types = field(default=NO_TYPES, repr=False, compare=False)
     _state_bytes: int | None = field(default=None, repr=False, compare=False)
     """A bound of the state's packed size, if one is known."""
+    _losers: Losers = field(default_factory=dict, repr=False, compare=False)
+    """The writers without a claim whose last change in the tail was refused."""
 
     @property
     def head(self) -> Head:
@@ -159,6 +162,7 @@ class RecoveryReads:
     tail_records: int = 0
     warnings: list[str] = field(default_factory=list)
     tried: list[Attempt] = field(default_factory=list)
+    losers: Losers = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -452,8 +456,12 @@ class Recovery(LogReader):
         agent, partition = recovered.agent, recovered.partition
         return self._with_tail(RecoveryReads(), agent, partition, tail.messages, tail.end)
 
-    def fold_tail(self, agent: Agent, messages: Iterable[Message]) -> bool:
-        """Fold an agent's events. True if one replaced the state, whatever it was before."""
+    def fold_tail(
+        self, agent: Agent, messages: Iterable[Message], losers: Losers | None = None
+    ) -> bool:
+        """Fold an agent's events, and update ``losers``. True if one replaced the state, whatever
+        it was before.
+        """
         replaced = False
         moving = MovingHead(agent.head)
         for message in messages:
@@ -470,6 +478,8 @@ class Recovery(LogReader):
                 log.debug("ignored undecodable event at offset %s: %s", message.offset(), error)
                 continue
             moving.take(change, value)
+            if losers is not None:
+                note_race(losers, agent.head, change, admission)
             replaced |= admission is Admission.ADMITTED and change.kind in RESETTING
         return replaced
 
@@ -487,7 +497,7 @@ class Recovery(LogReader):
         end: int,
     ) -> Recovered:
         reads.tail_records += len(messages)
-        self.fold_tail(agent, messages)
+        self.fold_tail(agent, messages, reads.losers)
         return self._done(reads, agent, partition, end)
 
     def _done(self, reads: RecoveryReads, agent: Agent, partition: int, end: int) -> Recovered:
@@ -505,6 +515,7 @@ class Recovery(LogReader):
             seconds=time.perf_counter() - reads.started,
             warnings=tuple(reads.warnings),
             tried=tuple(reads.tried),
+            _losers=reads.losers,
         )
 
     def _tail(
