@@ -142,6 +142,19 @@ tests:
       - {alertname: HeadwaterExpiryOverdue, eval_time: 100m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="ExpiryOverdue"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterExpiryOverdue, eval_time: 9m}
+      - alertname: HeadwaterExpiryOverdue
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: high}
+            exp_annotations:
+              summary: Expiry is more than an hour behind, or has stopped.
+              runbook: docs/monitoring.md#expiryoverdue
+      - {alertname: HeadwaterExpiryOverdue, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="AuditOverdue"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterAuditOverdue, eval_time: 9m}

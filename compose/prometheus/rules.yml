@@ -61,6 +61,7 @@ groups:
         # Only retention knows the keep times, so its silence counts, too.
         expr: >-
           max(headwater_expiry_overdue_seconds) > 3600
+          or max(headwater_alerts{alert="ExpiryOverdue"}) > 0
           or (count(last_over_time(headwater_expiry_overdue_seconds[1d])) and absent_over_time(headwater_expiry_overdue_seconds[1h]))
         for: 1m
         labels: {severity: high}

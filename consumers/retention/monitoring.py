@@ -6,12 +6,11 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from headwater.backup.pin import BackupPin
+from headwater.fleet.alerts import EXPIRY_OVERDUE_S
 from headwater.fleet.conditions import Condition
 from headwater.process.endpoint import MetricFamily, counter, gauge
 
 from .sharing import ExpiryShare
-
-_OVERDUE_S = 3600
 
 
 class RetentionMetrics:
@@ -45,7 +44,7 @@ class RetentionMetrics:
     def conditions(self) -> list[Condition] | None:
         """A stale backup and overdue expiries; None while neither is known."""
         overdue_s = (self._share.overdue_s() if self._share else None) or 0
-        if overdue_s <= _OVERDUE_S:
+        if overdue_s <= EXPIRY_OVERDUE_S:
             return self._stale
         message = f"the oldest expiry is overdue by {overdue_s / 3600:.1f} hours"
         return [*(self._stale or ()), Condition("ExpiryOverdue", "fleet", message)]

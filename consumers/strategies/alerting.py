@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.alerts import (
+    EXPIRY_OVERDUE_S,
     condition_name,
     escalation_of,
     is_paused_by_node,
@@ -72,7 +73,7 @@ class AlertWatch:
         self._silent: list[NodeProcess] = []
         self._due_since_s: dict[tuple[str, EscalationStatus], float] = {}
         self._unwritten: deque[Escalation] = deque()
-        self._lag_due_s = math.inf
+        self._lag_due_s = self._no_retention_s = math.inf
         self._lag = 0
         self.overdue = OverdueWatch(config, fleet)
         self.sources = UnreadSources(config)
@@ -84,6 +85,7 @@ class AlertWatch:
         # Without even its own heartbeats, this instance knows nothing.
         if not (observes := bool(self._instances(ProcessRole.STRATEGIES))):
             self.overdue.forget()
+            self._no_retention_s = math.inf
         changes = self._changes(now_s) if observes else ()
         due = {(e.failure_id, e.status): e for e in changes if self._is_mine(e.component)}
         self._due_since_s = {key: self._due_since_s.get(key, now_s) for key in due}
@@ -113,6 +115,7 @@ class AlertWatch:
                 ),
                 *self._crash_loops(now_s),
                 *self._uncompacted(now_s),
+                *self._missing_retention(now_s),
                 *self.overdue.conditions(self._live, open_, now_s),
                 *self.sources.conditions(self._live, open_),
             )
@@ -203,6 +206,14 @@ class AlertWatch:
         if self._lag:
             message = f"no compactor runs, and {self._lag} or more events are not in snapshots"
             yield Condition("CompactorLag", "fleet", message)
+
+    def _missing_retention(self, now_s: float) -> Iterator[Condition]:
+        """Only retention knows the keep times, and erasures need it even without any."""
+        runs = self._instances(ProcessRole.RETENTION)
+        self._no_retention_s = math.inf if runs else min(self._no_retention_s, now_s)
+        if now_s - self._no_retention_s > EXPIRY_OVERDUE_S:
+            message = "retention has not run for an hour: no agent expires, and erased data stays"
+            yield Condition("ExpiryOverdue", "fleet", message)
 
 
 def _is_open(escalation: Escalation) -> bool:

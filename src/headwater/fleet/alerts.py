@@ -57,6 +57,7 @@ class AlertRule(NamedTuple):
     for_kind: str = "nodes --agents"
 
 
+EXPIRY_OVERDUE_S = 3600
 RULES = {
     "BrokersUnreachable": AlertRule(
         "No agent can change its state. Check the brokers, the network and the credentials.",
@@ -86,7 +87,7 @@ RULES = {
         "Start the backup, or release it if it will not run again.", "backup run"
     ),
     "ExpiryOverdue": AlertRule(
-        "Agents outlive their keep time. Read retention's log for errors, or add an instance.",
+        "Data outlives its keep time. Start retention, read its log for errors, or add an instance.",
         "doctor --role retention", FailureType.TIMEOUT,
     ),
     "AuditOverdue": AlertRule(

@@ -306,3 +306,14 @@ def test_the_alert_of_a_source_ends_when_the_nodes_deny_it(fleet, name):
     assert fleet.after(30) == []
     node.conditions = ()
     assert fleet.after(30) == [f"{name} RESOLVED"]
+
+
+def test_expiry_is_overdue_after_an_hour_without_retention(fleet):
+    fleet.start("COMPACTOR")
+    for _ in ("never started", "stopped in order"):
+        assert (fleet.after(3590), fleet.after(30)) == ([], ["ExpiryOverdue OPEN"])
+        fleet.fail_over()
+        assert fleet.after(30) == []
+        fleet.start("RETENTION").conditions = []
+        assert fleet.after(30) == ["ExpiryOverdue RESOLVED"]
+        fleet.live.pop()
