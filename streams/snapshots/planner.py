@@ -408,7 +408,7 @@ def payload_of(patches: Sequence[bytes]) -> bytes:
     """The payload of an increment with these patches.
 
     Bytes that are not exactly one MessagePack value would shift all later patches in the array.
-    They apply to no state, like those that are nested too deeply, and neither does nil, which
+    Such bytes and patches that are nested too deeply apply to no state. Neither does nil, which
     replaces both. Leaves out empty patches.
     """
     return pack_patches([patch if _is_sound(patch) else _NIL for patch in patches if patch])

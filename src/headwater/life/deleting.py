@@ -211,7 +211,7 @@ class _FamilyDeletion(ExitStack):
             path += filter(None, (yield from self._context.waves.gathering(visits)))
 
     def _next_of(self, left: deque[Belonging]) -> Iterable[Belonging]:
-        """Take those that are deleted together. Only an expiry knows that none is running."""
+        """Take the belongings to delete together. Only an expiry knows that none is running."""
         taken, most = [left.popleft()], WAVE_SIZE if self._how == Duty.EXPIRE else 1
         while left and len(taken) < most and left[0].relation is taken[0].relation:
             taken.append(left.popleft())
