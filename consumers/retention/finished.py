@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
 from enum import Enum, auto
-from itertools import islice
+from itertools import chain, islice, takewhile
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
@@ -27,6 +27,7 @@ from headwater.config.durations import format_duration
 from headwater.errors import (
     AgentNotFound,
     AgentOwned,
+    ConfigError,
     Conflict,
     HeadwaterError,
     RetryableError,
@@ -74,7 +75,7 @@ class ExpiryCandidate(NamedTuple):
 
 
 class ExpiryOutcome(Enum):
-    """What has become of a candidate."""
+    """The result of checking a candidate."""
 
     ERASED = auto()
     EXEMPT = auto()
@@ -99,7 +100,10 @@ class ExpiryRounds:
     ) -> None:
         self._config, self._cache, self._share = config, cache, share
         self._read_own = own
-        self._own: Collection[int] = ()
+        self._checked: set[int] = set()
+        """The partitions that it had throughout the round. Only there is a due agent overdue: the
+        cache also offers agents that have to stay, with times that may be long past.
+        """
         self._expirer = Expirer(config)
         self._failed: dict[str, int] = {}
         """When to try these again. In the cache they stay due, and so count as overdue."""
@@ -118,13 +122,14 @@ class ExpiryRounds:
         self._failed = {name: at for name, at in self._failed.items() if at > now_ms}
         try:
             with_idle = with_idle and self._list_attached(lambda: has_time(_LONGEST_S / 2))
-            candidates = self._candidates(now_ms, with_idle=with_idle)
+            candidates = self._candidates(now_ms, has_time, with_idle=with_idle)
             for candidate, outcome in self._expirer.expire(candidates, now_ms, has_time):
                 self._note(candidate, outcome, now_ms)
                 has_work = True
             while self._expirer.parents:  # they may have been postponed for their children
                 self._cache.make_due(self._expirer.parents.pop().encode())
-            self._note_progress()
+            first_at = self._cache.first_expiry(self._checked)
+            self._share.note_progress(first_at, self._cache.header.read_at)
         finally:
             self._cache.commit()
             if not has_work:
@@ -133,23 +138,33 @@ class ExpiryRounds:
 
     def _list_attached(self, has_time: Callable[[], bool]) -> bool:
         """Note what agents have attached, which only their states say; whether all are known."""
-        owners = self._cache.unlisted()
+        owners, are_known = self._cache.unlisted(), True
         while batch := list(islice(owners, WAVE_SIZE)):
             if not has_time():
                 return False
             for owner, attached in self._expirer.attached_to(batch):
-                self._cache.set_attached(owner, attached)
-        return True
+                if attached is None:
+                    are_known = False
+                else:
+                    self._cache.set_attached(owner, attached)
+        return are_known
 
-    def _candidates(self, now_ms: int, *, with_idle: bool) -> Iterator[ExpiryCandidate]:
+    def _candidates(
+        self, now_ms: int, has_time: Callable[[], bool], *, with_idle: bool
+    ) -> Iterator[ExpiryCandidate]:
         """The oldest first, in portions that have about a wave for each partition."""
         cache, config = self._cache, self._config
-        due = (each for each in cache.expiring(now_ms) if each[1] not in self._failed)
-        self._own = range(count := len(cache.header.partitions))
-        while portion := list(islice(due, WAVE_SIZE * count)):
-            self._own = self._read_own()
-            self._note_progress()
-            for part, name in sorted((p, name) for _, name, p in portion if p in self._own):
+        count = len(cache.header.partitions)
+        self._checked = set(range(count))
+        due = takewhile(lambda _: has_time(), cache.expiring(now_ms))
+        for first in due:
+            own = self._read_own()
+            self._checked.intersection_update(own)
+            if not own:
+                return
+            rows = chain([first], due)
+            portion = ((p, name) for _, name, p in rows if p in own and name not in self._failed)
+            for part, name in sorted(islice(portion, WAVE_SIZE * len(own))):
                 agent = cache.agent(name.encode(), part)
                 places = _places(agent, cache.agent(inbox_id(name, count).encode(), part))
                 if agent.finished.get(name) and config.finished_keep:
@@ -166,9 +181,6 @@ class ExpiryRounds:
             self._failed[name] = min(again_at, now_ms + _RETRY_MS)
         elif outcome is not ExpiryOutcome.UNDECIDED:
             self._cache.postpone(name, again_at if outcome is ExpiryOutcome.STAYS else None)
-
-    def _note_progress(self) -> None:
-        self._share.note_progress(self._cache.first_expiry(self._own), self._cache.header.read_at)
 
 
 class Expirer:
@@ -196,18 +208,27 @@ class Expirer:
             self._client = Client(own, follow_index=True)
         return lifecycle_of(self._client)
 
-    def attached_to(self, owners: Collection[str]) -> Iterator[tuple[str, set[str]]]:
-        """Each agent with the ids that it has attached, unless its state is damaged."""
+    def attached_to(self, owners: Collection[str]) -> Iterator[tuple[str, set[str] | None]]:
+        """Each agent with the ids that it has attached, or None if they cannot be read now. Leaves
+        out an agent whose state is lost.
+        """
         for found in look_many(self._connected().recovery, owners):
             name = found.agent_id
-            if isinstance(found, Recovered):
+            try:
+                if not isinstance(found, Recovered):
+                    raise found.error
                 yield name, attached_to(name, found.agent.document).keys() - {name}
-            elif isinstance(error := found.error, Unprovable | AgentNotFound):
+            except (Unprovable, AgentNotFound) as error:
                 log.warning(
                     "what agent %r has attached is unknown, and may expire: %s", name, error
                 )
-            else:
-                raise error
+            except (RetryableError, ConfigError):
+                raise
+            except (HeadwaterError, TypeError) as error:
+                log.warning(
+                    "idle agents do not expire while agent %r is unreadable: %s", name, error
+                )
+                yield name, None
 
     def expire(
         self,
@@ -267,6 +288,9 @@ class Expirer:
                 return ExpiryOutcome.STAYS
             is_retryable = isinstance(error, RetryableError)
             return ExpiryOutcome.UNDECIDED if is_retryable else ExpiryOutcome.FAILED
+        except Exception:  # a malformed state would otherwise end every round, and the service
+            log.exception("agent %r has expired, and is not erased yet", agent_id)
+            return ExpiryOutcome.FAILED
 
     def _erasing(
         self, life: Lifecycle, family: list[FamilyMember], keep: timedelta

@@ -26,7 +26,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -189,6 +189,7 @@ class Retention:
         self._traces = TraceRemover(config, self._broker)
         self._cache = RetentionCache(cache, keyring_of(config))
         self._expiry = ExpiryPolicy(finished=config.finished_keep, idle=config.idle_keep)
+        self._share = share
         own = partial(share.partitions, self._broker) if share else range
         self._expiries = ExpiryRounds(
             config, self._cache, share or ExpiryShare(config), partial(own, partitions)
@@ -242,7 +243,8 @@ class Retention:
         pass, which then does the rest. Only with ``measure`` does the result list every agent of a
         large backlog.
         """
-        return self._cache.using(partial(self._run, now_ms, measure, stop or threading.Event()))
+        with self._share.making_pass(self._broker) if self._share else nullcontext():
+            return self._cache.using(partial(self._run, now_ms, measure, stop or threading.Event()))
 
     def expire(self, now_ms: int, stop: threading.Event | None = None) -> int:
         """Erase the agents that have expired at ``now_ms``; their number, without belongings."""

@@ -2,23 +2,27 @@
 
 Instances find each other by a header of their heartbeats, since retention has no right to a
 consumer group. A share is only a preference: claims and seals decide between two expiries.
+Another header announces a pass, which the other instances do not interrupt.
 """
 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
+from headwater.errors import Fenced
 from headwater.fleet.feed import partitions_of
 from headwater.kafka.outcomes import header_pairs
 
 from .kafka import Broker
 
-_HEADER = "expiry"
+_HEADER, _PASS_HEADER = "expiry", "pass"
 _STUCK_S = 900.0
-"""After so long without progress, an instance leaves its partitions to the others."""
+"""After so long without progress, an instance leaves its partitions and its pass to others."""
 
 
 class ExpiryShare:
@@ -32,24 +36,47 @@ class ExpiryShare:
         self._group = b"%d %d " % tuple(keeps_ms)
         self._member = self._group + secrets.token_hex(8).encode()
         self._moved_s, self._due_at = suspended_clock(), wall_ms()
+        self._is_in_pass = False
         self.expired = 0
         """The agents that this instance has erased, without their belongings."""
 
     def headers(self) -> list[tuple[str, bytes]]:
         """For the instance's next heartbeat."""
         is_working = self._keep_ms and suspended_clock() < self._moved_s + _STUCK_S
-        return [(_HEADER, self._member)] if is_working else []
+        names = [_HEADER, _PASS_HEADER] if self._is_in_pass else [_HEADER]
+        return [(name, self._member) for name in names] if is_working else []
 
     def partitions(self, broker: Broker, count: int) -> range:
-        """Those of ``count`` that it has now, by the heartbeats of the last lease."""
-        topic, found = "heartbeats", {self._member}
+        """Its present share of ``count`` partitions. Asking for more work counts as progress."""
+        found = [self._member, *self._others(broker)]
+        self._moved_s = suspended_clock()
+        members = sorted(each for each in found if each.startswith(self._group))
+        return range(members.index(self._member), count, len(members))
+
+    @contextmanager
+    def making_pass(self, broker: Broker) -> Iterator[None]:
+        """Announce a pass, or raise :class:`Fenced` during that of another instance. Long passes
+        would otherwise fence each other for ever.
+        """
+        if self._keep_ms and any(self._others(broker).values()):
+            raise Fenced("its pass is still under way")
+        try:
+            self._is_in_pass = True
+            yield
+        finally:
+            self._is_in_pass = False
+
+    def _others(self, broker: Broker) -> dict[bytes, bool]:
+        """The other instances with a heartbeat in the last lease, and whether each is in a pass."""
+        topic, found = "heartbeats", {}
         numbers = range(partitions_of(topic))
         starts = broker.offsets.since(topic, numbers, wall_ms() - self._lease_ms)
         for number, end in broker.offsets.upper_ends(topic, numbers).items():
             for beat in broker.read(topic, number, starts[number], end):
-                found.add(dict(header_pairs(beat)).get(_HEADER) or b"")
-        members = sorted(each for each in found if each.startswith(self._group))
-        return range(members.index(self._member), count, len(members))
+                headers = dict(header_pairs(beat))
+                if (member := headers.get(_HEADER)) and member != self._member:
+                    found[member] = _PASS_HEADER in headers
+        return found
 
     def note_progress(self, first_at: int | None, read_at: int) -> None:
         """``first_at`` is the earliest expiry that is left, among the agents as of ``read_at``."""

@@ -1,13 +1,16 @@
 """Retention's cache against a broker, and the expiry of agents outside of nodes."""
 
 import secrets
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from datetime import timedelta
 
 import pytest
 
 import headwater
-from consumers.retention import Retention, finished, job
+from consumers.retention import Retention, app, finished, job
 from consumers.retention.sharing import ExpiryShare
 from headwater.clock import wall_ms
 from headwater.errors import Unprovable
@@ -15,7 +18,9 @@ from headwater.ext.langgraph import HeadwaterSaver
 from headwater.fleet.records import ProcessRole
 from headwater.process.endpoint import Monitor
 from headwater.process.program import heartbeats_of
+from headwater.state.runtime import RUNTIME
 from headwater.waves import Waves
+from streams.snapshots.store import take_over_and_write
 from tests.integration.ext.test_belongings import add_page, host
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
@@ -141,6 +146,83 @@ def test_a_damaged_agent_holds_up_no_other_and_stays_overdue(hw, config, monkeyp
             assert (retention.expire(due_at + HOUR_MS), share.overdue_s()) == (2, 0.001)
         assert (retention.expire(due_at + HOUR_MS), share.overdue_s()) == (0, 0.001)
         assert (retention.expire(due_at + 2 * HOUR_MS), share.overdue_s()) == (1, 0)
+
+
+@pytest.mark.long
+def test_a_malformed_state_holds_up_no_other(hw, config, caplog):
+    write(hw, "a", "z")
+    attach(hw, "malformed", "part")
+    with hw.agent("malformed") as agent, agent.change() as state:
+        state.tool_contexts[RUNTIME]["children"] = 1
+    compact(config)
+    with closing(Retention(config, 1)) as retention:
+        assert retention.expire(wall_ms() + HOUR_MS) == 2
+    assert "'malformed' has expired, and is not erased yet" in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("damaged", ["index", "state"])
+def test_unknown_attachments_hold_up_only_idle_agents(hw, config, damaged):
+    write(hw, "part")
+    attach(hw, "owner", "part")
+    hw.start("finished", kind="Any")
+    hw.cancel("finished")
+    if damaged == "state":
+        with hw.agent("owner") as agent, agent.change() as state:
+            state.tool_contexts[RUNTIME]["attached"] = ["part"]
+    compact(config)
+    if damaged == "index":
+        take_over_and_write(config, 0, lambda store, *_: store.put_index(b"owner", b"damaged"))
+    with closing(Retention(config.with_(finished_keep="1h"), 1)) as retention:
+        assert retention.expire(wall_ms() + HOUR_MS) == 1
+    assert set(hw.agents()) - {"owner"} == {"part"}
+
+
+@pytest.mark.long
+def test_an_agent_is_not_overdue_before_a_round_could_check_it(config, monkeypatch):
+    """Shared states never expire, which the cache does not know."""
+
+    def checked(found, check=finished.is_shared):
+        overdue.append(share.overdue_s())
+        return check(found)
+
+    config, overdue = config.with_(partitions=2), []
+    with headwater.connect(config) as hw, compacting(config):
+        for name in sorted("abcdefgh", key=hw._recovery.partition_of, reverse=True):
+            hw.shared(name).write(model="m")
+        await_compacted(config, 2)
+    now_ms = wall_ms() + HOUR_MS
+    monkeypatch.setattr("consumers.retention.sharing.wall_ms", lambda: now_ms)
+    monkeypatch.setattr(finished, "is_shared", checked)
+    monkeypatch.setattr(finished, "WAVE_SIZE", 1)
+    share, shares = ExpiryShare(config), iter([range(1)])
+    share.partitions = lambda *_: next(shares, range(2))  # another instance stops
+    with closing(Retention(config, 2, share=share)) as retention:
+        for _ in range(2):
+            assert (retention.expire(now_ms), share.overdue_s()) == (0, 0)
+    assert overdue == [0] * 8
+
+
+@pytest.mark.long
+def test_long_passes_of_two_instances_complete(hw, config, monkeypatch):
+    def slow(self, *arguments, write=Retention._write):
+        time.sleep(4)
+        writer = arguments[3]
+        with writer.transaction():
+            writer.put(config.topic("checkpoints"), 0, job.MARKER_KEY, None)
+        write(self, *arguments)
+
+    stop, completed = threading.Event(), set()
+    monkeypatch.setattr(Retention, "_write", slow)
+    monkeypatch.setattr(app, "cache_path", lambda _: None)
+    monkeypatch.setattr(app, "record_pass", lambda own, *_: completed.add(own.node_id))
+    with ThreadPoolExecutor() as pool, ExitStack() as stack:
+        stack.callback(stop.set)
+        for name in "ab":
+            own = config.with_(node_id=name, lease="3s", metrics_listen="off")
+            pool.submit(app.run, own, interval=timedelta(seconds=2), stop=stop)
+            time.sleep(3)
+        eventually(lambda: len(completed) == 2, 40, "a complete pass of each instance")
 
 
 @pytest.mark.long
