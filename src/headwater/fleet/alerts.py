@@ -87,7 +87,7 @@ RULES = {
         "Start the backup, or release it if it will not run again.", "backup run"
     ),
     "ExpiryOverdue": AlertRule(
-        "Data outlives its keep time. Start retention, read its log for errors, or add an instance.",
+        "Data outlives its keep time. Start retention, read its log, or add an instance.",
         "doctor --role retention", FailureType.TIMEOUT,
     ),
     "AuditOverdue": AlertRule(
