@@ -379,6 +379,16 @@ def unseen_nodes(
             yield _finding(node_id, waiting, last)
 
 
+def is_later_failure(unseen: Finding, event: FailureEvent) -> bool:
+    """Whether an unseen node has claimed agents since an open failure. The recovery of that one may
+    have ended, so these agents need a failure of their own.
+    """
+    if unseen.component != event.component or unseen.first_symptom_at <= event.first_symptom_at:
+        return False
+    has_restarted = unseen.context["incarnation"] != event.context.get("incarnation")
+    return has_restarted or unseen.first_symptom_at > event.detected_at
+
+
 def _finding(
     node_id: str,
     waiting: list[Route],

@@ -56,7 +56,7 @@ from .detector import Detector, Finding, reporting_partition
 from .failure_log import FailureLog
 from .health import CanarySender, LocalHealth
 from .network_partition import NetworkPartitionDetector
-from .node_failure import NodeFailureDetector, lost_clients, unseen_nodes
+from .node_failure import NodeFailureDetector, is_later_failure, lost_clients, unseen_nodes
 from .operations import OPERATIONS, OperationDetector
 from .performance_degradation import PerformanceDegradationDetector
 from .resource_exhaustion import ResourceExhaustionDetector, is_gone
@@ -445,7 +445,11 @@ class DetectionService:
         lease_s = (proven_s - self._started_s) / (_UNSEEN_LEASES * self.health.stretch)
         if lease_s > self._lease_s and self._ready():
             seen = self._heartbeats.latest.keys() | self._heartbeats.previous.keys()
-            self._report_all(unseen_nodes(self._routes, seen, self._journal.last, lease_s))
+            unseen = list(unseen_nodes(self._routes, seen, self._journal.last, lease_s))
+            for event in self._mine(FailureType.NODE_FAILURE) if unseen else ():
+                if any(is_later_failure(each, event) for each in unseen):
+                    self._journal.resolve(event, "the node has run since, and failed again")
+            self._report_all(unseen)
             self._report_all(lost_clients(self._lost_clients.values(), lease_s))
 
     def _has_work(self, node_id: str, incarnation: str | None) -> bool:

@@ -170,7 +170,7 @@ def test_a_suspended_detector_reports_no_failure_and_continues(
 def test_a_node_that_failed_while_no_detector_ran_is_found(
     started: Programs, reports: Reports, heart: Heart, fleet: Config
 ) -> None:
-    """From its routes."""
+    """From its routes, and again if they show that it has restarted or run since."""
     sender = Sender(fleet)
     for agent_id, node_id in (("a", "gone"), ("b", "gone"), ("c", "ada")):
         route = Route(agent_id=agent_id, kind="K", node_id=node_id, incarnation=b"x" * 16, epoch=1)
@@ -182,6 +182,12 @@ def test_a_node_that_failed_while_no_detector_ran_is_found(
     assert (failure.context["agents"], failure.context["sequence"]) == (2, -1)
     time.sleep(1.5)
     assert len(reports.failures) == 1
+    for count, at in enumerate([1, wall_ms() + 60_000], 2):
+        fields = {"incarnation": b"y" * 16, "epoch": count, "updated_at": at}
+        sender.put("routes", "a", Route(agent_id="a", kind="K", node_id="gone", **fields))
+        assert reports.wait("node:gone", count=count).first_symptom_at == at
+    time.sleep(1.5)
+    assert [each.resolved for each in reports.of("node:gone")] == [False, True] * 2 + [False]
 
 
 def test_failures_in_heartbeats_are_reported_and_resolved(
