@@ -308,6 +308,8 @@ class Attempt:
         if report is not None and report["error"] is None:
             return
         account = self.bank.accounts.setdefault(name, Account(child.program))
+        if report and account.is_given_up:  # a retry would get the same error
+            return
         if report is not None and report["agent_id"] == name:
             if not self.account.is_rewound:  # else the child may be running again
                 self.bank.check_cleaned(name, report["error"])

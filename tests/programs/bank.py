@@ -47,6 +47,8 @@ class Account:
 
     program: object
     answers: list = field(default_factory=list)
+    is_given_up: bool = False
+    """It was lost, or the operator has cancelled it after a loss."""
     is_mended: bool = False
     is_rewound: bool = False
     """Whether it was restored, and so may ask for keys that have expired."""

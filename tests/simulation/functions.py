@@ -40,6 +40,11 @@ class FunctionStage(NodeStage):
         while self._acts:
             self._acts.pop(0)()
 
+    def reconnect(self):
+        super().reconnect()
+        if self.world.disaster.is_partial:  # it ends the script
+            self._acts.clear()
+
     def cancel(self, agent_id):
         self.hw.cancel(agent_id)
 

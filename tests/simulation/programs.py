@@ -184,15 +184,18 @@ class ProgramWorld(World):
         judge, hw, disaster = self.judge, self.judge.hw, self.disaster
         judge._check = judge.calls.clear
         accounts, existing = judge.bank.accounts, set(hw.agents())
+        ignored = disaster.rewound - existing
         for name in sorted(accounts.keys() & existing):
             if name in disaster.rewound or disaster.is_uncertain or not hw.locate(name):
                 with suppress(HeadwaterError):  # nodes never ran what is left of it
                     hw.cancel(name, clean_up=False)
-                existing.remove(name)
+                ignored.add(name)
+        for name in ignored & accounts.keys():
+            accounts[name].is_given_up = True
         if judge.stage.has_desk:
             hw.start(DESK, kind=Desk)
         statuses = judge._statuses
-        judge._statuses = lambda: {n: s for n, s in statuses().items() if n in existing}
+        judge._statuses = lambda: {n: s for n, s in statuses().items() if n not in ignored}
         judge._finish()
 
 
@@ -218,7 +221,8 @@ class PersistentClient:
         self.agent = self.client.agent  # only its user can repeat a block
 
     def __getattr__(self, name):
-        return partial(self.persist, getattr(self.client, name))
+        # A disaster may replace the client while the arguments are evaluated.
+        return lambda *args, **options: self.persist(getattr(self.client, name), *args, **options)
 
     def persist(self, call, *args, **options):
         sim = self._world.sim
@@ -320,7 +324,10 @@ class NodeStage:
         """Longer while nothing happens, so that the judge's rounds outlast a recovery."""
         self.world.strike_if_due(self.sim.now)
         if (idle_s := self.sim.now - self.active_s) > self._patience_s:
-            raise BrokenPromise(f"nothing has happened for {idle_s:.0f} s")
+            statuses = self.world.judge._statuses()
+            for name in (n for n, status in statuses.items() if status != "done"):
+                self._describe_reports(name)
+            raise BrokenPromise(f"nothing has happened for {idle_s:.0f} s: {statuses}")
         longest_s = 1.0 if self._patience_s == PATIENCE_S else 10.0
         self.pass_time(min(longest_s, self.sim.rng.uniform(0.05, 0.4) + idle_s * longest_s / 10))
 
