@@ -13,7 +13,7 @@ from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
-from headwater.errors import Conflict, TopicsReplaced
+from headwater.errors import Conflict, TopicsReplaced, UndecodableRecord
 from headwater.fleet.records import Route
 from headwater.fleet.routes import RouteTable
 from headwater.kafka import binding, clients, topics
@@ -30,6 +30,7 @@ from headwater.kafka.offsets import delete_before, offset_of
 from headwater.kafka.positions import PositionCheck, lacks_markers, last_position, next_offset_in
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.source_groups import GroupOffsets, group_offsets
+from headwater.log.deadletters import DeadLetter, decode_letter
 from headwater.log.lists import decode_rows
 from headwater.log.progress import progress_id
 from headwater.log.skips import encode_skip
@@ -141,6 +142,13 @@ class Installation:
                 if message.value() is not None:
                     table.take_message(message)
         return table.all()
+
+    def letters(self) -> Iterator[DeadLetter]:
+        """The readable dead letters."""
+        if self.has("dead-letters", 0):
+            for message in self.undecided.topic("dead-letters").scan(0):
+                with suppress(UndecodableRecord):
+                    yield decode_letter(message.value() or b"")
 
     def source_groups(self) -> dict[str, GroupOffsets]:
         """The sources' consumer groups, by the ids of the progress that they should have."""

@@ -50,7 +50,7 @@ class MendingPlan:
         hosted = {each.agent_id for each in routes if each.kind}
         self._remnants = [self._remnants_of(part, hosted) for part in parts]
         if any(part.has_new_gap for part in parts):
-            self._rewind_sources(archive, target.source_groups())
+            self._rewind_sources(target, archive)
         self._routes = {each.agent_id: each for each in self._in_doubt(routes)}
         epochs = {name: route.epoch for name, route in self._routes.items()}
         self._survey = LossSurvey(
@@ -130,8 +130,9 @@ class MendingPlan:
             if route.kind and (route.agent_id in unsure or head is None or not head.exists):
                 yield route
 
-    def _rewind_sources(self, archive: Archive | None, groups: Mapping[str, GroupOffsets]) -> None:
+    def _rewind_sources(self, target: Installation, archive: Archive | None) -> None:
         """A gap in any partition may have had the messages of any source."""
+        groups, sources = target.source_groups(), dict[bytes, RewoundSource]()
         for name in groups:
             remnants = self._remnants[self._number(name)]
             if remnants.is_damaged and name not in remnants.heads:
@@ -150,10 +151,16 @@ class MendingPlan:
             for _, change in events.changes(0, events.end, found):
                 if change.kind in ("CHANGE", "RESTORE"):
                     found[change.agent_id.encode()].take(ops_in(change.patch))
-            for key, source in found.items():
-                self._states[key.decode()] = source.document()
-                self._sources[source.kind].append(source)
-                remnants.behind.add(key.decode())
+            sources |= found
+            remnants.behind |= {key.decode() for key in found}
+        by_place = defaultdict(list)
+        for source in sources.values():
+            self._sources[source.kind].append(source)
+            by_place[source.place].append(source)
+        for letter in target.letters() if sources else ():
+            for source in by_place[letter.place.rpartition("@")[0]]:
+                source.take_letter(letter)
+        self._states |= {key.decode(): source.document() for key, source in sources.items()}
 
     def _adjust_inbox(self, name: str, cursor: InboxCursor, inbox: Document) -> None:
         """Let it accept the repeated records of sources, unless the agent has taken them."""

@@ -10,12 +10,15 @@ from typing import Any
 from msgspec.structs import replace
 
 from headwater.kafka.source_groups import GroupOffsets
+from headwater.log.deadletters import DeadLetter
 from headwater.log.inboxes import SourcePosition, messages_of, raise_position, withdraw_messages
 from headwater.log.progress import OffsetRanges, RecordMark, SourceProgress, source_of
 from headwater.state.model import Document, new_document
 from headwater.state.patch import SET, Op, apply_patch
 
 _NEVER = 1 << 62
+_MOST_RANGES = 40_000
+"""So many fit into one event. With more, a source continues later, at the offset that is named."""
 
 
 class RewoundSource:
@@ -30,7 +33,7 @@ class RewoundSource:
         newest: SourceProgress,
         group: GroupOffsets,
     ) -> None:
-        self.kind, self._place = source_of(state_id)
+        self.kind, self.place = source_of(state_id)
         if earlier is None or earlier.topic_id != newest.topic_id:
             self._last = replace(newest, reading=0)
             """With the fields that the surviving changes have set."""
@@ -39,6 +42,7 @@ class RewoundSource:
             self._last = earlier
         self._earlier, self._newest, self._group = earlier, newest, group
         self._skips: OffsetRanges = ()
+        self._letters: list[int] = []
 
     def take(self, ops: Sequence[Op]) -> None:
         """Take the next surviving change. One that begins a reading is a reset of the group."""
@@ -48,25 +52,38 @@ class RewoundSource:
         before, self._last = self._last, replace(self._last, **fields)
         is_reset = self._last.reading > max(before.reading, self._earlier.reading)
         if is_reset and "topic_id" not in fields and before.topic_id == self._newest.topic_id:
-            unfinished = (*before.waiting, (before.position, _NEVER))
-            self._skips = _without((*self._skips, *unfinished), self._last.next_offset, _NEVER)
+            self._note_reset(before, fields.get("reset_from", -1), self._last.next_offset)
+
+    def take_letter(self, letter: DeadLetter) -> None:
+        """Leave out a record that became a dead letter. It may have been redelivered, or erased."""
+        if letter.kind in ("", self.kind) and letter.found_at >= self._newest.alert[0]:
+            self._letters.append(letter.offset)
+
+    def _note_reset(self, before: SourceProgress, start: int, end: int) -> None:
+        unfinished = _without((*before.waiting, (before.position, _NEVER)), (-1, start))
+        self._skips = _without(sorted((*self._skips, *unfinished)), (end, _NEVER))
 
     @cached_property
     def progress(self) -> SourceProgress:
-        """After the last change was taken."""
-        earlier, newest, skips = self._earlier, self._newest, self._skips
-        end = max([newest.position, *(after for _, after in skips)])
+        """After the last change and dead letter were taken."""
+        earlier, newest, last = self._earlier, self._newest, self._last
+        left_out = [(at, at + 1) for at in self._letters]
+        if last.reading > earlier.reading and last.next_offset < earlier.next_offset:
+            earlier, left_out = last, []  # an operator's replay has yet to reach the gap
+        if is_applied := self._group.reset > max(0, earlier.next_offset):
+            self._note_reset(last, -1, self._group.reset)
+        left_out += self._skips
+        end = max([newest.position, *(after for _, after in left_out)])
         start = min([earlier.position, *(at for at, _ in {*newest.reuses} - {*earlier.reuses})])
-        waiting = (*_without(earlier.waiting, start, _NEVER), (max(0, start), end))
-        for skip in (*skips, (end, _NEVER)):
-            waiting = _without(waiting, *skip)
+        waiting = (*_without(earlier.waiting, (start, _NEVER)), (max(0, start), end))
         unmarked = (RecordMark(end - 1, None, -1, _NEVER),) * (end > newest.position)
         return replace(
             newest,
             position=end,
-            waiting=waiting,
+            waiting=_without(waiting, *left_out, (end, _NEVER))[-_MOST_RANGES:],
             reading=earlier.reading,  # a later one would start deleted agents again
             marks=newest.marks + unmarked,
+            applied_reset=self._group.reset if is_applied else -1,
         )
 
     def document(self) -> Document:
@@ -84,7 +101,7 @@ class RewoundSource:
         """Return an inbox to its offset ``before`` the loss, so that it gets the lost records and
         the later ones in order. It keeps the later ones unless all of them will come again.
         """
-        known, prefix = {each.id for each in messages_of(before)}, f"{self._place}@"
+        known, prefix = {each.id for each in messages_of(before)}, f"{self.place}@"
         later = {m.id: m.sender for m in messages_of(inbox) if m.id not in known}
         own = {id_: s.removeprefix(prefix) for id_, s in later.items() if s.startswith(prefix)}
         offsets = [int(each) if each.isdecimal() else -1 for each in own.values()]
@@ -93,7 +110,7 @@ class RewoundSource:
             withdraw_messages(inbox, own, {self._position(at).stream for at in offsets}, before)
 
     def _position(self, offset: int) -> SourcePosition:
-        return self.progress.position_of(self._place, offset)
+        return self.progress.position_of(self.place, offset)
 
 
 def _read_ranges(progress: SourceProgress) -> OffsetRanges:
@@ -103,10 +120,17 @@ def _read_ranges(progress: SourceProgress) -> OffsetRanges:
     ranges: OffsetRanges = ((min(start, unfinished), progress.position),)
     for before, mark in pairwise(marks):
         if mark.earliest_ms is None and mark.offset < unfinished:
-            ranges = _without(ranges, before.offset + 1, mark.offset + 1)
+            ranges = _without(ranges, (before.offset + 1, mark.offset + 1))
     return ranges
 
 
-def _without(ranges: Iterable[tuple[int, int]], start: int, end: int) -> OffsetRanges:
-    parts = (p for at, after in ranges for p in ((at, min(after, start)), (max(at, end), after)))
+def _without(ranges: Iterable[tuple[int, int]], *holes: tuple[int, int]) -> OffsetRanges:
+    """``ranges`` are in order."""
+    left, parts = sorted((each for each in holes if each[0] < each[1]), reverse=True), []
+    for at, after in ranges:
+        while left and left[-1][0] < after and at < after:
+            parts.append((at, left[-1][0]))
+            if (at := max(at, left[-1][1])) < after:
+                left.pop()
+        parts.append((at, after))
     return tuple((at, after) for at, after in parts if at < after)

@@ -138,7 +138,7 @@ def test_the_run_after_a_killed_one_names_the_same_losses(config, gap, place, tm
         hw.get("blocked")
     back_up(config, tmp_path / "new")
     done = command(config, "backup", "verify", "--to", str(tmp_path / "new"))
-    assert "so it needs a repair" in done.stdout + done.stderr
+    assert "a rebuild found the changes" in done.stdout + done.stderr
 
 
 @pytest.mark.parametrize(
@@ -260,6 +260,26 @@ def test_a_limit_grants_permits_again(config, gap):
         hw.repair("user")
         assert use(hw)
     assert_repeatable(config)
+
+
+@pytest.mark.long
+def test_a_finished_parent_that_repeats_a_spawn_gets_the_report(config, tmp_path):
+    def spawn(hw):
+        with hw.agent(parent) as agent, agent.change() as state:
+            state.spawn(child, kind=Search, task="it")
+        eventually(lambda: hw.inbox(parent), 60, "the report")
+        return take(hw, parent)
+
+    config, parent, child = config.with_(partitions=2), ids_in(0)[0], ids_in(1)[0]
+    with headwater.connect(config) as hw, node_in_process(config, "n"):
+        hw.start(parent, kind=Search, task="first")
+        hw.result(parent, timeout=60)
+        back_up(config, tmp_path)
+        reports = spawn(hw)
+    lose_events(config, 0)
+    assert rebuilt(config).losses.outdated == (parent,)
+    with headwater.connect(config) as hw:
+        assert spawn(hw) == reports
 
 
 @pytest.mark.long

@@ -120,25 +120,36 @@ def test_an_erasure_holds_without_a_backup(orders):
     assert orders.texts() == ["new"]
 
 
-def test_skipped_records_stay_skipped(orders, tmp_path):
+@pytest.mark.parametrize("texts", [["before"], ["after"], ["before", "after"]], ids=" and ".join)
+def test_skipped_records_stay_skipped(orders, tmp_path, texts):
     config, unharmed = orders.config, ids_in(1 - orders.damaged)[0]
     back_up(config, tmp_path)
     orders.read("lost")
     orders.do("stop")
     orders.lose_events()
-    orders.read("before", unharmed)
+    if "before" in texts:
+        orders.read("before", unharmed)
     produce(config, "orders", orders.name.encode(), b"skipped")
-    group = source_group(config, "Reader", orders.topic)
+    group, end = source_group(config, "Reader", orders.topic), 3 + ("before" in texts)
     with closing(clients.consumer(config, {}, group_id=group)) as tool:
-        tool.commit(offsets=[TopicPartition(orders.topic, 0, 4)], asynchronous=False)
-    orders.read("after", unharmed)
+        tool.commit(offsets=[TopicPartition(orders.topic, 0, end)], asynchronous=False)
+    if "after" in texts:
+        orders.read("after", unharmed)
     rebuilt(config)
     orders.do("start", kind="Reader")
     orders.read("new")
-    assert (orders.texts(), orders.texts(unharmed)) == (
-        ["kept", "lost", "new"],
-        ["before", "after"],
-    )
+    assert (orders.texts(), orders.texts(unharmed)) == (["kept", "lost", "new"], texts)
+
+
+def test_a_dead_letter_is_not_read_again(orders, tmp_path):
+    back_up(orders.config, tmp_path)
+    orders.do("cancel", clean_up=False)
+    orders.read("refused", is_taken=False)
+    orders.lose_events()
+    orders.do("delete", erase=True)
+    rebuilt(orders.config)
+    orders.read("new")
+    assert orders.texts() == ["new"]
 
 
 @pytest.mark.parametrize("is_expired", [False, True])

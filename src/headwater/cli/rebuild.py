@@ -65,7 +65,7 @@ def rebuild(
         say(f"{tables} are rebuilt")
         if done.unprovable:
             say("first, for each unprovable agent: `headwater repair AGENT --dry-run`")
-            say("the messages that it has taken stay taken: to repeat one, send it with a new key")
+            say("a repair undoes later changes: check the agent before you resend any message")
         say("next: start the services and nodes. If you have set a backup location, set a new one")
         if not no_backup:
             say("keep the old backup until `headwater backup verify --compare` passes the new one")
@@ -88,7 +88,9 @@ def _report(done: apps.rebuild.RebuiltTables) -> str:
         say(f"uncertain: agent {name}: it may have changed in the missing events")
     for name in done.uncertain_inboxes:
         say(f"uncertain: agent {name}: it may have been sent messages in the missing events")
-    print_losses(done.losses, lost="its state; it counts as deleted")
+    print_losses(
+        done.losses, lost="its state; it counts as deleted, and a source may start it anew"
+    )
     for name, problem in done.unprovable.items():
         say(f"unprovable: agent {name}: {problem}")
     source = "the backup and " * bool(done.from_backup) + counted(done.events, "event")

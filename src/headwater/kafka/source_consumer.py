@@ -476,7 +476,8 @@ class SourceConsumer:
         known = {n: p for n, p in stored.items() if p is not None and p.topic_id == self._topic_id}
         for number, committed in offsets.items():
             progress = known.get(number, SourceProgress(topic_id=self._topic_id))
-            if not committed.metadata:
+            is_applied = committed.offset == progress.applied_reset and not progress.events_id
+            if not (committed.metadata or is_applied):
                 progress = progress.reset_to(committed.offset, wall_ms())
             elif number in known and progress.events_id != (self._events_id or None):
                 continue  # the offset is from before a restore, or a reuse of offsets

@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from confluent_kafka import ConsumerGroupState, ConsumerGroupTopicPartitions, KafkaException
+from confluent_kafka import (
+    ConsumerGroupState,
+    ConsumerGroupTopicPartitions,
+    KafkaException,
+    TopicPartition,
+)
 from confluent_kafka.admin import AdminClient
 
 from headwater.config import Config
@@ -23,8 +28,7 @@ class SourceLags(NamedTuple):
 
     lags: GroupLags
     is_complete: bool
-    committed: GroupLags
-    """The offsets that nodes have committed, without the ones that a person has set since."""
+    committed: dict[tuple[str, str], list[TopicPartition]]
 
 
 def source_lags(
@@ -44,14 +48,14 @@ def source_lags(
         )[name]
         for name in names
     }
-    found, committed, is_complete = GroupLags(), GroupLags(), not listed.errors
+    found, committed, is_complete = GroupLags(), {}, not listed.errors
     for name, answer in answers.items():
         try:
             places = [each for each in answer.result().topic_partitions if each.offset >= 0]
             if places and name.endswith(f".{(topic := places[0].topic)}"):
                 source = name[len(prefix) : -len(topic) - 1], topic
                 lags = found[source] = {}
-                committed[source] = {p.partition: p.offset for p in places if p.metadata}
+                committed[source] = places
                 offsets = {each.partition: each.offset for each in places}
                 numbers = admin.list_topics(topic, timeout_s).topics[topic].partitions.keys()
                 if unread := numbers - offsets.keys():  # an empty partition has no commit
@@ -65,9 +69,12 @@ def source_lags(
 
 
 class GroupOffsets(NamedTuple):
-    """The offset that a node has ``committed``, and the partition's ``oldest``; -1 if unknown."""
+    """The offset that a node has ``committed``, or to which a person has ``reset`` the group since,
+    and the partition's ``oldest``. Each is -1 if there is none, or it is unknown.
+    """
 
     committed: int = -1
+    reset: int = -1
     oldest: int = -1
 
 
@@ -77,7 +84,11 @@ def group_offsets(
     """For each kind, topic and partition of :func:`source_lags`."""
     groups = source_lags(admin, config, timeout_s)
     for (kind, topic), lags in groups.lags.items():
-        committed = groups.committed[kind, topic]
-        oldest = told_offsets(admin, topic, committed.keys() & lags, EARLIEST, timeout_s)
-        for n in lags:
-            yield (kind, topic, n), GroupOffsets(committed.get(n, -1), oldest.get(n, -1))
+        places = groups.committed[kind, topic]
+        offsets = (
+            {each.partition: each.offset for each in places if each.metadata},
+            {each.partition: each.offset for each in places if not each.metadata},
+            told_offsets(admin, topic, lags, EARLIEST, timeout_s) if lags else {},
+        )
+        for number in lags:
+            yield (kind, topic, number), GroupOffsets(*(each.get(number, -1) for each in offsets))

@@ -18,7 +18,7 @@ from typing import Protocol
 from headwater.agent.context import Context
 from headwater.agent.staging import glancing
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
-from headwater.life.reporting import Report, send_owed_reports
+from headwater.life.reporting import Report, outcome_for, send_owed_reports
 from headwater.recovery import Recovered
 from headwater.state.life import (
     REPORTED,
@@ -30,7 +30,7 @@ from headwater.state.life import (
     parent_of,
     start_of,
 )
-from headwater.state.model import Document
+from headwater.state.model import Document, new_document
 from headwater.state.reports import RETRY, own_round
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import Spawn, report_key, spawns_of
@@ -116,6 +116,9 @@ class Children:
         found = yield from glancing(self._context().recovery, agent_id)
         spawned = runtime_of(found.agent.document).get(SPAWNED)
         is_own = parent_of(found.agent.document) == parent and spawned and is_alive(spawned)
+        if is_own and REPORTED in runtime_of(found.agent.document):
+            yield from apart()
+            self._report_again(parent, version, found, spawn)
         if is_own and (yield from self._is_under_way(found)):
             return
         start = StartRecord(**spawn.start)._replace(parent=parent)
@@ -134,6 +137,13 @@ class Children:
             log.debug("agent %s is not started again: %s", agent_id, error)
         except (AgentExists, TooLarge) as error:
             self.send_report(agent_id, start, AgentOutcome(None, str(error)), version)
+
+    def _report_again(self, parent: str, version: int, child: Recovered, spawn: Spawn) -> None:
+        """After a partial restore or rebuild, a parent may repeat a spawn whose report is lost."""
+        if outcome := outcome_for(parent, child, new_document()):
+            with suppress(AgentNotFound):
+                report = Report(child.agent_id, parent, spawn.start["topic"], outcome)
+                report.send(self._context(), 0, self._parent_version(parent, version, child))
 
     def is_child(self, document: Document, parent: str, version: int) -> bool:
         """Whether it is a child of the life that had ``version``, and not of a later one."""

@@ -87,7 +87,7 @@ def send_owed_reports(context: Context, parent: str, document: Document, version
     inbox = inbox_of(context, parent)
     unsent = [child for child, n in owed.items() if not has_key(inbox, report_key(child, n))]
     for found in _provable(context, unsent):
-        if (outcome := _outcome_for(parent, found, inbox)) is not None:
+        if (outcome := outcome_for(parent, found, inbox)) is not None:
             topic = _topic_of(context, parent, document, found)
             Report(found.agent_id, parent, topic, outcome).send(
                 context, owed[found.agent_id], version
@@ -113,7 +113,7 @@ def try_owed_reports(context: Context, agent_id: str, document: Document, versio
         log.warning("agent %s: its children's reports are not repeated yet: %s", agent_id, error)
 
 
-def _outcome_for(parent: str, child: Recovered, inbox: Document) -> AgentOutcome | None:
+def outcome_for(parent: str, child: Recovered, inbox: Document) -> AgentOutcome | None:
     """What to report of a child; None if it will do so itself."""
     document = child.agent.document
     if parent_of(document) != parent:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import NamedTuple
 from zlib import crc32
 
@@ -75,6 +76,10 @@ class SourceProgress(msgspec.Struct, frozen=True, kw_only=True):
     events_id: str = ""
     """The id of the topic ``events``, once the group's offset has been set from this progress."""
     marks: tuple[RecordMark, ...] = ()
+    reset_from: int = -1
+    """`next_offset` before the last reset of the group, for a rebuild that lacks earlier events."""
+    applied_reset: int = -1
+    """The offset of a reset that a rebuild has included. It counts until ``events_id`` is set."""
 
     @classmethod
     def of(cls, document: Document) -> SourceProgress | None:
@@ -100,7 +105,7 @@ class SourceProgress(msgspec.Struct, frozen=True, kw_only=True):
 
     def unfinished_between(self, start: int, end: int) -> int:
         """How many offsets of a range are not finished."""
-        ranges = (*self.waiting, (self.position, end))
+        ranges = (*takewhile(lambda each: each[0] < end, self.waiting), (self.position, end))
         return sum(max(0, min(end, after) - max(start, first)) for first, after in ranges)
 
     def advanced(
@@ -118,7 +123,8 @@ class SourceProgress(msgspec.Struct, frozen=True, kw_only=True):
     def reset_to(self, offset: int, now_ms: int) -> SourceProgress:
         """A new reading, of the records from an offset on."""
         waiting = ((offset, self.position),) if offset < self.position else ()
-        return replace(self, waiting=waiting, reading=max(now_ms, self.reading + 1))
+        reading = max(now_ms, self.reading + 1)
+        return replace(self, waiting=waiting, reading=reading, reset_from=self.next_offset)
 
     def first_reused(self, record: RecordMark, intact_until: int) -> int | None:
         """If a record below ``position`` is not the one that was read there: the offset from which

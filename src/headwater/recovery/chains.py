@@ -113,7 +113,7 @@ class SnapshotReader:
         if snapshot is None:
             value = self._values.pop(offset, None) or self._read((offset,)).get(offset)
             if not (value or pointer.size):
-                raise InvalidState("a rebuild found changes missing, so it needs a repair", MISSING)
+                raise InvalidState("a rebuild found the changes of this version missing", MISSING)
             if value is None:
                 raise InvalidState(f"no snapshot at offset {offset}", MISSING)
             snapshot = self._snapshots[offset] = decode_snapshot(value, self._read)

@@ -5,8 +5,10 @@ from itertools import pairwise
 
 import pytest
 
+from headwater.kafka.source_consumer import RawRecord
 from headwater.kafka.source_groups import GroupOffsets
 from headwater.log.progress import RecordMark, SourceProgress, progress_id
+from headwater.node.sources import dead_letter_of
 from streams.rebuild.rereading import RewoundSource
 
 END = 400
@@ -44,10 +46,21 @@ def test_it_returns_to_the_backup_without_the_skips(is_newest_proved):
         source = RewoundSource(progress_id("K", "orders", 0), earlier, newest, GroupOffsets())
         for before, after in list(pairwise([None, *states]))[rng.choice([0, backup + 1]) :]:
             source.take(after.ops(before))
+        letters = {rng.randrange(states[-1].position) for _ in range(9)}
+        for at in letters:
+            source.take_letter(dead_letter_of(RawRecord("orders", 0, at), "", "it is bad", 1))
 
         found = SourceProgress.of(source.document())
 
-        assert unfinished(found) == unfinished(earlier).difference(*skips[backup + 1 :]), seed
+        assert unfinished(found) == unfinished(earlier) - letters.union(*skips[backup + 1 :]), seed
         assert found.reading == earlier.reading
         again = [at for at in unfinished(found) if at < found.position]
         assert {found.first_reused(mark(at), -1) for at in again} <= {None}, seed
+
+
+def test_a_replay_from_before_the_backup_continues():
+    earlier = SourceProgress(topic_id="t", reading=1).advanced(10, marks=[mark(9)])
+    newest = earlier.reset_to(3, 2)
+    source = RewoundSource(progress_id("K", "orders", 0), earlier, newest, GroupOffsets())
+    source.take(newest.ops(earlier))
+    assert source.progress == newest
