@@ -47,7 +47,7 @@ class Account:
 
     program: object
     answers: list = field(default_factory=list)
-    is_given_up: bool = False
+    is_given_up: bool = field(default=False, kw_only=True)
     """It was lost, or the operator has cancelled it after a loss."""
     is_mended: bool = False
     is_rewound: bool = False
