@@ -11,8 +11,10 @@ from headwater.backup.hosted import load_hosted
 from headwater.fleet.deriving import labels_record, route_without_node
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import RouteStatus
+from headwater.log.causes import PERSON, UNKNOWN_EFFECT
 from headwater.tiers import open_tier
 from tests.support.clusters import fresh_config
+from tests.support.hearts import Reports
 from tests.support.processes import eventually
 from tests.support.restoring import once, restored
 from tests.support.stage import compacting
@@ -82,3 +84,16 @@ def test_transfers_and_their_receipts_are_whole_in_each_restore(headwater_kafka,
             for source, target, receipts in pairs:
                 assert steps[source] == steps[target] >= steps[receipts] >= steps[source] - 1
         assert all(steps.values())
+
+
+@pytest.mark.long
+def test_a_stop_for_an_unknown_effect_is_reported_again(hw, config, headwater_kafka, tmp_path):
+    for name, cause in (("payer", UNKNOWN_EFFECT), ("other", PERSON)):
+        hw.start(name, kind="K")
+        route = route_without_node(name, "K", RouteStatus.STOPPED, 0, "decide 'pay@0'", cause)
+        hw._context.directory.set_route(route)
+    once(config, str(tmp_path))
+    restored(new := fresh_config(headwater_kafka, partitions=None), str(tmp_path))
+    with closing(Reports(new)) as reports:
+        assert "'pay@0'" in reports.wait("effects:payer").description
+        assert not reports.of("effects:other")

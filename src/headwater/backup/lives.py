@@ -18,6 +18,7 @@ from headwater.backup.prove import states_of
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
 from headwater.fleet.deriving import DERIVED_HEADERS, derived_routes, labels_in, status_note
+from headwater.fleet.effects import restored_failure
 from headwater.fleet.feed import Sender
 from headwater.fleet.holds import restored_holds
 from headwater.fleet.records import Route, RouteStatus
@@ -167,13 +168,17 @@ def has_fleet(archive: Archive, part: Live) -> bool:
 
 
 def write_routes(config: Config, archive: Archive, parts: Sequence[Live]) -> None:
-    """Create the fleet's topics in a restored cluster, and write its routes."""
+    """Create the fleet's topics in a restored cluster, and write its routes and their reports."""
     connect_fleet(config.with_(create_topics=True))
     with closing(Sender(config, linger_ms=20)) as sender:
         sent = []
         for route in (route for part in parts for route in routes_of(archive, part)):
             sent.append(sender.send("routes", route.agent_id, route, headers=DERIVED_HEADERS))
-            if len(sent) == _IN_FLIGHT:
+            if failure := restored_failure(route):
+                sent.append(
+                    sender.send("recovery", failure.failure_id, failure, by=failure.component)
+                )
+            if len(sent) >= _IN_FLIGHT:
                 sender.settle(*sent)
                 sent.clear()
         sender.settle(*sent)

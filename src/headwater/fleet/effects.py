@@ -8,8 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from hashlib import sha256
 
+from msgspec.structs import replace
+
 from headwater.fleet.components import effects_component
-from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType
+from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType, Route, RouteStatus
+from headwater.log.causes import UNKNOWN_EFFECT, is_cause
 from headwater.log.fold import Head
 from headwater.state.ledger import RecordedEffect, divergence_of
 
@@ -49,3 +52,11 @@ def unknown_effects_failure(
         detected_at=now_ms,
         detected_by=detected_by,
     )
+
+
+def restored_failure(route: Route) -> FailureEvent | None:
+    """The report for a restored agent that is stopped for its effects. A backup has no failures."""
+    if route.status is not RouteStatus.STOPPED or not is_cause(route.cause, UNKNOWN_EFFECT):
+        return None
+    failure = unknown_effects_failure(route.agent_id, (), route.updated_at, "restore")
+    return replace(failure, description=f"agent {route.agent_id} is stopped: {route.reason}")
