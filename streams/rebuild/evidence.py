@@ -38,6 +38,7 @@ from .scratch import ScratchStore
 
 _UNREADABLE = (*PROOF_ERRORS, UnsupportedFormat)
 _NOWHERE = -1
+_RACE_MS = 120_000
 
 
 class _Sighting(NamedTuple):
@@ -62,6 +63,8 @@ class ReplayEvidence:
         self._ahead: dict[bytes, _Sighting] = {}
         self._confirmed: set[bytes] = set()
         self._forked: set[bytes] = set()
+        self._first_digests: set[bytes] = set()
+        self._races_end_ms = 0
 
     def read_fork(self, start: int, until: int) -> None:
         """Find the agents that an earlier rebuild gave another head than they have now. Call it
@@ -179,9 +182,19 @@ class ReplayEvidence:
                 key = change.agent_id.encode()
                 if change.kind not in OUTSIDE and change.digest not in self.history.mends:
                     self._note(key, change.epoch, change.sequence, 0, "events")
-                self._confirm(key, change.digest)
+                if not self._may_have_lost_race(change):
+                    self._confirm(key, change.digest)
         for key, (_, block) in self.history.blocks.items():
             self._note(key, block.epoch, block.sequence, 0, "events")
+
+    def _may_have_lost_race(self, change: StateChange) -> bool:
+        """Just after the gap, the replay admits a refused change if its rival is missing."""
+        self._races_end_ms = self._races_end_ms or change.created_at + _RACE_MS
+        if change.created_at > self._races_end_ms:
+            return False
+        self._first_digests.add(change.digest)
+        is_unclaimed = change.kind == "CHANGE" and change.nonce is None
+        return is_unclaimed and change.prev not in self._first_digests
 
     def _note(self, key: bytes, epoch: int, sequence: int, version: int, topic: str) -> bool:
         seen = _Sighting(epoch, sequence, version, topic)

@@ -67,7 +67,8 @@ class RewoundSource:
     def progress(self) -> SourceProgress:
         """After the last change and dead letter were taken."""
         earlier, newest, last = self._earlier, self._newest, self._last
-        left_out = [(at, at + 1) for at in self._letters]
+        read_until = max(newest.position, last.position, self._group.committed)
+        left_out = [(at, at + 1) for at in self._letters if at < read_until]  # or another kind's
         if last.reading > earlier.reading and last.next_offset < earlier.next_offset:
             earlier, left_out = last, []  # an operator's replay has yet to reach the gap
         if is_applied := self._group.reset > max(0, earlier.next_offset):

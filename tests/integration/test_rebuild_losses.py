@@ -283,6 +283,16 @@ def test_a_finished_parent_that_repeats_a_spawn_gets_the_report(config, tmp_path
 
 
 @pytest.mark.long
+def test_a_refused_change_whose_rival_is_lost_makes_its_agent_uncertain(config, gap):
+    with headwater.connect(other := config.with_(prefix=f"other-{config.prefix}")) as hw:
+        hw.start("raced", kind=Search, task="refused")
+    with headwater.connect(config) as hw, gap():
+        hw.start("raced", kind=Search, task="acknowledged")
+    produce(config, "events", b"raced", dict(records(other, "events"))[b"raced"])
+    assert rebuilt(config).uncertain == ["raced"]
+
+
+@pytest.mark.long
 def test_a_child_whose_start_is_lost_does_not_run_without_its_task(config, tmp_path):
     config = config.with_(partitions=2)
     parent, child = ids_in(1)[0], ids_in(0)[0]

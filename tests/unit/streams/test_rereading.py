@@ -47,7 +47,7 @@ def test_it_returns_to_the_backup_without_the_skips(is_newest_proved):
         for before, after in list(pairwise([None, *states]))[rng.choice([0, backup + 1]) :]:
             source.take(after.ops(before))
         letters = {rng.randrange(states[-1].position) for _ in range(9)}
-        for at in letters:
+        for at in (*letters, states[-1].position):
             source.take_letter(dead_letter_of(RawRecord("orders", 0, at), "", "it is bad", 1))
 
         found = SourceProgress.of(source.document())
