@@ -17,7 +17,7 @@ OF_BACKLOGS = (
     Mutation(
         name="deploy-repeats-expired-orders",
         module="headwater.kafka.source_consumer",
-        replace={"if not committed.metadata:": "if True:"},
+        replace={"if not (committed.metadata or is_applied):": "if True:"},
         seeds=10,
         found_by=2,
         only=("backlog", "deploys"),

@@ -89,6 +89,7 @@ def test_the_alert_names_the_cause(fleet, agents, node, alert, seconds):
 
 @pytest.mark.parametrize(("queued", "every_s"), [(None, 50), (1, 600)])
 def test_a_queue_that_moves_is_no_failure_even_across_a_restart(fleet, queued, every_s):
+    fleet.start("RETENTION")
     fleet.node(report(), queued=queued)
     fleet.put(*"abcdefgh")
     for name in "abcdefg":
