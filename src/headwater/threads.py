@@ -22,9 +22,11 @@ from concurrent.futures import Executor, Future
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import FrameType, MappingProxyType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar, overload
 
 T = TypeVar("T")
+U = TypeVar("U")
+V = TypeVar("V")
 
 _END: Any = object()
 _THREADS = 32
@@ -132,6 +134,53 @@ def complete(future: Future[T], call: Callable[[], T]) -> Callable[[], None]:
         return partial(future.set_exception, error)
     finally:
         del future, call  # an error's traceback refers to this frame
+
+
+@overload
+def together(a: Callable[[], T], b: Callable[[], U], /) -> tuple[T, U]: ...
+@overload
+def together(a: Callable[[], T], b: Callable[[], U], c: Callable[[], V], /) -> tuple[T, U, V]: ...
+@overload
+def together(*calls: Callable[[], T]) -> tuple[T, ...]: ...
+def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
+    """Make a few independent calls side by side, so that their round trips overlap.
+
+    The first runs on this thread, and the others on threads with its context. When all have ended,
+    it returns their results, or raises the error of the first one in order that failed.
+    """
+    results: list[Any] = [None] * len(calls)
+    errors: dict[int, BaseException] = {}
+
+    def run(number: int) -> None:
+        try:
+            results[number] = calls[number]()
+        except (Exception, CallCancelled) as error:  # noqa: BLE001 - the caller gets it
+            errors[number] = error
+        except BaseException as error:  # an interrupt does not wait for the others
+            errors[number] = error
+            if number in own:
+                raise
+
+    own, threads = [0][: len(calls)], []
+    try:
+        for number in range(1, len(calls)):
+            (context := copy_context()).run(keep_caller)
+            thread = threading.Thread(None, context.run, "headwater-part", (run, number))
+            try:
+                thread.daemon = True
+                thread.start()
+                threads.append(thread)
+            except RuntimeError:  # the program is ending, and starts no more threads
+                own.append(number)
+        for number in own:
+            run(number)
+        for thread in threads:
+            thread.join()
+        if errors:
+            raise errors[min(errors)]
+        return tuple(results)
+    finally:
+        errors.clear()  # their tracebacks refer to this frame
 
 
 class CallThreads:
