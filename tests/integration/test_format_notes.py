@@ -98,6 +98,45 @@ def test_a_note_opens_the_gate_only_for_the_rest_of_its_time(config, readers):
     assert not gate.is_open
 
 
+def test_a_gate_in_use_is_renewed_without_holding_up_a_call(config, readers):
+    now_s, checkers, answer = 0.0, [], threading.Semaphore(1)
+
+    def newest_note():
+        checkers.append(threading.current_thread())
+        assert answer.acquire(timeout=30)
+        return FormatNote(oldest=FORMAT, at=0, offsets=[]), 0.0
+
+    with closing(FormatGate(config, readers, lambda: now_s)) as gate:
+        gate._newest_note = newest_note
+        gate.keep_open()  # it was never required
+        gate.require()
+        now_s = 2.0
+        gate.require()
+        assert checkers == [threading.current_thread()]
+        now_s = 3.0
+        gate.require()
+        eventually(lambda: len(checkers) == 2, 10, "the renewal has begun")
+        gate.require()
+        answer.release()
+        checkers[1].join()
+        now_s = 7.9
+        assert gate.is_open
+
+
+def test_a_renewal_that_finds_an_older_node_lets_the_gate_close_on_time(config, readers):
+    now_s = 0.0
+    gate = FormatGate(config, readers, lambda: now_s)
+    gate._newest_note = lambda: (None, math.inf)
+    gate.require()
+    write(config, beat(), 1)
+    now_s = 3.0
+    gate.require()
+    eventually(lambda: gate._outdated, 10, "the renewal has read the heartbeat")
+    now_s = 5.0
+    with pytest.raises(OutdatedService):
+        gate.require()
+
+
 def test_a_detector_notes_nothing_that_it_has_not_read(config):
     witness = FormatWitness(config, {0: 7, 1: 9})
     witness.has_read(0, 0)

@@ -5,12 +5,15 @@ from contextlib import closing
 import pytest
 
 import headwater
+from headwater.agent.heartbeats import HeartbeatReader
 from headwater.cli.doctor import diagnose
+from headwater.clock import suspended_clock, wall_ms
 from headwater.fleet.directory import RoutesTopic
+from headwater.fleet.feed import Feed, Sender, ends_of, spans_of
 from headwater.fleet.formats import FormatGate
 from headwater.kafka import clients
 from headwater.kafka.access import OPERATOR
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.topics import connect_fleet
 from headwater.local import LocalKafka
 from tests.support.at_once import at_once
@@ -52,6 +55,45 @@ def test_callers_share_one_request_for_the_id_of_routes_on_a_kept_connection(rel
     traffic = relay.take_traffic()
     assert known and found == [known] * 8
     assert (traffic.by_kind()["Metadata"], traffic.connections.total()) == (1, 0)
+
+
+@pytest.fixture
+def between_ms(config):
+    """Each partition of heartbeats has a record before this time, and the first has one after."""
+    now_ms = wall_ms()
+    with closing(Sender(config)) as sender:
+        for number, age_ms in (*((each, 2000) for each in range(4)), (0, 0)):
+            sender.settle(
+                sender.send("heartbeats", "n", None, partition=number, at=now_ms - age_ms)
+            )
+    return now_ms - 1000
+
+
+def test_gates_and_feeds_ask_for_all_partitions_at_once(relay, config, readers, between_ms):
+    relay.take_traffic()
+    FormatGate(config, readers).running()
+    assert relay.take_traffic().by_kind()["ListOffsets"] == 2
+    for start, requests in ("end", 1), ("beginning", 2), (between_ms, 2):
+        Feed(config, "heartbeats", start).close()
+        assert relay.take_traffic().by_kind()["ListOffsets"] == requests
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_spans_are_the_same_if_asked_singly(readers, between_ms, is_answered, monkeypatch):
+    if not is_answered:
+        monkeypatch.setattr(Reader, "told_ends", lambda *_: {})
+        monkeypatch.setattr("headwater.fleet.feed._told_offsets", lambda *_: {})
+    for start, first in ("beginning", 0), (0, 0), (between_ms, 1):
+        assert [*spans_of(readers, "heartbeats", start).values()] == [(first, 2), *[(first, 1)] * 3]
+
+
+def test_a_claimer_is_positioned_by_one_request_on_a_kept_connection(relay, config, readers):
+    for _ in range(3):  # the client replaces its bootstrap connection
+        ends_of(readers, "heartbeats")
+    relay.take_traffic()
+    HeartbeatReader(config, suspended_clock, readers).close()
+    traffic = relay.take_traffic()
+    assert (traffic.by_kind()["ListOffsets"], traffic.connections.total()) == (1, 0)
 
 
 def test_a_repeated_check_of_formats_searches_for_no_offsets(config, readers, monkeypatch):

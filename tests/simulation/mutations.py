@@ -25,8 +25,8 @@ _ALL = (
         # A claimer counts silence before its reader is positioned: heartbeats in between are lost.
         module="headwater.agent.heartbeats",
         replace={
-            "        self._pulse = HeartbeatFeed(config, clock)\n        self.tracker.start()\n": (
-                "        self.tracker.start()\n        self._pulse = HeartbeatFeed(config, clock)\n"
+            'self._ends = ends_of(readers, "heartbeats")\n        self.tracker.start()\n': (
+                'self.tracker.start()\n        self._ends = ends_of(readers, "heartbeats")\n'
             )
         },
         seeds=30,

@@ -30,6 +30,7 @@ from headwater.fleet.commands import new_command
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import AgentReport, Command, CommandKind
 from headwater.kafka import topics
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.chain import record_digest
 from headwater.log.fold import Head
 from headwater.log.limits import PermitHolder
@@ -50,6 +51,8 @@ _OF_LIFE = b"\xa7\x1f\xe5"
 _CLOCK_DRIFT = 1.01
 """A clock may run this much faster than another one and a lease still be respected."""
 _POLL_S = 0.01
+_RELEASE_S, _RELEASE_TRIPS = 0.05, 2
+"""An owner that was asked usually releases so soon, and no heartbeat has to be read."""
 _SIDE_BY_SIDE = 3
 """So many partitions are read at once: a pool has as many readers."""
 _EXPLAIN_AFTER_S = 2.0
@@ -326,6 +329,7 @@ class Takeover:
         self._claimer = claimer
         self._tracker = tracker
         self._reader: HeartbeatReader | None = None
+        self._read_from_s = math.inf
         self._probes = ExpiryProbes(lease)
         self._reads: list[Future[list[Recovered | Failed]]] = []
         self._threads = ElasticThreads(_SIDE_BY_SIDE, "headwater-claim")
@@ -428,7 +432,7 @@ class Takeover:
                     except RetryableError as error:
                         log.info("the log is not read for releases now: %s", error)
                     read_s = time.monotonic()
-                if self._reader is not None:
+                if self._reader is not None and now_s >= self._read_from_s:
                     self._reader.read(_POLL_S)
                 elif self._reads:
                     wait(self._reads, _POLL_S, FIRST_COMPLETED)
@@ -448,7 +452,10 @@ class Takeover:
 
     def _heartbeats(self) -> HeartbeatTracker:
         if self._tracker is None:
-            self._reader = HeartbeatReader(self._recovery.config, self._lease.clock.now)
+            config, lease = self._recovery.config, self._lease
+            self._reader = HeartbeatReader(config, lease.clock.now, self._recovery.scans)
+            release_s = round_trips_of(config).patience_s(_RELEASE_S, _RELEASE_TRIPS)
+            self._read_from_s = time.monotonic() + min(release_s, lease.lease_ms / 1000 / 4)
             self._tracker = self._reader.tracker
         return self._tracker
 

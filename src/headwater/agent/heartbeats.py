@@ -7,8 +7,10 @@ from collections.abc import Iterable, Mapping
 
 from headwater.clock import Clock, suspended_clock
 from headwater.config import Config
+from headwater.fleet.feed import ends_of
 from headwater.fleet.nodes import HeartbeatFeed, ReceivedHeartbeat
 from headwater.fleet.records import NodeMode
+from headwater.kafka.reader import ReaderPool
 
 _KEPT = 10_000
 
@@ -62,19 +64,27 @@ class HeartbeatTracker:
 
 
 class HeartbeatReader:
-    """Reads heartbeats into a tracker of its own, for a caller that waits in the same thread."""
+    """Reads heartbeats into a tracker of its own, for a caller that waits in the same thread.
 
-    def __init__(self, config: Config, clock: Clock) -> None:
+    It is positioned at once, by one request of ``readers``, and connects at its first read.
+    """
+
+    def __init__(self, config: Config, clock: Clock, readers: ReaderPool) -> None:
+        self._config, self._clock = config, clock
+        self._pulse: HeartbeatFeed | None = None
         self.tracker = HeartbeatTracker(clock)
-        self._pulse = HeartbeatFeed(config, clock)
+        self._ends = ends_of(readers, "heartbeats")
         self.tracker.start()
-        self._pulse.detailed = ""
 
     def read(self, timeout_s: float) -> None:
         """Take in what has come, waiting up to ``timeout_s`` for something."""
+        if self._pulse is None:
+            self._pulse = HeartbeatFeed(self._config, self._clock, self._ends)
+            self._pulse.detailed = ""
         beats = self._pulse.read(timeout_s)
         self.tracker.take(beats, self._pulse.positions)
 
     def close(self) -> None:
         """Stop reading."""
-        self._pulse.close()
+        if self._pulse is not None:
+            self._pulse.close()

@@ -221,7 +221,7 @@ class HolderWatch:
     """
 
     def __init__(self, context: Context, tracker: HeartbeatTracker | None) -> None:
-        self._config, self._lease = context.config, context.lease
+        self._context, self._lease = context, context.lease
         self._tracker = tracker
         self._reader: HeartbeatReader | None = None
         self._probes = ExpiryProbes(context.lease)
@@ -249,7 +249,9 @@ class HolderWatch:
     def _read(self) -> HeartbeatTracker:
         if self._tracker is not None:
             return self._tracker
-        self._reader = self._reader or HeartbeatReader(self._config, self._lease.clock.now)
+        self._reader = self._reader or HeartbeatReader(
+            self._context.config, self._lease.clock.now, self._context.recovery.scans
+        )
         self._reader.read(0)
         return self._reader.tracker
 

@@ -9,12 +9,19 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any, Literal, Protocol
 
-from confluent_kafka import KafkaError, Message, TopicPartition
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    OFFSET_END,
+    KafkaError,
+    KafkaException,
+    Message,
+    TopicPartition,
+)
 
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable, UndecodableRecord, UnsupportedFormat
@@ -26,7 +33,7 @@ from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.identity import TopicWatch
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
-from headwater.kafka.reader import Reader
+from headwater.kafka.reader import Reader, ReaderPool
 from headwater.kafka.shared_consumer import SharedConsumer, TopicQueue
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.kafka.writer import Headers
@@ -47,6 +54,7 @@ _STEP_S = 0.01
 _DERIVED = "routes"
 """May be deleted and created again while it is read: the compactor fills it again."""
 _LOOK_UP_S, _LOOK_UP_EVERY_S = 0.1, 1.0
+_ASK_ALL_S = 0.35
 
 FeedStart = Literal["beginning", "end"] | int
 
@@ -59,6 +67,50 @@ def partitions_of(topic: str) -> int:
 def partition_for(topic: str, key: str) -> int:
     """The partition of one of the fleet's topics that holds a key."""
     return partition_of(key.encode(), partitions_of(topic))
+
+
+def ends_of(readers: ReaderPool, topic: str) -> dict[int, int]:
+    """The end of each partition of one of the fleet's topics."""
+    return {number: end for number, (_, end) in spans_of(readers, topic, "end").items()}
+
+
+def spans_of(readers: ReaderPool, topic: str, start: FeedStart) -> dict[int, tuple[int, int]]:
+    """For each partition the offset of ``start``, and the end. Two requests to each leader."""
+    with readers.lend() as reader:
+        return _spans(reader, readers.topic(topic).name, range(partitions_of(topic)), start)
+
+
+def _spans(
+    reader: Reader, topic: str, numbers: range, start: FeedStart
+) -> dict[int, tuple[int, int]]:
+    """Partitions without an answer are asked singly, which searches for their leaders."""
+    told = reader.told_ends(topic, numbers)
+    ends = {p: told[p] if p in told else reader.end(topic, p) for p in numbers}
+    if start == "end":
+        return {p: (end, end) for p, end in ends.items()}
+    # After the ends: a record that is written in between must not be skipped.
+    at = OFFSET_BEGINNING if start == "beginning" else max(0, start + 1)
+    told, spans = _told_offsets(reader, topic, numbers, at), {}
+    for p, end in ends.items():
+        first = told.get(p)
+        if start == "beginning":  # a logical start can take librdkafka half a second
+            first = reader.range(topic, p)[0] if first in (None, OFFSET_END) else first
+        elif first is None:
+            first = reader.first_after(topic, p, start)
+        spans[p] = end if first is None or first == OFFSET_END else first, end
+    return spans
+
+
+def _told_offsets(reader: Reader, topic: str, numbers: range, at: int) -> dict[int, int]:
+    """As `Reader.told_ends`, for a time. A partition without an answer may keep what was asked."""
+    asked = [TopicPartition(topic, number, at) for number in numbers]
+    with suppress(KafkaException):
+        patience_s = reader._search.known.patience_s(_ASK_ALL_S)
+        found = reader._consumer.offsets_for_times(asked, timeout=patience_s)
+        return {
+            e.partition: e.offset for e in found if not e.error and at != e.offset >= OFFSET_END
+        }
+    return {}
 
 
 class Encodable(Protocol):
@@ -77,9 +129,9 @@ def shared_consumer(config: Config) -> SharedConsumer:
 class Feed:
     """Reads all partitions of one topic. For one thread.
 
-    ``start`` is "beginning", "end" (only records written after the constructor returned), or a time
-    in milliseconds since 1970. Without ``via`` it has a consumer of its own, whose records may
-    be up to ``delay_s`` late, so that they come in batches.
+    ``start`` is "beginning", "end" (only records written after the constructor returned), a time in
+    milliseconds since 1970, or the result of `ends_of`. Without ``via`` it has a consumer of its
+    own, whose records may be up to ``delay_s`` late, so that they come in batches.
 
     It waits for ``routes`` if that is deleted, and reads the new topic from its beginning;
     ``generation`` counts how often.
@@ -89,14 +141,13 @@ class Feed:
         self,
         config: Config,
         topic: str,
-        start: FeedStart = "beginning",
+        start: FeedStart | Mapping[int, int] = "beginning",
         via: SharedConsumer | None = None,
         *,
         delay_s: float = 0.0,
         long_fetches: bool = False,
     ) -> None:
         self._topic = config.topic(topic)
-        self._count = partitions_of(topic)
         self._timeout_s = config.read_timeout.total_seconds()
         self._where = f"following {self._topic}"
         self.generation = 0
@@ -105,13 +156,13 @@ class Feed:
         self._next: TopicQueue | None = None
         self._repeated: dict[int | None, int] = {}
         """By partition: the offset below which ``via`` repeats what its own consumer has read."""
-        reader = Reader(config, clients.POINT_READS)
-        try:
-            ranges = {p: reader.range(self._topic, p) for p in range(self._count)}
-            self.positions = {p: self._begin(reader, p, start, *ranges[p]) for p in ranges}
-        finally:
-            reader.close()
-        self._ends: dict[int, float] = {p: end for p, (_, end) in ranges.items()}
+        if isinstance(start, Mapping):
+            spans = {p: (end, end) for p, end in start.items()}
+        else:
+            with closing(Reader(config, clients.POINT_READS)) as reader:
+                spans = _spans(reader, self._topic, range(partitions_of(topic)), start)
+        self.positions = {p: first for p, (first, _) in spans.items()}
+        self._ends: dict[int, float] = {p: end for p, (_, end) in spans.items()}
         self._consumer: AssignedConsumer | None = None
         self._fetch: Callable[[float], list[Message]]
         if via is not None:
@@ -124,15 +175,6 @@ class Feed:
         self._consumer.assign(
             [TopicPartition(self._topic, p, at) for p, at in self.positions.items()]
         )
-
-    def _begin(self, reader: Reader, partition: int, start: str | int, first: int, end: int) -> int:
-        if start == "beginning":
-            return first  # a logical start can take librdkafka half a second
-        if start == "end":
-            return end
-        assert isinstance(start, int)
-        found = reader.first_after(self._topic, partition, start)
-        return end if found is None else found
 
     @property
     def caught_up(self) -> bool:

@@ -18,11 +18,12 @@ from headwater.clock import Clock, suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import OutdatedService, Unprovable
 from headwater.fleet.components import SERVICES
-from headwater.fleet.feed import decoded, partitions_of
+from headwater.fleet.feed import decoded, spans_of
 from headwater.fleet.nodes import FORMAT_HEADER, brief_heartbeat, format_in
 from headwater.fleet.records import FormatNote, Heartbeat, NodeMode, ProcessRole
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.reader import LogEndsEarlier, ReaderPool
+from headwater.renewing import Renewal
 from headwater.wire import FORMAT
 
 FORMAT_HEADERS = [(FORMAT_HEADER, str(FORMAT).encode())]
@@ -32,6 +33,9 @@ LIVES_FORMAT = 4
 _GATED = 3
 """The last format that added something which earlier ones misread."""
 _VALID_S = 5.0
+_BY_NOTE_S = 3.0
+"""What a note usually has left of that when it is read."""
+_IN_USE_S = 30.0
 _HISTORY_MS = 60_000
 _SKEW_MS = 5_000
 """How far the clock of a heartbeat's sender may be behind."""
@@ -81,15 +85,18 @@ class FormatGate:
 
     It reads only when asked, so it costs nothing while all values are plain. What it has found
     holds for five seconds from when the heartbeats were read, be it by a detector or by itself.
+    Calls renew that in the background.
     """
 
     def __init__(self, config: Config, readers: ReaderPool, clock: Clock = suspended_clock) -> None:
+        self._readers = readers
+        self._renewal = Renewal(_BY_NOTE_S)
         self._topic = readers.topic("heartbeats")
         self._history_ms = max(_HISTORY_MS, config.timing.lease_ms)
         self._clock = clock
         self._lock = threading.Lock()
         self._noted_ms = round((_VALID_S + config.timing.heartbeat.total_seconds()) * 1000)
-        self._open_until_s = self._search_s = -math.inf
+        self._open_until_s = self._search_s = self._required_s = -math.inf
         self._positions: dict[int, int] = {}
         self._read_ms = 0
         self._outdated: dict[bytes, Heartbeat] = {}
@@ -104,16 +111,26 @@ class FormatGate:
         """Raise :class:`OutdatedService` while a running service or node reads an older format, and
         :class:`Unavailable` if that cannot be determined.
         """
+        self._required_s = self._clock()
+        if self.is_open:
+            self.keep_open()
+            return
         with self._lock:
-            if self.is_open or self._open_by_note():
-                return
-            if names := self._look():
+            if not self.is_open and (names := self._check()):
                 raise OutdatedService(
                     f"a value needs format {_GATED}, which these running processes cannot read: "
                     f"{', '.join(names)}. Upgrade or stop them, and try again; nothing was "
                     "changed, and plain values can be written meanwhile"
                 )
-            self._open_until_s = self._clock() + _VALID_S
+
+    def keep_open(self) -> None:
+        """Check again in the background, if the gate closes soon and was required lately."""
+        if self._is_closing() and self._clock() < self._required_s + _IN_USE_S:
+            self._renewal.start_if_due(_BY_NOTE_S, self._renew)
+
+    def close(self) -> None:
+        """Start no further check in the background."""
+        self._renewal.close()
 
     def running(self) -> list[tuple[ProcessRole, int]]:
         """The role and the format of each running process, clients included. Raises
@@ -124,6 +141,22 @@ class FormatGate:
             beats = [(brief_heartbeat(each), known) for known, each in self._newest.values()]
         now_ms = wall_ms()
         return [(beat.role, known) for beat, known in beats if beat and _runs(beat, now_ms)]
+
+    def _is_closing(self) -> bool:
+        return self._clock() >= self._open_until_s - _VALID_S / 2
+
+    def _renew(self) -> None:
+        with self._lock:
+            if self._is_closing():
+                self._check()
+
+    def _check(self) -> list[str]:
+        """Open the gate, or return the names of the outdated processes."""
+        if self._open_by_note():
+            return []
+        if not (names := self._look()):
+            self._open_until_s = self._clock() + _VALID_S
+        return names
 
     def _open_by_note(self) -> bool:
         if self._clock() < self._search_s:
@@ -185,12 +218,9 @@ class FormatGate:
 
     def _unread(self, since_ms: int) -> dict[int, tuple[int, int]]:
         spans = {}
-        for partition in range(partitions_of("heartbeats")):
-            end = self._topic.end(partition)
-            position = self._positions.get(partition, 0)
-            first = self._topic.first_after(partition, since_ms) if position < end else None
-            if first is not None and first < end:
-                spans[partition] = max(first, position), end
+        for partition, (first, end) in spans_of(self._readers, "heartbeats", since_ms).items():
+            if (start := max(first, self._positions.get(partition, 0))) < end:
+                spans[partition] = start, end
             else:
                 self._positions[partition] = end
         return spans

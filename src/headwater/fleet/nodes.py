@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -432,13 +432,15 @@ class HeartbeatFeed(NodeTable):
     """The table, kept up to date from the heartbeats topic. For one thread.
 
     Reading starts ``history_s`` back (by the brokers' timestamps), so that nodes are known at once.
-    Those heartbeats count as read now, which only makes claims wait longer.
+    Those heartbeats count as read now, which only makes claims wait longer. With ``ends``, it
+    starts at these offsets.
     """
 
     def __init__(
         self,
         config: Config,
         clock: Clock = suspended_clock,
+        ends: Mapping[int, int] | None = None,
         *,
         history_s: float = 0.0,
         via: SharedConsumer | None = None,
@@ -447,7 +449,7 @@ class HeartbeatFeed(NodeTable):
         start = wall_ms() - round(history_s * 1000)
         self.live_since_s = math.inf
         self._clock = clock
-        self._feed = Feed(config, "heartbeats", start if history_s > 0 else "end", via)
+        self._feed = Feed(config, "heartbeats", start if history_s > 0 else ends or "end", via)
 
     def share(self, via: SharedConsumer) -> None:
         """See :meth:`Feed.share`."""

@@ -131,8 +131,9 @@ def test_a_heartbeat_of_a_newer_release_renews_the_lease(monkeypatch: pytest.Mon
     """During a rolling upgrade no old process takes the agents of a new one over."""
     newer = of_a_newer_release(fleetlings.beat(incarnation=X))
     monkeypatch.setattr(nodes, "Feed", lambda *_: FakeFeed(newer))
+    monkeypatch.setattr(heartbeats, "ends_of", lambda *_: {0: 0})
     clock = FakeClock()
-    made = HeartbeatReader(Config(bootstrap_servers="none:1"), clock)
+    made = HeartbeatReader(Config(bootstrap_servers="none:1"), clock, None)
     clock.now_s = 5.0
     made.read(0)
     assert made.tracker.last_s(X) == 5.0
@@ -143,8 +144,8 @@ def test_a_claimers_clock_starts_after_its_reader_was_positioned(
 ) -> None:
     """Otherwise an owner that sends heartbeats all the time looks silent for those ten seconds."""
     clock = FakeClock()
-    monkeypatch.setattr(heartbeats, "HeartbeatFeed", lambda *_: SlowFeed(clock))
-    made = HeartbeatReader(Config(bootstrap_servers="none:1"), clock)
+    monkeypatch.setattr(heartbeats, "ends_of", lambda *_: SlowFeed(clock))
+    made = HeartbeatReader(Config(bootstrap_servers="none:1"), clock, None)
     assert made.tracker.last_s(X) == 10.0
 
 
