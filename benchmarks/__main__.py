@@ -20,8 +20,9 @@ BENCHES = (
     *("request", "footprint", "monitoring", "langgraph", "turns"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
 )
-_OWNERS = {"engine": "lives", "part": "scale"}
-_OWNERS |= dict.fromkeys(("phase", "against", "rounds", "brokers"), "failover")
+_OWNERS = {"engine": "lives", "slow": "lives", "part": "scale"}
+_OWNERS |= dict.fromkeys(("phase", "brokers"), "failover")
+_OWNERS |= dict.fromkeys(("against", "rounds"), "failover or lives")
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -51,10 +52,13 @@ def _two_sizes(text: str) -> tuple[int, int]:
 )
 @click.option(
     "--engine",
-    type=click.Choice(["headwater", "headwater_function", "dbos", "restate", "temporal"]),
+    type=click.Choice(
+        ["headwater", "headwater_function", "headwater_no_services", "dbos", "restate", "temporal"]
+    ),
     multiple=True,
     help="lives: run only this engine; may be repeated.",
 )
+@click.option("--slow", is_flag=True, help="lives: run only the phase with slow calls.")
 @click.option(
     "--part",
     type=click.Choice(["started", "source", "bystander"]),
@@ -67,8 +71,12 @@ def _two_sizes(text: str) -> tuple[int, int]:
     multiple=True,
     help="failover: run only this phase; may be repeated.",
 )
-@click.option("--against", metavar="COMMIT", help="failover: a commit or checkout to compare with.")
-@click.option("--rounds", type=click.IntRange(1), help="failover: kills in each phase.")
+@click.option(
+    "--against", metavar="COMMIT", help="failover, lives: a commit or checkout to compare with."
+)
+@click.option(
+    "--rounds", type=click.IntRange(1), help="failover: kills in each phase; lives: rounds."
+)
 @click.option(
     "--brokers", type=click.Choice([1, 3]), help="failover: 1 for a machine that three overload."
 )
@@ -78,7 +86,7 @@ def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options:
     """
     given = {option: value for option, value in options.items() if value}
     for option in given:
-        if name != (owner := _OWNERS.get(option, "year")):
+        if name not in (owner := _OWNERS.get(option, "year")).split(" or "):
             raise click.UsageError(f"only {owner} has --{option}")
     # Brokers and compactors end with their blocks, so blocks have to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))

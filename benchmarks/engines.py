@@ -9,6 +9,7 @@ starts nothing else, since all of its descendants are counted.
 from __future__ import annotations
 
 import json
+import os
 import random
 import re
 import signal
@@ -25,7 +26,7 @@ from typing import Any, ClassVar
 
 import psutil
 
-from benchmarks.child import SideFailed, checkout_environment, run_side
+from benchmarks.child import ROOT, SideFailed, checkout_environment, run_side
 from benchmarks.engine_app import READY, SETTINGS_ENV
 from benchmarks.isolation import adopt_orphans, isolate_network
 from benchmarks.peers import servers
@@ -188,11 +189,18 @@ class HeadwaterEngine(Engine):
     """``headwater up`` and ``headwater node run APP``, without any setting."""
 
     name = "headwater"
+    has_services = True
 
     @classmethod
     def _install_server(cls) -> dict[str, str]:
         prepare()
         return {}
+
+    def use_tree(self, tree: Path) -> None:
+        """Run the Headwater of another checkout from now on, with the apps of this one."""
+        (apps := self._folder / "apps").mkdir()
+        (apps / "benchmarks").symlink_to(ROOT / "benchmarks")
+        self.export("PYTHONPATH", os.pathsep.join(map(str, (apps, tree / "src", tree))))
 
     def start_counted_kafka(self) -> CountedKafka:
         """Start a broker behind a relay, for all processes that start from now on."""
@@ -203,10 +211,11 @@ class HeadwaterEngine(Engine):
 
     def start_server(self) -> None:
         """Until ``up`` prints the variable that it asks users to export."""
-        self._spawn("server", headwater_command("up"))
+        options = () if self.has_services else ("--compactors", "0", "--console", "off")
+        self._spawn("server", headwater_command("up", *options))
         address = r"HEADWATER_BOOTSTRAP_SERVERS=(\S+)\n"
         found = self.wait_for("headwater up", lambda: re.search(address, self._log("server")))
-        if "Not running" in self._log("server"):
+        if self.has_services and "Not running" in self._log("server"):
             raise RuntimeError(f"headwater up left out a service: {install_hint('all')}")
         self._environment["HEADWATER_BOOTSTRAP_SERVERS"] = self.settings["kafka"] = found[1]
 

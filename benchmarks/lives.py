@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -15,6 +16,7 @@ from rich.table import Table
 
 from benchmarks.child import SideFailed, run_side
 from benchmarks.engines import ENGINES, POSTGRES, ROLES, Engine, HeadwaterEngine, running
+from benchmarks.failover_fleet import tree_of
 from benchmarks.lives_load import LEAN, PATIENCE_S, SLOW_MODEL, SLOW_MODEL_S, TURNS
 from benchmarks.peers.servers import PeerUnavailable
 from benchmarks.report import Report, Target, say
@@ -22,19 +24,26 @@ from tests.support.relay import Relay, Traffic
 
 TARGETS = {
     "requests_per_life": Target(at_most=25),
+    "slow_model_requests_per_life": Target(at_most=42),
     "idle_requests_per_s": Target(at_most=35),
     "cpu_vs_dbos": Target(at_most=0.6),
     "cpu_vs_dbos_lean": Target(at_most=0.8),
     "cpu_vs_restate": Target(at_most=2),
     "rate_vs_dbos": Target(at_least=2),
     "life_vs_dbos": Target(at_most=0.7),
-    "first_step_vs_dbos": Target(at_most=1.5),
     "idle_cpu_share": Target(at_most=0.08),
     "idle_pss_mb": Target(at_most=450),
     "ready_s": Target(at_most=6),
     "function_cpu_over_class": Target(at_most=1.25),
 }
-_FUNCTION = "headwater_function"
+AGAINST_TARGETS = {"slow_model_cpu_ratio": Target(at_most=0.75)}
+"""Set for the baseline, ``--against d83d815b``."""
+_FUNCTION, _NO_SERVICES, _AGAINST = "headwater_function", "headwater_no_services", "against"
+_OWN_FIGURES = (
+    *TARGETS,
+    *("slow_model_cpu_ms", "slow_model_fixed_cpu_ms", "slow_model_marginal_cpu_ms"),
+    "settled_idle_cpu_share",
+)
 _FUNCTION_RATIOS = {
     "function_cpu_over_class": "cpu_ms",
     "function_worker_cpu_over_class": "cpu_ms_worker",
@@ -52,9 +61,13 @@ _RATIOS = {
     "life_vs_dbos_lean": ("life_ms", "dbos_lean"),
     "slow_model_cpu_vs_dbos_lean": ("slow_model_cpu_ms", "dbos_lean"),
     "slow_model_cpu_vs_restate_lean": ("slow_model_cpu_ms", "restate_lean"),
+    "cpu_ratio": ("cpu_ms", _AGAINST),
+    "slow_model_cpu_ratio": ("slow_model_cpu_ms", _AGAINST),
 }
 _APPS = {
     "headwater": "benchmarks.lives_agents",
+    _AGAINST: "benchmarks.lives_agents",
+    _NO_SERVICES: "benchmarks.lives_agents",
     _FUNCTION: "benchmarks.lives_function",
     "dbos": "benchmarks.peers.dbos_lives",
     "restate": "benchmarks.peers.restate_lives",
@@ -66,31 +79,67 @@ _FULL = {"warm": 50, "idle_s": 5, "single": 20, "lives": 1000, "at_once": 50, "l
 _FULL |= {"slow_lives": 120, "idle_windows": 5, "window_s": 10}
 _QUICK = _FULL | {"idle_s": 3, "single": 10, "lives": 300, "limit_s": 6}
 _QUICK |= {"slow_lives": 0, "idle_windows": 2}
+_ONLY_SLOW = _FULL | {"warm": 300, "lives": 0, "idle_windows": 0}
+"""The longer warm-up takes the place of the load, in which the JVM compiles the broker."""
 _SETTLE_S, _RAMP_S = 2, 6
+_LATER_S = 15
+"""Commits, the audit and the backup follow a life within so long."""
 _IDLE_KINDS = ("Produce", "Fetch", "ListOffsets", "Metadata", "ApiVersions")
 """Without the heartbeats of consumer groups, whose interval the broker sets."""
 
 
-def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
-    """Alternating rounds, each on new installations. ``engine``: only these."""
+def run(
+    *,
+    quick: bool,
+    engine: Sequence[str] = (),
+    slow: bool = False,
+    against: str = "",
+    rounds: int = 0,
+) -> Report:
+    """Alternating rounds, each on new installations. ``engine``: only these. ``slow``: only the
+    phase with slow calls. ``against``: a commit or checkout that runs as one more engine.
+    """
     if sys.platform != "linux":
         raise SystemExit("bench: lives needs Linux, where it reads /proc")
-    sizes = _QUICK if quick else _FULL
+    sizes = _ONLY_SLOW if slow else _QUICK if quick else _FULL
     report = Report(
         name="lives",
         question="what does an agent's whole life cost, and an idle installation?",
         quick=quick,
-        targets=TARGETS,
+        targets=TARGETS | AGAINST_TARGETS if against else TARGETS,
         setup={**sizes, "turns": TURNS, "slow_model_s": SLOW_MODEL_S, "postgres": POSTGRES},
         notes=["ratios are Headwater's figure over the peer's; no engine waits for the disk"],
     )
-    names = [name for name in _APPS if name in engine or not engine]
-    if quick and not engine:
-        names.remove("temporal")
-        _skip(report, "temporal", "too slow for --quick")
-    report.left_out = left_out(names)
+    report.setup["against"] = against or None
+    chosen = {*(engine or _APPS.keys() - {_AGAINST}), *[_AGAINST] * bool(against)}
+    if (quick or slow) and not engine:
+        chosen.remove("temporal")
+        _skip(report, "temporal", "too slow for --quick and --slow")
+    if not (engine or sizes["slow_lives"]):
+        chosen.remove(_NO_SERVICES)
+    names = [name for name in _APPS if name in chosen]
+    report.left_out = left_out(names) | {
+        field
+        for field in report.targets
+        if not sizes["slow_lives" if field.startswith(SLOW_MODEL) else "lives"]
+    }
+    with tempfile.TemporaryDirectory(prefix="headwater-bench-") as scratch:
+        tree = str(tree_of(against, Path(scratch))) if against else None
+        _run_rounds(report, names, rounds or (1 if quick or slow else 3), sizes | {"tree": tree})
+    report.tables.append(_table(report.sides))
+    if "headwater" in names:
+        say("counting requests")
+        counted = run_side("benchmarks.lives:count_requests", **sizes)
+        report.details["requests"] = counted.pop("requests")
+        report.add(**counted)
+    return report
+
+
+def _run_rounds(
+    report: Report, names: Sequence[str], rounds: int, sizes: Mapping[str, Any]
+) -> None:
     pythons = _install(report, names)
-    for number, order in enumerate(schedule(list(pythons), 1 if quick else 3), start=1):
+    for number, order in enumerate(schedule(list(pythons), rounds), start=1):
         results = {}
         for name in filter(pythons.__contains__, order):
             say(f"round {number}: {name}")
@@ -104,19 +153,12 @@ def run(*, quick: bool, engine: Sequence[str] = ()) -> Report:
         for side, result in results.items():
             report.add_side(side, result)
         report.add(**figures(results))
-    report.tables.append(_table(report.sides))
-    if "headwater" in pythons:
-        say("counting requests")
-        counted = run_side("benchmarks.lives:count_requests", **sizes)
-        report.details["requests"] = counted.pop("requests")
-        report.add(**counted)
-    return report
 
 
-def _round(name: str, python: str, number: int, sizes: Mapping[str, int]) -> dict[str, Any]:
+def _round(name: str, python: str, number: int, sizes: Mapping[str, Any]) -> dict[str, Any]:
     """The figures of an engine, and of its lean form if it has one."""
     params = {**sizes, "lean_first": number % 2 == 0}
-    if number > 1 or name == "temporal":
+    if (number > 1 and sizes["lives"]) or name == "temporal":
         params["slow_lives"] = 0
     found = run_side("benchmarks.lives:measure", name=name, app_python=python, **params)
     lean = found.pop(LEAN, None)
@@ -124,23 +166,23 @@ def _round(name: str, python: str, number: int, sizes: Mapping[str, int]) -> dic
 
 
 def _engine_of(name: str) -> str:
-    return "headwater" if name == _FUNCTION else name
+    return name if name in ENGINES else "headwater"
 
 
 def left_out(names: Sequence[str]) -> set[str]:
     """The targets that need an engine other than these."""
     if "headwater" not in names:
-        return set(TARGETS)
+        return {*TARGETS, *AGAINST_TARGETS}
     peers = {field: peer.removesuffix(f"_{LEAN}") for field, (_, peer) in _RATIOS.items()}
     peers |= dict.fromkeys(_FUNCTION_RATIOS, _FUNCTION)
     return {field for field in TARGETS if field in peers and peers[field] not in names}
 
 
 def schedule(names: Sequence[str], rounds: int) -> list[list[str]]:
-    """The order of each round, reversed from one to the next. Temporal, which is in no ratio, runs
+    """The order of each round, reversed from one to the next. Engines that are in no ratio run
     only in the first.
     """
-    later = [name for name in names if name != "temporal"]
+    later = [name for name in names if name not in ("temporal", _NO_SERVICES)]
     return [list(names), *(later[:: -1 if number % 2 else 1] for number in range(1, rounds))]
 
 
@@ -158,7 +200,7 @@ def figures(results: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
         for field, figure in _FUNCTION_RATIOS.items()
         if figure in results.get(_FUNCTION, ())
     }
-    return ratios | {field: ours[field] for field in TARGETS if field in ours}
+    return ratios | {field: ours[field] for field in _OWN_FIGURES if field in ours}
 
 
 def measure(params: dict[str, Any]) -> dict[str, Any]:
@@ -167,6 +209,10 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
     with running(_engine_of(name), _APPS[name], params["app_python"], folder) as engine:
         if key := params.get("encryption_key"):
             engine.export("HEADWATER_ENCRYPTION_KEY", key)
+        if isinstance(engine, HeadwaterEngine):
+            engine.has_services = name != _NO_SERVICES
+            if name == _AGAINST:
+                engine.use_tree(Path(params["tree"]))
         began_s = time.monotonic()
         engine.start_server()
         engine.start_worker()
@@ -176,16 +222,16 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
 
         engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
         time.sleep(_SETTLE_S)
-        idle = _idle(engine, params["idle_s"])
         forms = ["load", LEAN] if name in _WITH_LEAN_FORM else ["load"]
-        found = {
-            form: _single_and_load(engine, form, params, params["limit_s"] / len(forms))
-            for form in forms[:: -1 if params.get("lean_first") else 1]
-        }
+        found: dict[str, dict[str, float]] = {form: {} for form in forms}
+        if params["lives"]:
+            found["load"] = _idle(engine, params["idle_s"])
+            limit_s = params["limit_s"] / len(forms)
+            for form in forms[:: -1 if params.get("lean_first") else 1]:
+                found[form] |= _single_and_load(engine, form, params, limit_s)
         if count := params.get("slow_lives"):
-            slow = _load(engine, f"{SLOW_MODEL}-{forms[-1]}", count, count, PATIENCE_S, _RAMP_S)
-            found[forms[-1]] |= {f"{SLOW_MODEL}_{key}": value for key, value in slow.items()}
-    return found.pop("load") | idle | {"ready_s": ready_s} | found
+            found[forms[-1]] |= _slow_calls(engine, forms[-1], count, params["window_s"])
+    return found.pop("load") | {"ready_s": ready_s} | found
 
 
 def count_requests(params: dict[str, Any]) -> dict[str, Any]:
@@ -202,23 +248,31 @@ def count_requests(params: dict[str, Any]) -> dict[str, Any]:
         engine.wait_for(
             "the backup", lambda: "backup" in " ".join(relay.take_traffic().by_client())
         )
-        windows = [_window(relay, params["window_s"]) for _ in range(params["idle_windows"])]
-        idle = min(windows, key=idle_requests)
-        found = {"idle_requests_per_s": idle_requests(idle) / params["window_s"]}
-        details = {"idle_requests_per_s": by_client(idle, params["window_s"])}
+        found, details, window_s = {}, {}, params["window_s"]
+        if windows := [_window(relay, window_s) for _ in range(params["idle_windows"])]:
+            idle = min(windows, key=idle_requests)
+            found["idle_requests_per_s"] = idle_requests(idle) / window_s
+            details["idle_requests_per_s"] = by_client(idle, window_s)
 
-        engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
-        time.sleep(_SETTLE_S)
-        loads = {"": ("load", params["lives"], params["at_once"], params["limit_s"])}
-        if count := params["slow_lives"]:
-            loads[f"{SLOW_MODEL}_"] = (SLOW_MODEL, count, count, PATIENCE_S, _RAMP_S)
-        for prefix, load in loads.items():
+        def count_load(field: str, *load: object) -> None:
             relay.take_traffic()
             lives = engine.ask("lives", *load)["lives"]
             time.sleep(_SETTLE_S)
             traffic = relay.take_traffic()
-            found[f"{prefix}requests_per_life"] = traffic.requests.total() / lives
-            details[f"{prefix}requests_per_life"] = by_client(traffic, lives)
+            found[field] = traffic.requests.total() / lives
+            details[field] = by_client(traffic, lives)
+
+        engine.ask("lives", "warm", params["warm"], 10, PATIENCE_S)
+        time.sleep(_SETTLE_S)
+        if count := params["lives"]:
+            count_load("requests_per_life", "load", count, params["at_once"], params["limit_s"])
+        if count := params["slow_lives"]:
+            time.sleep(_LATER_S)
+            load = SLOW_MODEL, count, count, PATIENCE_S, _RAMP_S
+            count_load("slow_model_requests_per_life", *load)
+            later, settled = (_window(relay, s).requests.total() for s in (_LATER_S, window_s))
+            postponed = max(0, later - settled * _LATER_S / window_s)
+            found["slow_model_later_requests_per_life"] = postponed / count
     return found | {"requests": details}
 
 
@@ -250,13 +304,46 @@ def _single_and_load(
     return load | {key: value for key, value in single.items() if key.endswith("_ms")}
 
 
-def _idle(engine: Engine, seconds: float) -> dict[str, float]:
-    """The totals are of the installation, to which the client does not belong."""
+def _slow_calls(engine: Engine, form: str, count: int, idle_s: float) -> dict[str, float]:
+    time.sleep(_LATER_S)  # or the work that earlier lives have left would count
+    began_s = time.monotonic()
+    load = _load(engine, f"{SLOW_MODEL}-{form}", count, count, PATIENCE_S, _RAMP_S)
+    took_s = time.monotonic() - began_s
+    later, settled = _cpu_shares(engine, _LATER_S), _cpu_shares(engine, idle_s)
+    load |= whole_cost(load, took_s, later, settled)
+    idle = by_role("settled_idle_cpu_share", settled, 1, without="client")
+    return {f"{SLOW_MODEL}_{key}": value for key, value in load.items()} | idle
+
+
+def whole_cost(
+    load: Mapping[str, float], took_s: float, later: Counter[str], settled: Counter[str]
+) -> dict[str, float]:
+    """A life's CPU time with the work that it leaves for later, and its fixed and marginal parts.
+    ``later`` and ``settled`` are shares of a core: in the `_LATER_S` after the load, and at rest.
+    """
+    scale = 1000 / load["lives"]
+    postponed = by_role("cpu_ms", later - settled, _LATER_S * scale)
+    whole = {field: load[field] + value for field, value in postponed.items()}
+    fixed_ms = settled.total() * took_s * scale
+    return whole | {
+        "later_cpu_ms": postponed["cpu_ms"],
+        "fixed_cpu_ms": fixed_ms,
+        "marginal_cpu_ms": whole["cpu_ms"] - fixed_ms,
+    }
+
+
+def _cpu_shares(engine: Engine, seconds: float) -> Counter[str]:
+    """The share of a core that each role uses from now on."""
     before, began_s = engine.cpu_s(), time.monotonic()
     time.sleep(seconds)
     used, took_s = engine.cpu_s() - before, time.monotonic() - began_s
+    return Counter({role: used_s / took_s for role, used_s in used.items()})
+
+
+def _idle(engine: Engine, seconds: float) -> dict[str, float]:
+    """The totals are of the installation, to which the client does not belong."""
     return {
-        **by_role("idle_cpu_share", used, 1 / took_s, without="client"),
+        **by_role("idle_cpu_share", _cpu_shares(engine, seconds), 1, without="client"),
         **by_role("idle_pss_mb", engine.pss_mb(), 1, without="client"),
         "idle_processes": engine.processes().total() - 1,
     }

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import headwater
-from benchmarks.lives_load import call_model, digest, drive
+from benchmarks.lives_load import SLOW_MODEL, call_model, digest, drive
 
 
 class FiveTurns(headwater.HostedAgent):
@@ -30,17 +30,25 @@ class FiveTurns(headwater.HostedAgent):
             state.then(headwater.Done(digest(task["text"], state.messages, message.payload)))
 
 
+class FiveSlowTurns(FiveTurns):
+    """For slow calls. If steps of one kind became so much slower, a detector would report it."""
+
+
 class HeadwaterLives:
     """The three calls of a life."""
 
     def __init__(
-        self, hw: headwater.AsyncClient, kind: type[headwater.HostedAgent] = FiveTurns
+        self,
+        hw: headwater.AsyncClient,
+        kind: type[headwater.HostedAgent] = FiveTurns,
+        slow_kind: type[headwater.HostedAgent] = FiveSlowTurns,
     ) -> None:
-        self._hw, self._kind = hw, kind
+        self._hw, self._kind, self._slow_kind = hw, kind, slow_kind
 
     async def start(self, agent_id: str, task: dict[str, Any], label: str) -> None:
         """With a label."""
-        await self._hw.start(agent_id, kind=self._kind, task=task, labels={"user": label})
+        kind = self._slow_kind if SLOW_MODEL in agent_id else self._kind
+        await self._hw.start(agent_id, kind=kind, task=task, labels={"user": label})
 
     async def send(self, agent_id: str, message: str) -> None:
         """On the topic that the agent waits for."""
@@ -51,11 +59,11 @@ class HeadwaterLives:
         return await self._hw.result(agent_id)
 
 
-async def run_client(kind: type[headwater.HostedAgent]) -> None:
+async def run_client(*kinds: type[headwater.HostedAgent]) -> None:
     """The client process."""
     async with headwater.connect() as hw:
-        await drive(HeadwaterLives(hw, kind))
+        await drive(HeadwaterLives(hw, *kinds))
 
 
 if __name__ == "__main__":
-    asyncio.run(run_client(FiveTurns))
+    asyncio.run(run_client())

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from benchmarks import lives
-from benchmarks.child import SideFailed, run_side
+from benchmarks.child import ROOT, SideFailed, run_side
 from benchmarks.engines import Engine, RestateEngine, running
 from benchmarks.lives_load import LivesDriver, digest, reply_of
 from benchmarks.peers import servers
@@ -84,8 +84,9 @@ def test_a_lost_turn_fails_the_run():
 @pytest.fixture
 def sides(monkeypatch):
     """What each engine's round gives, or raises."""
-    results = dict.fromkeys([*lives.ENGINES, "headwater_function"], OURS)
+    results = dict.fromkeys([*lives.ENGINES, "headwater_function", "headwater_no_services"], OURS)
     results["counted"] = {"requests_per_life": 20, "idle_requests_per_s": 30, "requests": {}}
+    results["counted"]["slow_model_requests_per_life"] = 40
 
     def run(side, name="counted", **params):
         if isinstance(results[name], Exception):
@@ -132,6 +133,22 @@ def test_a_function_is_compared_with_the_class_without_any_peer(sides):
     found = report.to_json()
     assert (found["function_cpu_over_class"], found["peers"]) == (1.1, {})
     assert not report.unmeasured()
+
+
+@linux
+def test_the_slow_phase_alone_is_compared_with_another_checkout(sides):
+    sides["headwater"], sides["against"] = {"slow_model_cpu_ms": 60}, {"slow_model_cpu_ms": 80}
+    report = lives.run(quick=False, engine=["headwater"], slow=True, against=str(ROOT), rounds=2)
+    assert report.rounds["slow_model_cpu_ratio"] == [0.75, 0.75]
+    assert not report.unmeasured()
+
+
+def test_a_life_pays_for_later_work_but_not_for_the_idle_time_around_that():
+    load = lives.by_role("cpu_ms", Counter(broker=30, services=20), 1) | {"lives": 100}
+    settled = Counter(broker=0.05, services=0.05)
+    found = lives.whole_cost(load, 20, settled + Counter(services=0.04), settled)
+    fields = "cpu_ms", "cpu_ms_services", "fixed_cpu_ms", "marginal_cpu_ms"
+    assert [found[each] for each in fields] == pytest.approx([56, 26, 20, 36])
 
 
 def test_idle_requests_leave_out_the_heartbeats_of_groups():
