@@ -92,9 +92,9 @@ def test_callers_that_waited_for_a_slow_read_of_the_index_do_not_repeat_it(monke
             pass
 
     polled._lock = HeldBySlowReader()
-    assert (polled.known(b"a", 5), reads) == (None, [])
+    assert (polled.known([b"a"], 5), reads) == (None, [])
     polled._lock = threading.Lock()
-    assert (polled.known(b"a", 5), len(reads)) == (None, 1)
+    assert (polled.known([b"a"], 5), len(reads)) == (None, 1)
 
 
 def test_an_ageing_read_of_the_index_is_renewed_once_and_holds_up_no_call(monkeypatch):

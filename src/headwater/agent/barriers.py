@@ -72,7 +72,7 @@ class Barriers:
                     self._context.publisher.check_rights()
                     raise barrier.error
                 guard, topic = self._context.recovery.guard, self._context.config.topic("events")
-                guard.saw_end(self._ends, topic, partition, barrier.offset)
+                guard.saw_ends(self._ends, topic, {partition: barrier.offset})
                 found[partition] = barrier
                 del too_early[partition]
         if too_early:

@@ -62,6 +62,7 @@ from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import Document
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
+from headwater.threads import together
 from headwater.waves import Staged, in_wave
 
 log = logging.getLogger("headwater.inbox")
@@ -288,13 +289,12 @@ class InboxWriter(GroupCommit[_Parcel]):
         if self._needs_agent:
             with suppress(AgentNotFound):
                 self._read_agent()
-        self._inbox.glance()
-        self._inbox.read_arrived(block=True)
+        known_version = self._load()
         if self._inbox.rivals.wait_s():  # loading the inbox has revealed a queue
             return {}
         head, agent_version = self._inbox.head, 0
         if not head.exists:
-            agent_version = self._agent_version()
+            agent_version = known_version or self._agent_version()
             self._context.recovery.formats.require()  # an older release would restore the cursor
         change, outcomes, has_grown = self._plan(batch)
         if has_grown and head.exists:
@@ -316,6 +316,26 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._sync()  # no record proves that these outcomes are from the newest inbox
         change, outcomes, _ = self._plan(batch)
         return {} if change.ops() else outcomes
+
+    def _load(self) -> int:
+        """Read the inbox. Returns its agent's version if the inbox is new, and that was read
+        meanwhile; else 0.
+        """
+
+        def load() -> None:
+            self._inbox.glance()
+            self._inbox.read_arrived(block=True)
+
+        def version() -> int:
+            with suppress(HeadwaterError):  # reported if the inbox needs it
+                return self._version_at(None)
+            return 0
+
+        if self._inbox.is_loaded or not self._context.recovery.is_distant:
+            load()
+            return 0
+        found = together(load, version)[1]
+        return 0 if self._inbox.head.sequence else found
 
     def _skip_lost_versions(self, agent_version: int) -> None:
         """Raise the inbox's version, from which senders of all releases compute their ids. An id

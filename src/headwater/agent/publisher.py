@@ -72,6 +72,10 @@ class Publisher:
         """Whether so many tasks wait for acknowledgements, or just did, that records linger."""
         return len(self.hurried) > _CROWD or time.monotonic() < self._crowded_until_s
 
+    def connect(self) -> None:
+        """Look up the leaders now, so that the first record need not wait for that."""
+        self._search.ask(self._topic)
+
     def send(
         self,
         partition: int,

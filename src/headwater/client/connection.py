@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from headwater.client import Client
@@ -11,7 +13,10 @@ from headwater.client.green import check_real_threads
 from headwater.client.migrations import Migrations
 from headwater.config import Config, Settings
 from headwater.errors import ConfigError
-from headwater.threads import in_thread
+from headwater.kafka.round_trips import round_trips_of
+from headwater.threads import ElasticThreads, call_within, in_thread, together
+
+_OPEN_S, _OPEN_TRIPS = 0.25, 6
 
 
 class Connection:
@@ -34,12 +39,19 @@ class Connection:
 
     def open(self) -> Client:
         """Connect now; end it with ``close()``."""
-        return Client(
+        client = Client(
             self._config,
             follow_index=self._follow_index,
             migrations=self._migrations,
             types=self._types,
         )
+        try:
+            if client._recovery.is_distant:
+                _open_clients(client)
+        except BaseException:
+            client.close()
+            raise
+        return client
 
     if not TYPE_CHECKING:  # or type checkers would accept every attribute
 
@@ -64,6 +76,18 @@ class Connection:
     async def __aexit__(self, *_: object) -> None:
         if self._client is not None:
             await AsyncClient(self._client).close()
+
+
+def _open_clients(client: Client) -> None:
+    """Connect readers and producers side by side; calls would do it one after another. A broker that
+    does not answer delays this only briefly, and errors are left to the calls that meet them.
+    """
+    threads = ElasticThreads(1, "headwater-connect")
+    parts = client._recovery.connect, client._publisher.connect
+    with suppress(RuntimeError):  # the program is ending, and starts no thread
+        patience_s = round_trips_of(client.config).patience_s(_OPEN_S, _OPEN_TRIPS)
+        call_within(patience_s, partial(threads.submit, together, *parts))
+        threads.retire()
 
 
 def connect(

@@ -181,7 +181,7 @@ class Client:
         config, migrations = self.config, self._migrations
         self._life = Lifecycle(lambda: self._context, statuses)
         self._schedules = Schedules(self._life, self._check)
-        self._calls = AgentCalls(self._life, self._check)
+        self._calls = AgentCalls(self._life, self._check_open)
         self._context: Context = Context(
             config=config,
             recovery=self._recovery,
@@ -673,7 +673,7 @@ class Client:
 
     def _result(self, agent_id: IdLike, timeout: DurationLike | None) -> ResultWatch:
         agent_id = check_agent_id(agent_id)
-        return ResultWatch(self._life, self._check, agent_id, optional_timeout(timeout))
+        return ResultWatch(self._life, self._check_open, agent_id, optional_timeout(timeout))
 
     def status(self, agent_id: IdLike) -> LifeStatus:
         """Where an agent is in its life, such as "running", "failing", "done" or "failed". Not
@@ -1219,6 +1219,11 @@ class Client:
             self._close(self.config.timing.lease.total_seconds(), release=True)
 
     def _check(self) -> None:
+        """At the beginning of each call."""
+        self._check_open()
+        self._recovery.renew_soon()
+
+    def _check_open(self) -> None:
         if self._blocked is not None:
             raise self._blocked
 

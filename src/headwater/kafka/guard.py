@@ -12,6 +12,7 @@ import os
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import wait
+from functools import partial
 from typing import NoReturn
 from weakref import WeakSet
 
@@ -20,6 +21,7 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError, TopicsReplaced
 from headwater.kafka import clients
 from headwater.kafka.identity import AskedIds, ask_ids, told_id, told_ids, topic_id
+from headwater.renewing import Renewal
 
 log = logging.getLogger("headwater.kafka")
 
@@ -63,6 +65,7 @@ class TopicGuard:
         self._asked: AskedIds | None = None
         self._asked_s = suspended_clock()
         self._doubted_s = -math.inf
+        self._renewal = Renewal(_VALID_S)
         self._empty: set[tuple[str, int]] = set()
 
     def attach(self, user: object) -> None:
@@ -78,7 +81,15 @@ class TopicGuard:
 
     def check(self, *, now: bool = False) -> None:
         """Raise :class:`TopicsReplaced` if a topic is another one; ``now``: by a new request."""
-        since_s = max(suspended_clock() - (0.0 if now else _VALID_S), self._doubted_s)
+        self._check_within(0.0 if now else _VALID_S)
+
+    def renew_soon(self) -> None:
+        """Compare in the background, if :meth:`check` would soon have to."""
+        renew = partial(self._check_within, _VALID_S / 2)
+        self._renewal.start_if_due(suspended_clock() - self._asked_s, renew)
+
+    def _check_within(self, age_s: float) -> None:
+        since_s = max(suspended_clock() - age_s, self._doubted_s)
         if self.failure is None and self._asked_s <= since_s and any(self.ids.values()):
             with self._lock:
                 if self._asked_s <= since_s:
@@ -112,21 +123,21 @@ class TopicGuard:
         checked.pop(partition, None)
         self.positions_checked_s = checked
 
-    def saw_end(self, seen: SeenEnds, topic: str, partition: int, end: int) -> None:
+    def saw_ends(self, seen: SeenEnds, topic: str, ends: Mapping[int, int]) -> None:
         """Check at once if a partition has become shorter, or is empty for the first time."""
         if topic not in self.ids:
             return
-        place = topic, partition
-        before, seen[place] = seen.get(place, 0), end
-        if end < before:
-            self.doubt()
-        elif end:
-            self._empty.discard(place)
-        elif place not in self._empty:
-            self._doubted_s = suspended_clock()
+        for partition, end in ends.items():
+            place = topic, partition
+            before, seen[place] = seen.get(place, 0), end
+            if end < before:
+                self.doubt()
+            elif end:
+                self._empty.discard(place)
+            elif place not in self._empty:
+                self._doubted_s = suspended_clock()
         self.check()
-        if not end:
-            self._empty.add(place)
+        self._empty.update([(topic, partition) for partition, end in ends.items() if not end])
 
     def refuse(self, cause: str, advice: str = RECOVER) -> NoReturn:
         """Raise :class:`TopicsReplaced`, now and at each further check."""

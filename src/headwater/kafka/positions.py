@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -27,15 +28,18 @@ from headwater.errors import (
 from headwater.kafka.guard import advice_for
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of, transactional_id
+from headwater.kafka.overlap import overlap
 from headwater.kafka.reader import ReaderPool, Topic
 from headwater.kafka.survey import OffsetSurvey
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
+from headwater.renewing import Renewal
 from headwater.wire import codec
 
 ANCHOR_HEADER = "headwater.anchor"
 
 _ANCHOR = struct.Struct(">qqq")
 _VALID_S = 10.0
+_IN_USE_S = 60.0
 _FIRST_LOOK, _FURTHER = 4, 8
 _UNREADABLE = (InvalidState, UndecodableRecord, Unprovable, UnsupportedFormat)
 """Damaged, deleted or newer records are no evidence; their readers report them."""
@@ -63,6 +67,23 @@ def anchor_in(position: Message) -> Anchor:
     return Anchor()
 
 
+def index_records(index: Topic, partition: int, start: int, end: int) -> Iterator[list[Message]]:
+    """Batches of the index up to its stable ``end``. The compactor's last record is followed by a
+    marker, which a reader would see only by a further, empty fetch.
+    """
+    last = None
+    for batch in index.batches(partition, start, end - 1):
+        last = batch[-1] if batch else last
+        yield batch
+    if last is None or offset_of(last) < end - 2 or not _is_in_transaction(last):
+        yield from index.batches(partition, max(start, end - 1), end)
+
+
+def _is_in_transaction(record: Message) -> bool:
+    """Whether it is the last record of a compactor's transaction. A restore writes no anchor."""
+    return record.key() == OWNER_KEY or ANCHOR_HEADER in headers_of(record)
+
+
 def last_position(index: Topic, partition: int) -> Message | None:
     """The compactor's newest position record."""
     for part in index.scan_back(partition, *index.range(partition), _FIRST_LOOK, _FURTHER):
@@ -76,6 +97,13 @@ def next_offset_in(position: Message) -> int:
     return int(codec("Position").decode(position.value() or b"")["next_offset"])
 
 
+class _NotedPosition(NamedTuple):
+    record: Message | None
+    read_s: float
+    checks: dict[int, float]
+    """The guard's ``positions_checked_s`` at that time, which a doubt replaces."""
+
+
 class PositionCheck:
     """Compares a partition's position with its logs: at its first use in a process, after a doubt,
     and every few seconds while it is used. ``points`` reads committed records, ``undecided`` all.
@@ -87,6 +115,9 @@ class PositionCheck:
     ) -> None:
         self._points, self._undecided, self._survey = points, undecided, survey
         self.guard = points.guard
+        self._noted: dict[int, _NotedPosition] = {}
+        self._used_s: dict[int, float] = {}
+        self._renewal = Renewal(_VALID_S)
 
     def __call__(self, partition: int) -> None:
         """Raises :class:`TopicsReplaced`, and :class:`Unavailable` while another broker may have
@@ -94,10 +125,35 @@ class PositionCheck:
         """
         self.guard.check()
         checked, now_s = self.guard.positions_checked_s, suspended_clock()
+        self._used_s[partition] = now_s
         if now_s - checked.get(partition, -math.inf) > _VALID_S:
-            with suppress(*_UNREADABLE):
-                self._compare(partition)
-            checked[partition] = now_s
+            self._check(partition)
+
+    def note(self, partition: int, position: Message | None, read_s: float) -> None:
+        """A read of the index has found its newest position, which a check need not read again."""
+        self._noted[partition] = _NotedPosition(position, read_s, self.guard.positions_checked_s)
+
+    def renew_soon(self) -> None:
+        """Check the partitions that were used in the background, if a call would soon have to."""
+        used_s, checked, now_s = (
+            self._used_s.copy(),
+            self.guard.positions_checked_s,
+            suspended_clock(),
+        )
+        if used_s and now_s - max(used_s.values()) < _IN_USE_S:
+            age_s = now_s - min(checked.get(partition, now_s) for partition in used_s)
+            self._renewal.start_if_due(age_s, partial(self._renew, list(used_s)))
+
+    def _renew(self, partitions: list[int]) -> None:
+        if len(partitions) == 1:
+            self._check(*partitions)
+        self.together(partitions)
+
+    def close(self) -> None:
+        """Stop renewing, and close the survey."""
+        self._renewal.close()
+        if self._survey is not None:
+            self._survey.close()
 
     def afresh(self, partitions: Iterable[int]) -> None:
         """Check ids and positions by new requests, before something that cannot be undone."""
@@ -143,14 +199,28 @@ class PositionCheck:
                 passed.add(p)
         return passed
 
-    def _compare(self, partition: int) -> None:
-        if (position := last_position(self._points.topic("index"), partition)) is not None:
-            self.compare_events(position)
-            self.require("snapshots", partition, anchor_in(position).snapshots_end)
+    def _check(self, partition: int) -> None:
+        checked, read_s = self.guard.positions_checked_s, suspended_clock()
+        with suppress(*_UNREADABLE):
+            noted = self._noted.get(partition)
+            if noted and noted.checks is checked and read_s - noted.read_s < _VALID_S / 4:
+                position, read_s = noted.record, noted.read_s
+            else:
+                position = last_position(self._points.topic("index"), partition)
+            if position is not None:
+                overlap(
+                    self._points.is_distant,
+                    partial(self.compare_events, position),
+                    partial(
+                        self.require, "snapshots", partition, anchor_in(position).snapshots_end
+                    ),
+                )
+        checked[partition] = read_s
 
     def compare_events(self, position: Message) -> None:
         """Raise unless the events are those that a position record has counted."""
         partition, anchor = position.partition() or 0, anchor_in(position)
+        # First, because a fetch at the very end of a shortened log would wait for it to grow.
         self.require("events", partition, max(next_offset_in(position), anchor.offset + 1))
         events = self._points.topic("events")
         if anchor.offset < 0:

@@ -6,20 +6,22 @@ import queue
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Generator, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any
 from weakref import WeakSet
 
 from confluent_kafka import Message
 
 from headwater.config import Config
-from headwater.errors import Unavailable
+from headwater.errors import Unavailable, Unprovable
 from headwater.kafka.clients import consumer, flush_log, stranded_check
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.offsets import offset_of
+from headwater.kafka.overlap import current_lockstep
 from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.scanner import (
     BATCH,
@@ -32,7 +34,7 @@ from headwater.kafka.scanner import (
     runs,
 )
 from headwater.loops import LoopThreads, Restart
-from headwater.threads import check_cancelled
+from headwater.threads import check_cancelled, together
 
 __all__ = [
     "BATCH",
@@ -53,6 +55,9 @@ _READ_TRIPS = 8
 """The requests of a short read by a new reader, connecting included."""
 # A new reader costs several connections, so the usual ones outlast the pauses of steady work.
 _SPARE_IDLE_S, _USUAL_IDLE_S = 2.0, 60.0
+_SHARED_OFFSETS, _SHARED_BYTES = 4096, 32 << 20
+"""The longest span in a shared fetch, and the memory for all of them."""
+_SHARED_GAP = 64
 
 
 class Reader(Scanner):
@@ -69,8 +74,8 @@ class Reader(Scanner):
         if topic in self._guard.ids:
             self._guard.check()
 
-    def _on_end(self, topic: str, partition: int, end: int) -> None:
-        self._guard.saw_end(self._ends, topic, partition, end)
+    def _on_ends(self, topic: str, ends: Mapping[int, int]) -> None:
+        self._guard.saw_ends(self._ends, topic, ends)
 
     def _on_short_log(self, topic: str) -> None:
         if topic in self._guard.ids:
@@ -106,6 +111,7 @@ class ReaderPool:
         self.kept = 0
         self._config = config
         self._tuning = tuning
+        self._trips = round_trips_of(config)
         self._lock = threading.RLock()  # a generator's destructor may return a reader
         self._slots: WeakSet[_PoolSlot] = WeakSet()
         self._idle: deque[_PoolSlot] = deque()
@@ -114,6 +120,21 @@ class ReaderPool:
         self._doubts = 0
         self._refuses_reads = False
         self._loops = LoopThreads()
+
+    @property
+    def is_distant(self) -> bool:
+        """Whether reads should overlap; see :mod:`headwater.kafka.overlap`."""
+        return self._trips.is_distant
+
+    def connect(self, count: int, names: Sequence[str], partitions: int) -> None:
+        """Open so many readers for these topics side by side, and keep them."""
+
+        def connect() -> None:
+            with self.lend() as reader:
+                reader.connect(list(map(self._config.topic, names)), partitions)
+
+        self.kept = count
+        together(*[connect] * count)
 
     def tune(self, tuning: dict[str, Any]) -> None:
         """Override properties of the readers that it makes from now on."""
@@ -168,13 +189,12 @@ class ReaderPool:
     def _hurry(self, slot: _PoolSlot) -> None:
         """A read that gets no answer must not keep its thread and client long after the close."""
         if slot.reader is not None:
-            trips = round_trips_of(self._config)
-            slot.reader.shorten_timeout(trips.patience_s(_CLOSED_S, _READ_TRIPS))
+            slot.reader.shorten_timeout(self._trips.patience_s(_CLOSED_S, _READ_TRIPS))
 
     def _take(self) -> _PoolSlot:
         with self._lock:
             if self._idle:
-                return self._idle.pop()  # the last one used, so that the others can be closed
+                return self._take_idle()
             me = threading.get_ident()
             if len(self._slots) < _USUAL_READERS or any(s.borrower == me for s in self._slots):
                 return self._add()
@@ -188,13 +208,24 @@ class ReaderPool:
             if not turn.empty():
                 self._give_back(turn.get())
 
+    def _take_idle(self) -> _PoolSlot:
+        """The last one used, so that the others can be closed; if possible, without a fetch."""
+        if len(self._idle) == 1 or not (self.is_distant and (trip := self._trips.slowest())):
+            return self._idle.pop()
+        free_s = time.monotonic() - trip.seconds
+        slot = min(
+            reversed(self._idle), key=lambda s: max(free_s, s.reader.fetched_s) if s.reader else inf
+        )
+        self._idle.remove(slot)
+        return slot
+
     def _await(self, turn: queue.SimpleQueue[_PoolSlot]) -> _PoolSlot:
         began_s, timeout_s = time.monotonic(), self._config.read_timeout.total_seconds()
         while True:
             with suppress(queue.Empty):
                 return turn.get(timeout=_STALLED_S)
             check_cancelled()
-            patience_s = round_trips_of(self._config).patience_s(_STALLED_S, _READ_TRIPS)
+            patience_s = self._trips.patience_s(_STALLED_S, _READ_TRIPS)
             with self._lock:
                 stalled_s = time.monotonic() - max(began_s, self._moved_s)
                 if stalled_s >= patience_s and len(self._slots) < _MOST_READERS:
@@ -245,7 +276,8 @@ class ReaderPool:
 @dataclass(frozen=True, slots=True)
 class Topic:
     """The reads of :class:`Reader` for one topic. Thread-safe: each call borrows a reader, and a
-    scan keeps it until it ends or is closed.
+    scan keeps it until it ends or is closed. Within a :class:`~headwater.kafka.overlap.Lockstep`,
+    short reads share requests; one that gets no answer from them is made alone.
     """
 
     name: str
@@ -253,11 +285,21 @@ class Topic:
 
     def range(self, partition: int) -> tuple[int, int]:
         """See :meth:`Reader.range`."""
+        if lockstep := current_lockstep():
+            asks = Topic._told_firsts, Topic._told_ends
+            first, end = lockstep.run(
+                [partial(lockstep.share, a, self, partition, 0) for a in asks]
+            )
+            if first is not None and end is not None:
+                return min(first, end), end
         with self._pool.lend() as reader:
             return reader.range(self.name, partition)
 
     def end(self, partition: int) -> int:
         """See :meth:`Reader.end`."""
+        lockstep = current_lockstep()
+        if lockstep and (end := lockstep.share(Topic._told_ends, self, partition, 0)) is not None:
+            return end
         with self._pool.lend() as reader:
             return reader.end(self.name, partition)
 
@@ -281,8 +323,15 @@ class Topic:
 
     def pick(self, partition: int, offsets: Collection[int]) -> Iterator[list[Message]]:
         """See :meth:`Reader.pick`."""
-        with self._pool.lend() as reader:
-            yield from reader.pick(self.name, partition, offsets)
+        left, lockstep = set(offsets), current_lockstep()
+        for run in runs(left, _SHARED_GAP) if lockstep else ():
+            if (batch := self._shared(partition, run[0], run[-1] + 1)) is None:
+                break
+            yield [each for each in batch if each.offset() in left]
+            left.difference_update(run)
+        if left:
+            with self._pool.lend() as reader:
+                yield from reader.pick(self.name, partition, left)
 
     def pick_values(self, partition: int, offsets: Collection[int]) -> dict[int, bytes]:
         """The values of :meth:`pick` by offset."""
@@ -293,9 +342,14 @@ class Topic:
         self, partition: int, start: int | None = None, until: int | None = None
     ) -> Generator[list[Message], None, None]:
         """See :meth:`Reader.scan`."""
-        if start is None or until is None or start < until:
-            with self._pool.lend() as reader:
-                yield from reader.scan(self.name, partition, start, until)
+        if start is not None and until is not None:
+            if start >= until:
+                return
+            if (batch := self._shared(partition, start, until)) is not None:
+                yield batch
+                return
+        with self._pool.lend() as reader:
+            yield from reader.scan(self.name, partition, start, until)
 
     def scan(
         self, partition: int, start: int | None = None, until: int | None = None
@@ -321,3 +375,33 @@ class Topic:
         """See :meth:`Reader.scan_many`."""
         with self._pool.lend() as reader:
             yield from reader.scan_many(self.name, spans)
+
+    def _shared(self, partition: int, start: int, until: int) -> list[Message] | None:
+        if (lockstep := current_lockstep()) is None or until - start > _SHARED_OFFSETS:
+            return None
+        return lockstep.share(Topic._whole_spans, self, partition, (start, until))
+
+    def _told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
+        with self._pool.lend() as reader:
+            return reader.told_firsts(self.name, partitions)
+
+    def _told_ends(self, partitions: Collection[int]) -> dict[int, int]:
+        with self._pool.lend() as reader:
+            return reader.told_ends(self.name, partitions)
+
+    def _whole_spans(self, spans: Mapping[int, tuple[int, int]]) -> dict[int, list[Message]]:
+        """An error that is about one partition is left to the read that this then makes alone."""
+        read: dict[int, list[Message]] = {partition: [] for partition in spans}
+        whole, size_bytes = {}, 0
+        with (
+            suppress(Unprovable, LogEndsEarlier),
+            self._pool.lend() as reader,
+            closing(reader.scan_many(self.name, spans)) as batches,
+        ):
+            for partition, batch, is_whole in batches:
+                read[partition] += batch
+                if is_whole:
+                    whole[partition] = read[partition]
+                if (size_bytes := size_bytes + sum(map(len, batch))) > _SHARED_BYTES:
+                    break
+        return whole

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import os
 import time
+from collections import deque
 from typing import NamedTuple
 
 from headwater.config import Config
@@ -19,6 +20,7 @@ _RECENT_S = 60.0
 _RISE, _FALL = 1 / 4, 1 / 8
 _PEAK_FALL = 1 / 16
 _MARGIN = 2.0
+_DISTANT_S, _DISTANT_ANSWERS = 0.004, 8
 
 
 class Latency:
@@ -63,10 +65,15 @@ class RoundTrips:
 
     def __init__(self) -> None:
         self._brokers: dict[int, Latency] = {}
+        self._last_s: deque[float] = deque(maxlen=_DISTANT_ANSWERS)
+        self.is_distant = False
+        """Whether even the fastest of the last answers took some milliseconds."""
 
     def note(self, broker: int, seconds: float) -> None:
         """A broker has answered a request after ``seconds``."""
         (self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())).note(seconds)
+        self._last_s.append(seconds)
+        self.is_distant = min(self._last_s.copy()) >= _DISTANT_S
 
     def note_timeout(self, seconds: float) -> None:
         """A request to some broker has timed out after ``seconds``. That lengthens waits, but is no

@@ -6,12 +6,13 @@ import logging
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import count, groupby
 from typing import TypeVar, cast
 
 from confluent_kafka import (
+    OFFSET_BEGINNING,
     OFFSET_END,
     Consumer,
     KafkaError,
@@ -82,12 +83,14 @@ class Scanner:
         self._positions: dict[int, int] = {}
         self._retried: set[int] = set()
         self._asked: set[str] = set()
+        self.fetched_s = -math.inf
+        """When its last scan ended. A fetch in vain may then delay the next by a round trip."""
 
     def _on_read(self, topic: str) -> None:
         """Called before each read."""
 
-    def _on_end(self, topic: str, partition: int, end: int) -> None:
-        """Called with each end offset that a leader reports."""
+    def _on_ends(self, topic: str, ends: Mapping[int, int]) -> None:
+        """Called with the end offsets that leaders report, by partition."""
 
     def _on_short_log(self, topic: str) -> None:
         """Called if a log ends before the start of a scan."""
@@ -136,7 +139,7 @@ class Scanner:
 
     def scan_many(
         self, topic: str, spans: Mapping[int, tuple[int, int | None]]
-    ) -> Iterator[tuple[int, list[Message], bool]]:
+    ) -> Generator[tuple[int, list[Message], bool], None, None]:
         """Batches of several partitions that are read side by side, as they come: the partition,
         records, and whether that was all of it. ``spans`` has for each partition the offset to
         begin at and the one to end before; None for the end of what its leader gives: after a
@@ -162,6 +165,7 @@ class Scanner:
         try:
             yield
         finally:
+            self.fetched_s = time.monotonic()
             if self._positions:
                 self._consumer.unassign()
 
@@ -339,7 +343,7 @@ class Scanner:
             lambda timeout_s: watermarks(self._consumer, asked, timeout_s),
             requests=2,
         )
-        self._on_end(topic, partition, end)
+        self._on_ends(topic, {partition: end})
         return first, end
 
     def end(self, topic: str, partition: int) -> int:
@@ -353,14 +357,33 @@ class Scanner:
             return found.offset
 
         end = self._ask_leader(f"asking for the end of {topic}[{partition}]", asked, call)
-        self._on_end(topic, partition, end)
+        self._on_ends(topic, {partition: end})
         return end
 
     def told_ends(self, topic: str, partitions: Collection[int]) -> dict[int, int]:
         """:meth:`end` of several partitions, by one request to each leader. It asks once, and
         leaves out those without an answer.
         """
-        asked = [TopicPartition(topic, number, OFFSET_END) for number in partitions]
+        ends = self._told(topic, partitions, OFFSET_END)
+        self._on_ends(topic, ends)
+        return ends
+
+    def told_firsts(self, topic: str, partitions: Collection[int]) -> dict[int, int]:
+        """:meth:`told_ends` for the earliest offsets."""
+        return self._told(topic, partitions, OFFSET_BEGINNING)
+
+    def connect(self, topics: Sequence[str], partitions: int) -> None:
+        """Look topics up, and connect to the leaders of the first, so that no read waits for it."""
+        for topic in topics:
+            if not self._look_for_leaders(topic, 0, self._timeout_s):
+                if self._search.known.leader(topic, 0) is None:
+                    return
+                self._asked.add(topic)
+        if len({self._search.known.leader(topics[0], p) for p in range(partitions)}) > 1:
+            self.told_firsts(topics[0], range(partitions))
+
+    def _told(self, topic: str, partitions: Collection[int], which: int) -> dict[int, int]:
+        asked = [TopicPartition(topic, number, which) for number in partitions]
         self._know_leaders(topic)
         try:
             patience_s = self._search.known.patience_s(_FIRST_ASK_S)
@@ -368,12 +391,7 @@ class Scanner:
         except KafkaException:
             self._look_for_leaders(topic, 0, self._timeout_s)  # answered behind a slow request
             return {}
-        ends = {
-            each.partition: each.offset for each in found if not each.error and each.offset >= 0
-        }
-        for number, end in ends.items():
-            self._on_end(topic, number, end)
-        return ends
+        return {e.partition: e.offset for e in found if not e.error and e.offset >= 0}
 
     def replicas(self, topic: str, partition: int) -> int | None:
         """How many brokers have a copy of a partition; None if no broker says."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -18,8 +18,8 @@ from headwater.errors import ConfigError, RetryableError, describe
 from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
+from headwater.kafka.overlap import across_partitions, begun
 from headwater.log.fold import Head, genesis
-from headwater.log.inboxes import is_inbox
 from headwater.log.lists import (
     EXISTING,
     LifeStage,
@@ -30,9 +30,17 @@ from headwater.log.lists import (
     wait_prefix,
 )
 from headwater.log.lives import NO_LIFE, LifeEntry
+from headwater.log.snapshots import IndexEntry
 from headwater.log.waits import wait_names_in
 from headwater.recovery import Failed, Recovery
-from headwater.recovery.bulk import agent_lives, look_many, next_life, noted_agent, noted_life
+from headwater.recovery.bulk import (
+    agent_lives,
+    lives_in_tail,
+    look_many,
+    next_life,
+    noted_agent,
+    noted_life,
+)
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in
 from headwater.state.inbox import as_topics
@@ -129,11 +137,18 @@ class AgentFinder:
         """As :meth:`sorted`, for each partition."""
         start = _first_key(selection, after)
         recorded = cache(self._directory.recorded)
-        parts = (
+        parts: Sequence[Iterator[bytes]] = [
             self._in_partition(selection, number, start, recorded)
             for number in range(self._recovery.partitions)
-        )
-        return [_as_ids(selection, part) for part in parts]
+        ]
+        if self._recovery.is_distant:
+            parts = across_partitions(True, *(partial(begun, part) for part in parts))
+        return [_as_ids(selection, filter(None, part)) for part in parts]
+
+    def _lists(self) -> Sequence[tuple[IndexLists, int] | None]:
+        recovery = self._recovery
+        reads = (partial(recovery.lists, number) for number in range(recovery.partitions))
+        return across_partitions(recovery.is_distant, *reads)
 
     def counts(self, *, listed_only: bool = False) -> Counter[LifeStage]:
         """The numbers of agents by stage, as of the compactors' last commits. With ``listed_only``,
@@ -141,8 +156,8 @@ class AgentFinder:
         """
         counts: Counter[LifeStage] = Counter()
         recorded = cache(self._directory.recorded)
-        for number in range(self._recovery.partitions):
-            if (found := self._recovery.lists(number)) is not None:
+        for number, found in enumerate(self._lists()):
+            if found is not None:
                 counts.update({LifeStage(value): n for value, n in found[0].counts().items()})
             elif not listed_only:
                 lives = self._all_lives(number, recorded)
@@ -152,7 +167,7 @@ class AgentFinder:
     def resting_kinds(self) -> set[str]:
         """The kinds of the finished and sleeping agents in the lists that can be read now."""
         prefixes: set[bytes] = set()
-        for lists, _ in filter(None, map(self._recovery.lists, range(self._recovery.partitions))):
+        for lists, _ in filter(None, self._lists()):
             with suppress(PagesOutdated):
                 for stage in _RESTING:
                     skipped = len(stage_prefix(stage))
@@ -162,16 +177,19 @@ class AgentFinder:
     def _in_partition(
         self, selection: Selection, partition: int, start: bytes, recorded: _Recorded
     ) -> Iterator[bytes]:
+        lists = partial(self._recovery.lists, partition)
         for _ in range(2):
-            if (found := self._recovery.lists(partition)) is None:
+            found, end = self._recovery.with_events_end(partition, lists)
+            if found is None:
                 break
             try:
-                for key in self._from_lists(selection, partition, *found, start):
+                for key in self._from_lists(selection, partition, *found, end, start):
                     start = key + b"\0"
                     yield key
                 return
             except PagesOutdated:
                 continue
+        yield b""  # so that whole partitions are read in turn, and not all in memory at once
         needs_routes = selection.labels or selection.kinds or selection.stages or selection.waits
         keys = (
             head.agent_id.encode()
@@ -182,17 +200,22 @@ class AgentFinder:
             yield from self._waiting(selection, batch) if selection.waits else batch
 
     def _from_lists(
-        self, selection: Selection, partition: int, lists: IndexLists, position: int, start: bytes
+        self,
+        selection: Selection,
+        partition: int,
+        lists: IndexLists,
+        position: int,
+        end: int | None,
+        start: bytes,
     ) -> Iterator[bytes]:
-        events, _, _ = self._recovery.read_tail(partition, None, position)
-        keys = {key for each in events if (key := each.key()) and not key.startswith(b"!")}
-        matching = partial(self._matching, selection, partition, has_waits=lists.has_waits)
+        matching = partial(self._matching, selection, has_waits=lists.has_waits)
+        lives = partial(agent_lives, self._recovery, partition, missing_ok=True)
 
         def checked(keys: Iterable[bytes]) -> Iterator[bytes]:
-            batches = (matching(set(batch)) for batch in in_batches(keys))
+            batches = (matching(lives(set(batch))) for batch in in_batches(keys))
             return (key for found in batches for key, matches in found.items() if matches)
 
-        recent = matching({key for key in keys if not is_inbox(key)})
+        recent = matching(lives_in_tail(self._recovery, partition, position, end))
         listed = _common(_terms(lists, selection, list(map(wait_prefix, selection.waits))), start)
         if None in selection.labels.values() and (
             len(selection.labels) > 1 or selection.kinds or selection.stages or selection.waits
@@ -211,10 +234,13 @@ class AgentFinder:
         )
 
     def _matching(
-        self, selection: Selection, partition: int, keys: set[bytes], *, has_waits: bool
+        self,
+        selection: Selection,
+        found: Iterable[tuple[IndexEntry, LifeEntry]],
+        *,
+        has_waits: bool,
     ) -> dict[bytes, bool]:
         """For each of some agents, in order, whether it is selected at the end of the log."""
-        found = agent_lives(self._recovery, partition, keys, missing_ok=True) if keys else ()
         matches, unknown = {}, []
         for entry, life in found:
             matches[key := entry.head.agent_id.encode()] = selection.matches(entry.head, life)

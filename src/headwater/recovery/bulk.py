@@ -7,6 +7,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, islice, pairwise
 
 from confluent_kafka import Message
@@ -50,6 +51,7 @@ from headwater.log.snapshots import (
     snapshot_key,
 )
 from headwater.recovery.index import IndexPartition
+from headwater.recovery.log_reader import tail_end
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.ids import is_built_in
 from headwater.state.model import new_document
@@ -91,6 +93,22 @@ def agent_lives(
         head, life = _folded(recovery, entry.head, index.life(key), tails.get(key, ()))
         if head.exists or missing_ok:
             yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
+
+
+def lives_in_tail(
+    recovery: Recovery, partition: int, position: int, end: int | None
+) -> Iterator[tuple[IndexEntry, LifeEntry]]:
+    """:func:`agent_lives` for the ids that have events from the compactor's ``position`` on."""
+    tails = _by_key(recovery.read_tail(partition, None, position, tail_end(end, position))[0])
+    if not (keys := {key for key in tails if key and not (key.startswith(b"!") or is_inbox(key))}):
+        return
+    if (index := recovery.known_index(partition, keys, position, lives=True)) is None:
+        yield from agent_lives(recovery, partition, keys, missing_ok=True)
+        return
+    for key, entry in _listed(index, tails, keys):
+        later = (each for each in tails[key] if offset_of(each) >= index.next_offset)
+        head, life = _folded(recovery, entry.head, index.life(key), later)
+        yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
 
 
 def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
@@ -428,7 +446,8 @@ def _indexed(
     glancing: bool = False,
 ) -> tuple[IndexPartition, dict[bytes, list[Message]], int]:
     """A partition's index, the events after it by key, and the offset after the last one."""
-    index = recovery.index_of(partition, wanted, lives=lives)
+    read = partial(recovery.index_of, partition, wanted, lives=lives)
+    index, end = (read(), None) if glancing else recovery.with_events_end(partition, read)
     try:
         if (
             glancing
@@ -436,7 +455,7 @@ def _indexed(
             and (got := recovery.recent_tail(partition, wanted, index.next_offset))
         ):
             return index, _by_key(got[0]), got[1]
-        return index, *_tails(recovery, partition, index, wanted)
+        return index, *_tails(recovery, partition, index, wanted, tail_end(end, index.next_offset))
     except Unprovable:  # events were deleted since, see Recovery.from_index
         newer = recovery.current_index(partition)
         if newer.next_offset <= index.next_offset:
@@ -445,10 +464,14 @@ def _indexed(
 
 
 def _tails(
-    recovery: Recovery, partition: int, index: IndexPartition, wanted: set[bytes] | None
+    recovery: Recovery,
+    partition: int,
+    index: IndexPartition,
+    wanted: set[bytes] | None,
+    until: int | None = None,
 ) -> tuple[dict[bytes, list[Message]], int]:
     """The events after the compactor's position by key, and the offset after the last one."""
-    messages, end, _ = recovery.read_tail(partition, wanted, index.next_offset)
+    messages, end, _ = recovery.read_tail(partition, wanted, index.next_offset, until)
     return _by_key(messages), end
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import closing, suppress
 from copy import copy
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
@@ -20,6 +20,7 @@ from headwater.kafka import clients
 from headwater.kafka.assigned import AssignedConsumer
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.offsets import offset_of
+from headwater.kafka.positions import index_records
 from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, ReaderPool
 from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
 from headwater.log.lives import LIFE_KEY, LifeEntry, life_in
@@ -46,6 +47,8 @@ _LONGEST_TAIL = 16_384
 """After this many offsets, a polled tail begins anew at the newest root. Roots are far more
 frequent, unless a compactor without pages has taken over.
 """
+_SMALL = 768
+"""So many offsets are read at once. Finding the root first would take a further fetch."""
 _REUSE_S = 10.0
 _RENEW_S = 25.0
 _KNOWN_S, _BEHIND_S = 90.0, 0.5
@@ -132,6 +135,7 @@ class IndexTail:
         self._removed: set[bytes] = set()
         """The keys with a tombstone after the root."""
         self._root_at = NO_ROOT
+        self.position: Message | None = None
         self._changes: dict[bytes, bytes] = {}
         self._lists: IndexLists | None = None
 
@@ -152,6 +156,7 @@ class IndexTail:
         self._apply(newest)
         if position is not None:
             self.index.pointer, self._lists = pointer_in(position), None
+            self.position = position
 
     def lists(self) -> IndexLists | None:
         """The lists as of the last position; None if that has none, or a part is missing."""
@@ -224,8 +229,14 @@ class PolledIndex:
     """
 
     def __init__(
-        self, scans: ReaderPool, points: ReaderPool, partition: int, skips: set[bytes]
+        self,
+        scans: ReaderPool,
+        points: ReaderPool,
+        partition: int,
+        skips: set[bytes],
+        on_position: Callable[[int, Message | None, float], object] = lambda *_: None,
     ) -> None:
+        self._on_position = on_position
         self._topic = scans.topic("index")
         self._points, self._partition, self._skips = points, partition, skips
         self._tail: IndexTail | None = None
@@ -249,7 +260,9 @@ class PolledIndex:
                 self._read_s = -math.inf
         return None
 
-    def known(self, key: bytes, position: int, *, lives: bool = False) -> IndexPartition | None:
+    def known(
+        self, keys: Collection[bytes], position: int, *, lives: bool = False
+    ) -> IndexPartition | None:
         """:meth:`lookup` for a caller that has the events from ``position`` on: an earlier read
         will do, if the compactor had come that far.
         """
@@ -261,7 +274,7 @@ class PolledIndex:
                 tail = self._read()
             if tail is None or tail.index.next_offset < position:
                 return None
-            pending = tail.begin_lookup([key], lives=lives)
+            pending = tail.begin_lookup(keys, lives=lives)
         with suppress(PagesOutdated):
             return pending.finish()
         return None
@@ -300,18 +313,45 @@ class PolledIndex:
     def _read(self) -> IndexTail | None:
         tail, self._tail, now_s = self._tail, None, suspended_clock()
         first, end = self._topic.range(self._partition)
-        is_recent = now_s - self._read_s < _REUSE_S and first == self._first
-        start: int | None = self._end
-        if tail is None or not (is_recent and self._end <= end <= self._begun + _LONGEST_TAIL):
-            start = find_tail(self._topic, self._partition, first, end)
+        if tail is None or not self._continue(tail, first, end, now_s - self._read_s):
+            is_small = end - first <= _SMALL
+            start = first if is_small else find_tail(self._topic, self._partition, first, end)
             if start is None:
                 return None
             pages = PageReader(self._points, self._partition)
             tail, self._begun = IndexTail(pages, self._skips, 0, is_whole=start == first), start
-        for batch in self._topic.batches(self._partition, start, end):
-            tail.take(batch)
+            for batch in index_records(self._topic, self._partition, start, end):
+                tail.take(batch)
+            if tail.position is not None and tail.index.pointer is None:
+                return None
         self._tail, self._first, self._end, self._read_s = tail, first, end, now_s
+        if tail.position is not None or tail.is_whole:
+            self._on_position(self._partition, tail.position, now_s)
         return tail
+
+    def _continue(self, tail: IndexTail, first: int, end: int, age_s: float) -> bool:
+        """Add the new records to a tail, unless it should begin anew.
+
+        After a pause, its last position must still be there. That shows that the partition was
+        neither truncated nor compacted from there on, which could have removed a tombstone.
+        """
+        if first != self._first or not self._end <= end <= self._begun + _LONGEST_TAIL:
+            return False
+        if age_s < _REUSE_S or end == self._end:
+            for batch in index_records(self._topic, self._partition, self._end, end):
+                tail.take(batch)
+            return True
+        if (known := tail.position) is None or end - self._end > _SMALL:
+            return False
+        records = list(chain(*index_records(self._topic, self._partition, offset_of(known), end)))
+        if not records or _identity(records[0]) != _identity(known):
+            return False
+        tail.take(each for each in records if offset_of(each) >= self._end)
+        return tail.index.pointer is not None
+
+
+def _identity(record: Message) -> object:
+    return record.offset(), record.timestamp(), record.value()
 
 
 def read_index(pool: ReaderPool, partition: int, skips: set[bytes] | None = None) -> IndexPartition:

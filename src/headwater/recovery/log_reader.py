@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from confluent_kafka import Message
@@ -19,8 +20,10 @@ from headwater.kafka import clients
 from headwater.kafka.follower import Follower
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import TransactionOutcomes
+from headwater.kafka.overlap import overlap
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.survey import OffsetSurvey
 from headwater.log.chain import partition_of
 from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.log.snapshots import POSITION_KEY, IndexEntry
@@ -32,11 +35,13 @@ from headwater.recovery.index import (
     read_index,
 )
 from headwater.recovery.pages import IndexLists
-from headwater.threads import ElasticThreads
+from headwater.threads import ElasticThreads, together
 
 T = TypeVar("T")
 
 _YOUNG_RECORDS = 64
+_DISTANT_POINTS = {"fetch.message.max.bytes": 64 << 10}
+"""A fetch for several partitions brings only one batch that exceeds this."""
 
 OnProgress = Callable[[int, int], None]
 """Called with the partition that is being read and the number of records read so far."""
@@ -55,6 +60,13 @@ class RecentEvents(NamedTuple):
     """As of the entry, if it was asked for."""
 
 
+def tail_end(end: int | None, position: int) -> int | None:
+    """Up to where to read a tail, given :meth:`LogReader.with_events_end`. An end below the position
+    has to be asked for again: the compactor has passed it since, or the log has lost records.
+    """
+    return None if end is None or end < position else end
+
+
 class LogReader:
     """The follower and the pools of readers for the topics of one cluster. Thread-safe."""
 
@@ -62,12 +74,14 @@ class LogReader:
         self.config = config
         self.partitions = partitions
         self.points = ReaderPool(config, clients.POINT_READS)
+        if self.points.is_distant:
+            self.points.tune(_DISTANT_POINTS)
         self.near = ReaderPool(config, clients.NEAR_READS)
         self.scans = ReaderPool(config, clients.SCANS_TO_THE_END)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
         self._pools = self.points, self.near, self.scans, self.undecided
         self.guard = self.points.guard
-        self.check_position = PositionCheck(self.points, self.undecided)
+        self.check_position = PositionCheck(self.points, self.undecided, OffsetSurvey(config))
         self.follower = Follower(config)
         self.transactions = TransactionOutcomes(
             config.topic("events"),
@@ -78,7 +92,8 @@ class LogReader:
         self.skips: set[bytes] = set()
         """Digests of the records that operators decided to skip, as far as the index was read."""
         self._polled = [
-            PolledIndex(self.scans, self.points, number, self.skips) for number in range(partitions)
+            PolledIndex(self.scans, self.points, number, self.skips, self.check_position.note)
+            for number in range(partitions)
         ]
         self._known_ends: dict[object, Mapping[int, int]] = {}
         self._renewing, self._is_closed = ElasticThreads(1, "headwater-renewal"), False
@@ -95,6 +110,34 @@ class LogReader:
         self.follower.close()
         for pool in self._pools:
             pool.close()
+        self.check_position.close()
+
+    @property
+    def is_distant(self) -> bool:
+        """Whether reads should overlap; see :mod:`headwater.kafka.overlap`."""
+        return self.points.is_distant
+
+    def connect(self) -> None:
+        """Open the clients that reading an agent takes, side by side."""
+        together(
+            partial(self.points.connect, 3, ("snapshots", "index", "events"), self.partitions),
+            partial(self.scans.connect, 2, ("index", "routes", "heartbeats"), self.partitions),
+            partial(self.undecided.connect, 2, ("events", "snapshots"), self.partitions),
+            partial(self.guard.check, now=True),
+        )
+
+    def renew_soon(self) -> None:
+        """Renew the checks of topics and positions in the background, if they expire soon."""
+        if self.is_distant:
+            self.guard.renew_soon()
+            self.check_position.renew_soon()
+
+    def with_events_end(self, partition: int, read: Callable[[], T]) -> tuple[T, int | None]:
+        """A read of the index, and :meth:`events_end` if asking meanwhile saves time."""
+        if not self.is_distant:
+            return read(), None
+        found, end = overlap(True, read, partial(self.events_end, partition))
+        return found, end
 
     def narrow_index(self, own: Callable[[], frozenset[int]]) -> None:
         """Follow the index only in the ``own`` partitions, and where events are followed."""
@@ -251,16 +294,13 @@ class LogReader:
         key, partition = agent_id.encode(), self.partition_of(agent_id)
         if (since := self.follower.recent_since(partition)) is None:
             return None
+        read = partial(self.known_index, partition, [key], since, lives=lives)
         self.guard.check()
         with suppress(TerminalError):  # a full recovery reports it, if it is not past
-            if self._index is None or not self._index.follows(partition):
-                index = self._polled[partition].known(key, since, lives=lives)
-                if (renew := self._polled[partition].renewal()) is not None:
-                    with suppress(RuntimeError):  # the program is ending
-                        self._renewing.submit(self._unless_closed, renew)
-            else:
-                index = self._index.lookup(partition, [key], lives=lives)
-            if index is None or index.next_offset < since:
+            index, until = (
+                self.with_events_end(partition, read) if until is None else (read(), until)
+            )
+            if index is None:
                 return None
             until = self.events_end(partition) if until is None else until
             entry, start = index.entry(key), index.next_offset
@@ -272,6 +312,21 @@ class LogReader:
                 life = index.life(key) if lives else NO_LIFE
                 return RecentEvents(entry, events[:covered], events[covered:], end, life)
         return None
+
+    def known_index(
+        self, partition: int, keys: Collection[bytes], position: int, *, lives: bool
+    ) -> IndexPartition | None:
+        """The entries of some agents as of ``position`` or later, from an earlier read if that will
+        do. None if the index has not come that far.
+        """
+        if self._index is not None and self._index.follows(partition):
+            index = self._index.lookup(partition, keys, lives=lives)
+            return index if index and index.next_offset >= position else None
+        index = self._polled[partition].known(keys, position, lives=lives)
+        if (renew := self._polled[partition].renewal()) is not None:
+            with suppress(RuntimeError):  # the program is ending
+                self._renewing.submit(self._unless_closed, renew)
+        return index
 
     def _unless_closed(self, read: Callable[[], None]) -> None:
         if not self._is_closed:
@@ -311,14 +366,19 @@ class LogReader:
         found = None if self._index is None else self._index.lookup(partition, keys, lives=lives)
         return found or self._polled[partition].lookup(keys, lives=lives)
 
-    def from_index(self, agent_id: str, read: Callable[[IndexEntry | None, int], T]) -> T:
-        """Call ``read`` with the result of :meth:`lookup` for an agent.
+    def from_index(
+        self,
+        agent_id: str,
+        read: Callable[[IndexEntry | None, int], T],
+        found: tuple[IndexEntry | None, int] | None = None,
+    ) -> T:
+        """Call ``read`` with the result of :meth:`lookup` for an agent, which may be ``found``.
 
         If the events from there on were deleted, read the index again and repeat the call: the
         known entry may be old, because this process was suspended or follows the index late.
         """
         key, partition = agent_id.encode(), self.partition_of(agent_id)
-        entry, start = self.lookup(partition, key)
+        entry, start = found or self.lookup(partition, key)
         try:
             return read(entry, start)
         except Unprovable:

@@ -10,13 +10,15 @@ from collections import OrderedDict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
-from itertools import islice, pairwise, takewhile
+from functools import cached_property, partial
+from itertools import chain, islice, pairwise, takewhile
 
 from confluent_kafka import Message
 
 from headwater.errors import UndecodableRecord
 from headwater.kafka.outcomes import raw_headers
+from headwater.kafka.overlap import begun, overlap
+from headwater.kafka.positions import index_records
 from headwater.kafka.reader import ReaderPool, Topic
 from headwater.log.lists import GONE, ListRun, Rows, counted, decode_rows, merged_rows
 from headwater.log.pages import (
@@ -56,7 +58,10 @@ def find_tail(index: Topic, partition: int, first: int, end: int) -> int | None:
     """The offset of the root, or ``first`` if a small partition has none. None if the last commit
     was made by a compactor that writes no pages.
     """
-    for part in index.scan_back(partition, first, end, _FIRST_LOOK, _FURTHER):
+    start = max(first, end - _FIRST_LOOK)
+    newest = chain.from_iterable(index_records(index, partition, start, end))
+    older = index.scan_back(partition, first, start, _FIRST_LOOK * _FURTHER, _FURTHER)
+    for part in chain([newest], older):
         if positions := [m for m in part if m.key() == POSITION_KEY]:
             if (pointer := pointer_in(positions[-1])) is None:
                 return None
@@ -108,7 +113,7 @@ class PageReader:
         near: ReaderPool | None = None,
     ) -> None:
         self._index, self._near = readers.topic("index"), (near or readers).topic("index")
-        self._cached_pages = cached
+        self._readers, self._cached_pages = readers, cached
         self._rows: dict[int, tuple[PageRun, dict[bytes, int | None]]] = {}
         """By level: a run, and what it has for the hashes that were last asked for together."""
         self._partition = partition
@@ -129,6 +134,8 @@ class PageReader:
     def offsets(self, root: PageRoot, keys: Collection[bytes]) -> dict[bytes, int]:
         """The offsets in the rows of those keys that have one."""
         left, offsets = {key: key_hash(key) for key in keys}, {}
+        if len(keys) <= _MOST_AT_ONCE and self._readers.is_distant:
+            self._read_ahead(root, left.values())
         for level, run in (each for each in enumerate(root.runs) if each[1].rows):
             rows = self._rows_of(level, run, left.values())
             for key, each in list(left.items()):
@@ -136,6 +143,17 @@ class PageReader:
                     offsets[key] = offset
                     del left[key]
         return offsets
+
+    def _read_ahead(self, root: PageRoot, hashes: Collection[bytes]) -> None:
+        """The pages of all runs at once, although a newer run may have the row."""
+        reads = []
+        for level, run in enumerate(root.runs):
+            numbers = (page_number(each, run.bits) for each in hashes)
+            places = {run.first + n: (level, n) for n in numbers if run.rows}
+            if len(self._pages.get(places)) < len(places):
+                reads.append(partial(self._cached, self._pages, places))
+        with suppress(PagesOutdated):
+            overlap(True, *reads)
 
     def _rows_of(
         self, level: int, run: PageRun, hashes: Collection[bytes]
@@ -176,6 +194,15 @@ class PageReader:
     def rows(self, run: ListRun, start: bytes = b"") -> Iterator[tuple[bytes, int]]:
         """The rows of a run from ``start`` on. Reads further ahead the more are taken."""
         return self._below([run.top] if run.rows else [], run.height, start)
+
+    def rows_of_each(
+        self, runs: Sequence[ListRun], start: bytes
+    ) -> Sequence[Iterator[tuple[bytes, int]]]:
+        """:meth:`rows` of several runs, whose first pages are read at once."""
+        rows = [self.rows(run, start) for run in runs if run.rows]
+        if len(rows) > 1 and self._readers.is_distant:
+            return overlap(True, *(partial(begun, each) for each in rows))
+        return rows
 
     def _below(self, offsets: list[int], height: int, start: bytes) -> Iterator[tuple[bytes, int]]:
         taken = 0
@@ -224,7 +251,7 @@ class IndexLists:
         """The changes and so many of the newest runs as one run, from ``start`` on."""
         runs: list[Iterable[tuple[bytes, int]]] = [
             islice(self._sorted, bisect_left(self._sorted, (start,)), None),
-            *(self.pages.rows(run, start) for run in self.root.lists[:levels]),
+            *self.pages.rows_of_each(self.root.lists[:levels], start),
         ]
         return merged_rows(*reversed(runs))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import queue
 import time
-from collections import defaultdict
+from collections import ChainMap, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -29,6 +29,7 @@ from headwater.errors import (
 )
 from headwater.fleet.formats import FormatGate
 from headwater.kafka.offsets import offset_of
+from headwater.kafka.overlap import overlap
 from headwater.kafka.reader import NEAR, runs
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import (
@@ -55,7 +56,7 @@ from headwater.recovery.layers import (
     SourceUnanswered,
     find_proof,
 )
-from headwater.recovery.log_reader import LogReader
+from headwater.recovery.log_reader import LogReader, tail_end
 from headwater.recovery.log_reader import OnProgress as OnProgress
 from headwater.recovery.tails import TailCache, after
 from headwater.state.life import Failed as Failed
@@ -225,6 +226,11 @@ class Recovery(LogReader):
         """The values of snapshots records by offset, without those that do not exist."""
         self.check_position(partition)
         groups = list(runs(offsets, NEAR))
+        if self.is_distant:  # its point reads are larger, and so may bring several groups
+            size = -(-len(groups) // _SIDE_BY_SIDE) or 1
+            parts = (list(chain(*groups[at : at + size])) for at in range(0, len(groups), size))
+            pick = partial(self.points.topic("snapshots").pick_values, partition)
+            return dict(ChainMap(*overlap(True, *(partial(pick, each) for each in parts))))
         topic = (self.points if len(groups) == len(offsets) else self.near).topic("snapshots")
         # Each group is a round trip. For one recovery by a new client, connecting takes longer.
         side_by_side = _SIDE_BY_SIDE if self._index is not None else 1
@@ -285,12 +291,16 @@ class Recovery(LogReader):
         """Like :meth:`recover`, but also returns agents that do not exist: their head is where a
         new claim starts.
         """
+        partition = self.partition_of(agent_id)
+        lookup = partial(self.lookup, partition, agent_id.encode())
 
         def read(entry: IndexEntry | None, start: int) -> Recovered:
-            return self._look(agent_id, entry, start, until, layers)
+            stop = tail_end(end, start) if until is None else until
+            return self._look(agent_id, entry, start, stop, layers)
 
         with span("recovery", agent_id=agent_id):
-            return self.from_index(agent_id, read)
+            found, end = self.with_events_end(partition, lookup) if until is None else (None, None)
+            return self.from_index(agent_id, read, found)
 
     def glance(
         self, agent_id: str, until: int | None = 0, *, reads_snapshots: bool = True

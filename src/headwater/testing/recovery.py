@@ -28,6 +28,8 @@ class MemoryRecovery(Recovery):
     compactor, and the present from the agents that ``cluster`` has folded.
     """
 
+    is_distant = False
+
     def __init__(self, cluster: MemoryCluster) -> None:
         self.config, self.partitions, self.types = cluster.config, 1, NO_TYPES
         self._cluster = cluster
