@@ -16,7 +16,7 @@ from headwater.errors import ConfigError
 from headwater.kafka.round_trips import round_trips_of
 from headwater.threads import ElasticThreads, call_within, in_thread, together
 
-_OPEN_S, _OPEN_TRIPS = 0.25, 6
+_OPEN_S, _OPEN_TRIPS = 0.25, 8
 
 
 class Connection:
@@ -79,7 +79,7 @@ class Connection:
 
 
 def _open_clients(client: Client) -> None:
-    """Connect readers and producers side by side; calls would do it one after another. A broker that
+    """Connect readers and producers side by side; calls would do it in turn. A broker that
     does not answer delays this only briefly, and errors are left to the calls that meet them.
     """
     threads = ElasticThreads(1, "headwater-connect")

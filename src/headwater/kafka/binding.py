@@ -89,14 +89,19 @@ class TopicBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 def open_layout(
-    admin: AdminClient, config: Config, existing: dict[str, int], here: TopicBinding
+    admin: AdminClient,
+    config: Config,
+    existing: dict[str, int],
+    here: TopicBinding,
+    records: list[Message],
 ) -> int:
     """The number of partitions over which agents are spread. Writes the layout of new topics, and
-    binds those of earlier releases. ``existing`` has the number of partitions of each topic.
+    binds those of earlier releases. ``existing`` has the number of partitions of each topic, and
+    ``records`` are those of the layout.
 
     Raises :class:`TopicsReplaced`, and what :func:`recorded_partitions` does.
     """
-    records = read_layout(config) or _first_layout(admin, config, existing, here)
+    records = records or _first_layout(admin, config, existing, here)
     partitions = recorded_partitions(config, existing, records)
     _compare(config, records, here)
     ids = {config.topic(name): each for name, each in here.ids.items()}

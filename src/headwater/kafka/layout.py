@@ -14,8 +14,8 @@ of :mod:`headwater.kafka.binding`.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from datetime import timedelta
 
 from confluent_kafka import Message
@@ -121,8 +121,15 @@ def format_of_data(config: Config, existing: dict[str, int]) -> int | None:
 
 def read_layout(config: Config) -> list[Message]:
     """The records of the layout topic."""
+    with layout_reader(config) as read:
+        return read()
+
+
+@contextmanager
+def layout_reader(config: Config) -> Iterator[Callable[[], list[Message]]]:
+    """:func:`read_layout` by a client that begins to connect now."""
     with closing(Reader(config, clients.POINT_READS)) as reader:
-        return list(_records(reader, config.topic("layout"), 0))
+        yield lambda: list(_records(reader, config.topic("layout"), 0))
 
 
 def topics_created_at(readers: ReaderPool) -> int:

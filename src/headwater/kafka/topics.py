@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import TypeVar
 
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.admin import (
     AdminClient,
     AlterConfigOpType,
@@ -30,7 +30,7 @@ from headwater.kafka.checked import unchecked
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.guard import RECOVER
 from headwater.kafka.identity import ask_ids, told_ids
-from headwater.kafka.layout import check_format
+from headwater.kafka.layout import check_format, layout_reader, read_layout
 from headwater.kafka.topic_settings import (
     Need,
     Negotiation,
@@ -180,8 +180,9 @@ def connect_fleet(config: Config) -> int:
 
 def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
     admin, specs = clients.admin(config), specs + key_topics(config)
-    cluster = create_missing(admin, config, specs)
-    partitions = _open_layout(admin, config, cluster)
+    with layout_reader(config) as read:
+        cluster = create_missing(admin, config, specs)
+        partitions = _open_layout(admin, config, cluster, read)
     with unchecked(config, specs) as due:
         if due:
             check_topics(admin, config, cluster, partitions, due)
@@ -192,9 +193,11 @@ def _connect(config: Config, specs: tuple[TopicSpec, ...]) -> int:
     return partitions
 
 
-def _open_layout(admin: AdminClient, config: Config, cluster: ClusterMetadata) -> int:
+def _open_layout(
+    admin: AdminClient, config: Config, cluster: ClusterMetadata, read: Callable[[], list[Message]]
+) -> int:
     here = _binding_here(admin, config, cluster, must_exist=True)
-    return binding.open_layout(admin, config, _count(cluster, config), here)
+    return binding.open_layout(admin, config, _count(cluster, config), here, read())
 
 
 def _binding_here(
@@ -338,7 +341,7 @@ def find_problems(config: Config) -> list[TopicProblem]:
     cluster = clients.metadata(admin, config)
     known = ALL + FLEET + key_topics(config)
     specs = tuple(spec for spec in known if config.topic(spec.name) in cluster.topics)
-    partitions = _open_layout(admin, config, cluster)
+    partitions = _open_layout(admin, config, cluster, partial(read_layout, config))
     return _problems(admin, config, cluster, partitions, specs)
 
 

@@ -61,8 +61,8 @@ class RecentEvents(NamedTuple):
 
 
 def tail_end(end: int | None, position: int) -> int | None:
-    """Up to where to read a tail, given :meth:`LogReader.with_events_end`. An end below the position
-    has to be asked for again: the compactor has passed it since, or the log has lost records.
+    """Up to where to read a tail, given :meth:`LogReader.with_events_end`. An end below the
+    position is asked for again: the compactor has passed it since, or the log has lost records.
     """
     return None if end is None or end < position else end
 
