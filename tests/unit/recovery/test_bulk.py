@@ -29,7 +29,7 @@ def test_a_partition_that_cannot_be_read_fails_only_its_own_agents(
 
     monkeypatch.setattr(bulk, "_indexed", indexed)
     recovery = Recovery(Config(bootstrap_servers="127.0.0.1:1"), 4)
-    monkeypatch.setattr(recovery, "check_position", lambda _: None)  # it would wait for a broker
+    monkeypatch.setattr(recovery.check_position, "_check", lambda _: None)  # it needs a broker
     try:
         names = [f"agent-{number}" for number in range(20)]
         found = list(bulk.recover_many(recovery, names))

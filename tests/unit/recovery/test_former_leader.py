@@ -30,7 +30,7 @@ class Log(LogReader):
     def events_range(self, partition):
         return 10, 20
 
-    def read_tail(self, partition, wanted, start):
+    def read_tail(self, partition, wanted, start, until=None):
         if start < 10:
             raise Unprovable("deleted")
         return [], start, 0
