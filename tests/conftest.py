@@ -103,6 +103,14 @@ module_loggers = pytest.fixture(
 )
 
 
+@pytest.fixture(params=["near", "distant"])
+def either_distance(request, monkeypatch):
+    """Reads are made in turn, or overlap, however fast the broker answers."""
+    monkeypatch.setattr("headwater.kafka.round_trips._clusters", {})
+    limit_s = 0 if request.param == "distant" else float("inf")
+    monkeypatch.setattr("headwater.kafka.round_trips._DISTANT_S", limit_s)
+
+
 @pytest.fixture(autouse=True)
 def client_log():
     """What librdkafka repeated during a test's outage belongs to the log of that test."""

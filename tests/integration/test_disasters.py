@@ -261,7 +261,7 @@ CALLS = {
     ],
 )
 def test_a_running_program_stops_at_recreated_topics(
-    headwater_kafka, original, monkeypatch, names, call
+    headwater_kafka, original, monkeypatch, names, call, either_distance
 ):
     monkeypatch.setattr(guard, "_VALID_S", 3600)
     config = installed(headwater_kafka, original[1])
@@ -316,7 +316,7 @@ def truncated(kafka, topics, name, grown=0):
     ],
 )
 def test_a_truncated_partition_is_neither_read_nor_changed(
-    headwater_kafka, original, tmp_path, name, grown, cause
+    headwater_kafka, original, tmp_path, name, grown, cause, either_distance
 ):
     config = truncated(headwater_kafka, original[1], name, grown)
     before = dump(config)

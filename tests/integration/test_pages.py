@@ -60,7 +60,8 @@ class Index:
 
 
 @pytest.fixture
-def written(headwater_kafka, monkeypatch):
+def written(headwater_kafka, monkeypatch, either_distance):
+    monkeypatch.setattr(index, "_SMALL", 30)
     monkeypatch.setattr(paging, "TAIL", 30)
     monkeypatch.setattr(paging, "MOST_ROWS", (40, 100, 200))
     monkeypatch.setattr(paging, "MOST_LISTED", (20, 100, 200))
@@ -125,6 +126,21 @@ def test_a_new_id_costs_few_records_and_a_missing_page_hides_no_agent(written, m
     with closing(Recovery(written.config, 1)) as recovery:
         eventually(lambda: written.is_shown_by(recovery, KEYS), 30, "the pages are built anew")
         assert recovery._polled[0].lookup(KEYS) is not None
+
+
+def test_after_a_pause_a_tail_continues_only_from_its_own_position(written, monkeypatch):
+    monkeypatch.setattr(index, "_REUSE_S", 0)
+    with closing(Recovery(written.config, 1)) as recovery:
+
+        def tail_after(records):
+            written.commit(records)
+            eventually(lambda: written.is_shown_by(recovery, KEYS[:2]), 30, "it is read")
+            return recovery._polled[0]._tail
+
+        tail = tail_after({KEYS[0]: b"one", KEYS[1]: b"one"})
+        assert tail_after({KEYS[0]: None}) is tail
+        tail.position.set_value(b"as if the partition had been truncated")
+        assert tail_after({KEYS[1]: b"two"}) is not tail
 
 
 def test_lists_agree_with_a_model_through_merges_and_takeovers(written):

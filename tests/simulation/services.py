@@ -60,6 +60,7 @@ headwater.agent.large.LONGEST_S = 2.0
 streams.snapshots.paging.TAIL, streams.snapshots.paging.MOST_ROWS = 40, (2, 4, 8)
 headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 2
 streams.snapshots.paging.MOST_LISTED, streams.snapshots.paging.LIST_PAGE_BYTES = (4, 8), 40
+headwater.recovery.index._SMALL = streams.snapshots.paging.TAIL
 streams.snapshots.partition._KEPT_AGENTS = 2
 streams.snapshots.retiring.MOST_KEPT = 1
 headwater.log.life_table.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4

@@ -31,7 +31,9 @@ from headwater.errors import (
 from headwater.fleet.components import nodes_of
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import FailureEvent, FailureType
+from headwater.kafka import round_trips
 from headwater.kafka.access import CLIENT, OPERATOR, ROLES
+from headwater.kafka.round_trips import _DISTANT_S
 from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.tiers import open_tier
@@ -99,6 +101,8 @@ class World:
         self.scenario = scenario
         self.prefix = "headwater."
         random.seed(scenario.seed)
+        # A quarter of the seeds overlap their reads at any latency.
+        round_trips._DISTANT_S = 0.0 if scenario.seed % 4 == 0 < scenario.seed else _DISTANT_S
         self.sim = kernel.start(
             kernel.Simulation(
                 scenario.seed, quantum=scenario.quantum, stall_p=scenario.stall_p

@@ -117,6 +117,7 @@ class AgentCall:
     ) -> None:
         calls.check()
         self._calls, self._context = calls, calls.life.context
+        self._context.recovery.renew_soon()
         self.agent_id, self.key = agent_id, message_key(key)
         self._payload, self._topic = payload, topic
         self.is_own = (own := current_agent()) is not None and own.agent_id == agent_id

@@ -126,12 +126,6 @@ class LogReader:
             partial(self.guard.check, now=True),
         )
 
-    def renew_soon(self) -> None:
-        """Renew the checks of topics and positions in the background, if they expire soon."""
-        if self.is_distant:
-            self.guard.renew_soon()
-            self.check_position.renew_soon()
-
     def with_events_end(self, partition: int, read: Callable[[], T]) -> tuple[T, int | None]:
         """A read of the index, and :meth:`events_end` if asking meanwhile saves time."""
         if not self.is_distant:

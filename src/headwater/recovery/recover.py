@@ -204,9 +204,17 @@ class Recovery(LogReader):
     def close(self) -> None:
         """Stop following the index and close all connections."""
         self._threads.retire()
+        self.formats.close()
         super().close()
         for source in self.sources:
             source.close()
+
+    def renew_soon(self) -> None:
+        """Renew the checks that expire soon in the background, if they would cost a call time."""
+        if self.is_distant:
+            self.guard.renew_soon()
+            self.check_position.renew_soon()
+            self.formats.keep_open()
 
     def doubt_leaders(self) -> None:
         """Look up partition leaders again before the next read, because they may have moved."""

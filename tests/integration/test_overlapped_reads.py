@@ -1,0 +1,83 @@
+"""The reads of a connection whose Kafka is distant."""
+
+from contextlib import closing
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+import headwater
+from headwater.errors import TopicsReplaced, Unprovable
+from headwater.kafka import clients, overlap, positions, round_trips
+from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
+from headwater.kafka.reader import Reader
+from headwater.kafka.survey import OffsetSurvey
+from tests.support.clusters import fresh_config
+from tests.support.stage import Stage, compacting
+
+pytestmark = pytest.mark.kafka
+
+NAMES = list("abcdefghijkl")
+
+
+@pytest.fixture
+def stage(headwater_kafka, monkeypatch):
+    monkeypatch.setattr(round_trips, "_clusters", {})
+    monkeypatch.setattr(round_trips, "_DISTANT_S", 0)
+    monkeypatch.setattr(overlap, "_GATHER_S", 30)
+    monkeypatch.setattr("headwater.client.connection._OPEN_S", 30)
+    monkeypatch.setitem(OffsetSurvey.__init__.__kwdefaults__, "soon_s", 30)
+    with closing(Stage(fresh_config(headwater_kafka, partitions=3))) as made:
+        with compacting(made.config):
+            for name in NAMES:
+                made.say(name, "1")
+            made.await_end()
+        yield made
+
+
+def test_a_listing_fetches_no_partition_alone(stage, monkeypatch):
+    stage.say("a", "2")
+    stage.say("new", "1")
+    with headwater.connect(stage.config) as hw:
+        monkeypatch.setattr(Reader, "scan", Mock(side_effect=AssertionError))
+        assert list(hw.agents(limit=50)) == [*NAMES, "new"]
+
+
+def test_an_error_of_one_partition_fails_no_other_in_a_shared_fetch(stage):
+    def first_offset(partition):
+        try:
+            return next(hw._recovery.undecided.topic("events").scan(partition, 0, 1)).offset()
+        except Unprovable:
+            return "deleted"
+
+    stage.delete_events(1)
+    with headwater.connect(stage.config) as hw:
+        reads = (partial(first_offset, number) for number in range(3))
+        assert overlap.across_partitions(True, *reads) == [0, "deleted", 0]
+
+
+def test_calls_renew_the_positions_and_a_loss_is_noticed_as_soon(stage, monkeypatch):
+    def call_at(now_s):
+        for module in ("kafka.positions", "recovery.index", "renewing"):
+            monkeypatch.setattr(f"headwater.{module}.suspended_clock", lambda: now_s)
+        try:
+            return [hw.get(name).version for name in NAMES]
+        finally:
+            if thread := hw._recovery.check_position._renewal._thread:
+                thread.join()
+
+    with headwater.connect(stage.config) as hw:
+        versions = call_at(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(positions.PositionCheck, "_check", Mock(side_effect=AssertionError))
+            assert [call_at(now_s) for now_s in (6, 12, 18)] == [versions] * 3
+        last, producer = (
+            last_position(hw._recovery.points.topic("index"), 1),
+            clients.producer(hw.config),
+        )
+        headers = [(ANCHOR_HEADER, anchor_in(last)._replace(timestamp=1).encode())]
+        producer.produce(last.topic(), last.value(), last.key(), 1, headers=headers)
+        producer.flush(30)
+        call_at(24)
+        with pytest.raises(TopicsReplaced):
+            call_at(28.1)

@@ -1,0 +1,103 @@
+"""Calls side by side, reads in lockstep, and renewals."""
+
+import threading
+from functools import partial
+
+import pytest
+
+from headwater import Unavailable, renewing
+from headwater.kafka import overlap
+from headwater.kafka.overlap import across_partitions, current_lockstep
+from headwater.kafka.round_trips import RoundTrips
+from headwater.threads import current_caller, together
+
+
+def fail(text):
+    raise Unavailable(text)
+
+
+def test_calls_run_side_by_side_for_their_caller():
+    barrier = threading.Barrier(2, timeout=30)
+
+    def call(number):
+        barrier.wait()
+        return number, current_caller()
+
+    me = threading.current_thread()
+    assert together(partial(call, 1), partial(call, 2)) == ((1, me), (2, me))
+
+
+def test_the_first_error_in_order_is_raised_after_all_have_ended():
+    ended = []
+    with pytest.raises(Unavailable, match="one"):
+        together(partial(fail, "one"), partial(fail, "two"), partial(ended.append, 3))
+    assert ended == [3]
+
+
+class Brokers:
+    def __init__(self):
+        self.requests = []
+
+    def answer(self, topic, asked):
+        self.requests.append((topic, sorted(asked)))
+        return fail("down") if topic == "down" else {p: 10 * p for p in asked if p}
+
+    def read(self, topic, partition):
+        return current_lockstep().share(self.answer, topic, partition, None)
+
+
+def test_partitions_share_each_request_also_of_nested_and_longer_calls(monkeypatch):
+    monkeypatch.setattr(overlap, "_GATHER_S", 60)
+    brokers = Brokers()
+
+    def call(p):
+        both = overlap.overlap(True, *[partial(brokers.read, "index", p)] * 2)
+        return [*both, *(brokers.read("events", p) for _ in range(p))]
+
+    found = across_partitions(True, *(partial(call, p) for p in range(3)))
+    assert found == [[None] * 2, [10] * 3, [20] * 4]
+    assert brokers.requests == [*[("index", [0, 1, 2])] * 2, ("events", [1, 2]), ("events", [2])]
+
+
+def test_a_call_that_waits_for_the_lock_of_another_stalls_no_read():
+    brokers, lock = Brokers(), threading.Lock()
+
+    def call(p):
+        with lock:
+            return brokers.read("index", p)
+
+    assert across_partitions(True, partial(call, 1), partial(call, 2)) == [10, 20]
+
+
+def test_a_failed_request_is_not_repeated_for_each_partition(monkeypatch):
+    monkeypatch.setattr(overlap, "_GATHER_S", 60)
+    brokers = Brokers()
+    with pytest.raises(Unavailable):
+        across_partitions(True, *(partial(brokers.read, "down", p) for p in range(100)))
+    assert len(brokers.requests) == 1
+
+
+def test_a_few_slow_answers_do_not_make_brokers_distant():
+    trips, judged = RoundTrips(), []
+    for seconds in [0.001, *[0.06] * 8, 0.001]:
+        trips.note(1, seconds)
+        judged.append(trips.is_distant)
+    assert judged == [False] * 8 + [True, False]
+
+
+def test_one_renewal_at_a_time_begins_at_half_of_the_lifetime(monkeypatch):
+    renewal, answered, begun = renewing.Renewal(10), threading.Event(), []
+
+    def call_at(now_s):
+        monkeypatch.setattr(renewing, "suspended_clock", lambda: now_s)
+        renewal.start_if_due(now_s, lambda: (begun.append(now_s), answered.wait(30), fail("down")))
+
+    for now_s in (4, 5, 20):
+        call_at(now_s)
+    answered.set()
+    for now_s in (21, 22):
+        renewal._thread.join()
+        call_at(now_s)
+    renewal.close(30)
+    call_at(99)
+    assert begun == [5, 21]
