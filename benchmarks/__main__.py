@@ -19,10 +19,12 @@ BENCHES = (
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph", "turns"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
+    "distance",
 )
 _OWNERS = {"engine": "lives", "slow": "lives", "part": "scale"}
 _OWNERS |= dict.fromkeys(("phase", "brokers"), "failover")
 _OWNERS |= dict.fromkeys(("against", "rounds"), "failover or lives")
+_OWNERS |= dict.fromkeys(("call", "trace"), "distance")
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -80,6 +82,8 @@ def _two_sizes(text: str) -> tuple[int, int]:
 @click.option(
     "--brokers", type=click.Choice([1, 3]), help="failover: 1 for a machine that three overload."
 )
+@click.option("--call", multiple=True, help="distance: only rows like 'cli_*'; may be repeated.")
+@click.option("--trace", is_flag=True, help="distance: print the requests of each sample.")
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure; one that
     could not be measured is, with exit status 1.

@@ -19,33 +19,26 @@ import asyncio
 import json
 import os
 import random
-import threading
 import traceback
 from collections import Counter, defaultdict
 from contextlib import closing, contextmanager
 from functools import partial
 
-import click
 from confluent_kafka import Producer
 
 import headwater
 from consumers.retention import Retention
-from headwater.cli.services import default_options
 from headwater.clock import wall_ms
-from headwater.kafka.checked import checking_once
-from headwater.node import node
-from headwater.node.hosted import kind_of
-from headwater.process.hosting import hosting
 from headwater.process.services import SERVICES
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.broker.client import Client
 from tests.simulation.broker.consumer import Consumer
 from tests.simulation.broker.log import Log
+from tests.simulation.defaults import SERVERS, config, run_node, run_services
 
 AGENTS, TURNS = 48, 5
 WINDOW_S = 5
 """A warm-up and a measurement together last one interval of the backup."""
-SERVERS = "simulated:9092"
 counts, costs = defaultdict(Counter), {}
 ran_on = {}
 
@@ -108,6 +101,9 @@ class Family(headwater.HostedAgent):
             state.then(headwater.Done())
 
 
+KINDS = Conversation, Ticket, Resident, Family
+
+
 async def call_model():
     return kilobytes(1)
 
@@ -159,29 +155,6 @@ def measuring(name, units):
         measure: {part: round(count / units, 2) for part, count in (+parts).most_common()}
         for measure, parts in counts.items()
     }
-
-
-def config(name):
-    return headwater.Config(bootstrap_servers=SERVERS, node_id=name)
-
-
-def run_services():
-    """As `headwater services`, without insights: Faust cannot be simulated."""
-    environment = {"HEADWATER_BOOTSTRAP_SERVERS": SERVERS, "HEADWATER_BACKUP": "memory:backup"}
-    environment["HEADWATER_METRICS_LISTEN"] = "off"
-    with click.Context(click.Command("services")):
-        runs = {
-            name: service.bind(environment | {"HEADWATER_NODE_ID": name}, default_options(name))
-            for name, service in SERVICES.items()
-            if name != "insights"
-        }
-    with checking_once(), hosting(runs):
-        threading.Event().wait()
-
-
-def run_node(name):
-    kinds = {kind.__name__: kind_of(kind) for kind in (Conversation, Ticket, Resident, Family)}
-    node.run(node.Node(config(name), kinds, node.NodeSettings()), threading.Event())
 
 
 def ids(prefix, count=AGENTS):
@@ -249,14 +222,14 @@ async def warm_and_measure(name, work):
 async def measure():
     async with headwater.connect(config("client")) as hw:
         sim.process("services", run_services)
-        first = sim.process("node-1", partial(run_node, "node-1"))
+        first = sim.process("node-1", partial(run_node, "node-1", *KINDS))
         await asyncio.sleep(12)
         with measuring("idle minute", 1):
             await asyncio.sleep(60)
         await warm_and_measure("life", partial(lives, hw))
         await warm_and_measure("intake record", tickets)
         for name in ("node-2", "node-3"):
-            sim.process(name, partial(run_node, name))
+            sim.process(name, partial(run_node, name, *KINDS))
         await asyncio.sleep(2 * WINDOW_S)
         await warm_and_measure("life, three nodes", partial(lives, hw))
         await takeover(hw, first)

@@ -80,13 +80,17 @@ class Client:
 
     # Requests and responses.
 
+    def latency(self) -> float:
+        """How long a request or a response of this client is on its way."""
+        return self.cluster.latency()
+
     def send(self, node: int, kind: str, handle: Callable[..., object], *args: Any) -> int:
         """Have a broker call ``handle``; the number of the connection, for :meth:`respond`."""
         connection, sim = self._connections[node], kernel.sim
         if connection.established is None:
             self._open(node)
         self.cluster.requests[kind] += 1
-        connection.sent_at = at = max(connection.sent_at, sim.now + self.cluster.latency())
+        connection.sent_at = at = max(connection.sent_at, sim.now + self.latency())
         sim.at(at, self._arrive, node, connection.number, kind, handle, args)
         return connection.number
 
@@ -181,7 +185,7 @@ class Client:
         if self.cluster.lost and sim.rnd() < self.cluster.lost:
             self.connection_lost(node)
             return
-        at = max(connection.answered_at, sim.now + self.cluster.latency())
+        at = max(connection.answered_at, sim.now + self.latency())
         connection.answered_at = at
         sim.at(at, self.deliver, node, number, call, args)
 
@@ -204,7 +208,7 @@ class Client:
     def connection_lost(self, node: int) -> None:
         """The client notices soon."""
         number = self._connections[node].number
-        kernel.sim.after(self.cluster.latency(), self.deliver, node, number, self.reset, (node,))
+        kernel.sim.after(self.latency(), self.deliver, node, number, self.reset, (node,))
 
     def reset(self, node: int) -> None:
         """Connect anew. What was in flight may have arrived or not."""
@@ -374,7 +378,7 @@ class Client:
         if self._search_request not in self._connections[node].unanswered:
             self._ask_for_leaders(node)
         again_s = self.conf.get("topic.metadata.refresh.fast.interval.ms", 100) / 1000
-        sim.after(again_s + self.cluster.latency(), self._search)
+        sim.after(again_s + self.latency(), self._search)
 
     def _ask_for_leaders(self, node: int) -> None:
         def answer() -> tuple[list[tuple[Partition, int | None]], list[int]]:

@@ -1,0 +1,250 @@
+"""Round trips in a row: the duration of each call, with a Kafka that is 100 ms away."""
+
+from __future__ import annotations
+
+import io
+import logging
+import multiprocessing
+import os
+import re
+import signal
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from fnmatch import fnmatch
+from functools import partial
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import click
+from rich.table import Table
+
+import headwater
+from benchmarks import distance_samples as sampling
+from benchmarks.distance_calls import CALLS, COMMANDS, EXEMPT
+from benchmarks.distance_samples import FIRST, ROWS, TAKEOVER, TRIP_S, WAKE, WARM
+from benchmarks.report import Report, Target, say
+from benchmarks.year_fill import name_of
+from benchmarks.year_installation import (
+    NODE,
+    Installation,
+    has_copied,
+    has_passed,
+    installation,
+    is_ready,
+)
+from headwater import cli
+from tests.support.relay import Exchange, Relay, kind_of
+
+AGENTS, QUICK_AGENTS = 100_000, 10_000
+_BARS = {
+    "connect": (25,),
+    "get": (10, 6),
+    "status": (14, 9),
+    "result": (13, 7),
+    "start": (16, 5),
+    "send": (16, 3),
+    "call": (24, 11),
+    "agents": (36, 20),
+    "cancel": (45, 28),
+    "delete": (45, 28),
+}
+TARGETS = {
+    f"{row}_{column}": Target(at_most=bar)
+    for row, bars in _BARS.items()
+    for column, bar in zip((FIRST, WARM), bars, strict=False)
+}
+_PROCESSES = 6
+"""Each takes one sample at a time, and mostly waits."""
+_CALLS_OF_A_CONNECTION = 5
+_START_S = 600
+_KINDS = "benchmarks.distance_agents"
+
+
+class TripSample(NamedTuple):
+    """``trips`` is a duration. ``chain`` is the largest number of requests within it of which each
+    was sent after the answer to the one before; time spent computing or sleeping adds none.
+    """
+
+    row: str
+    column: str
+    trips: float
+    chain: int | None = None
+    requests: Sequence[str] = ()
+
+
+class _DistantRelay(Relay):
+    """Puts its own address into the broker's answers, so that a broker can have many relays."""
+
+    def __init__(self, broker: int) -> None:
+        super().__init__(broker)
+        self.samples: list[TripSample] = []
+        self._answered: list[tuple[float, float, bytes]] | None = None
+        self._theirs, self._ours = (
+            b"127.0.0.1" + port.to_bytes(4) for port in (broker, _port(self.address))
+        )
+
+    async def answer(self, request: bytes, exchange: Exchange) -> bytes:
+        sent_s = time.monotonic() - TRIP_S
+        answer = await exchange(request)
+        if (answered := self._answered) is not None:
+            answered.append((sent_s, time.monotonic(), request[:200]))
+        return answer if kind_of(request) == "Fetch" else answer.replace(self._theirs, self._ours)
+
+    @contextmanager
+    def sample(self, row: str, column: str) -> Iterator[None]:
+        self._answered = answered = []
+        began_s = free_s = time.monotonic()
+        yield
+        trips, self._answered = (time.monotonic() - began_s) / TRIP_S, None
+        chain, lines = 0, []
+        for sent_s, answered_s, request in answered:
+            if sent_s >= free_s:
+                chain, free_s = chain + 1, answered_s
+            times = (f"{(each - began_s) / TRIP_S:6.1f}" for each in (sent_s, answered_s))
+            topics = re.findall(r"headwater\.([a-z-]+)", request.decode("latin-1"))
+            lines.append(" ".join([*times, kind_of(request), *topics]))
+        self.samples.append(TripSample(row, column, trips, chain, lines))
+
+
+def _port(address: str) -> int:
+    return int(address.rpartition(":")[2])
+
+
+def run(*, quick: bool, call: Collection[str] = (), trace: bool = False) -> Report:
+    """``call`` has patterns of rows. Without it, a quick run has the rows with a target."""
+    if unknown := [each for each in call if not any(fnmatch(row, each) for row in ROWS)]:
+        raise click.UsageError(f"no row matches {unknown[0]!r}; there are {', '.join(ROWS)}")
+    patterns = call or (_BARS if quick else ROWS)
+    rows = [row for row in ROWS if any(fnmatch(row, each) for each in patterns)]
+    if {"connect", "close"} & set(rows) and not CALLS.keys() & rows:
+        rows.append("get")
+    agents = QUICK_AGENTS if quick else AGENTS
+    report = Report(
+        name="distance",
+        question="how many round trips in a row does a call take?",
+        quick=quick,
+        targets={name: bar for name, bar in TARGETS.items() if name.rpartition("_")[0] in rows},
+        setup={"agents": agents, "round_trip_s": TRIP_S},
+        notes=[f"not measured: {name} {why}" for name, why in EXEMPT.items()],
+    )
+    logging.getLogger("headwater").setLevel(logging.ERROR)  # each old snapshot gets a warning
+    with installation() as fleet, _DistantRelay(_port(fleet.config.bootstrap_servers)) as relay:
+        say(f"writing {agents:,} agents, of which a tenth sleep")
+        fleet.grow(agents - agents // 10)
+        fleet.grow(agents, asleep=True)
+        with headwater.connect(fleet.config, follow_index=True) as near:
+            fleet.config = fleet.config.with_(bootstrap_servers=relay.address)
+            _start(fleet)
+            samples = _calls(fleet, near, rows)
+            samples += _moves(fleet, near, relay, rows)
+    for each in samples if trace else ():
+        say("\n".join([f"{each.row}, {each.column}: {each.trips:.1f}", *each.requests]))
+    _summarise(report, samples)
+    return report
+
+
+def _start(fleet: Installation) -> None:
+    say("starting all services and a node")
+    commands = {
+        "services": (is_ready, "services", "compactor", "detector", "strategies", "insights"),
+        "node": (is_ready, *NODE, f"{_KINDS}:Expense", "--no-supervise"),
+        "retention": (has_passed, "retain"),
+        "backup": (has_copied, "backup", "run"),
+    }
+    started = {name: fleet.start(name, *each[1:]) for name, each in commands.items()}
+    for name, process in started.items():
+        fleet.wait_until(name, partial(commands[name][0], process), _START_S)
+
+
+def _calls(fleet: Installation, near: headwater.Client, rows: list[str]) -> list[TripSample]:
+    """Only the caller is far away."""
+    say("making an agent for each sample")
+    calls = [row for row in rows if row in CALLS]
+    once = [row for row in rows if row in CALLS or row in COMMANDS]
+    firsts = once + [row for row in once if row in _BARS] * 2
+    connections = -(-len(calls) // _CALLS_OF_A_CONNECTION)
+    jobs: list[tuple[Any, ...]] = [
+        (sampling.sample_warm, *sampling.prepare_warm(near, calls[number::connections]))
+        for number in range(connections)
+    ]
+    jobs += [(sampling.sample_first, each) for each in sampling.prepare(near, firsts, FIRST)]
+    fleet.await_compactor()
+    say(f"measuring {len(once)} calls and commands")
+    context, broker = multiprocessing.get_context("spawn"), _port(near.config.bootstrap_servers)
+    size = max(1, min(_PROCESSES, len(jobs)))
+    setup = str(fleet.data), context.Barrier(size)
+    with ProcessPoolExecutor(size, context, _prepare_process, setup) as pool:
+        taken = [pool.submit(_take, broker, *job) for job in jobs]
+        return [sample for each in taken for sample in each.result()]
+
+
+def _prepare_process(data: str, all_ready: Any) -> None:
+    """No import may run during a sample, even in another process."""
+    for name in [name for name in os.environ if name.startswith("HEADWATER_")]:
+        del os.environ[name]
+    os.environ["XDG_DATA_HOME"] = data
+    for _, line in COMMANDS.values():
+        import_module(f"headwater.cli.{cli.COMMANDS[line.split()[0]]}")
+    all_ready.wait(_START_S)
+
+
+def _take(broker: int, sample: Callable[..., None], *arguments: Any) -> list[TripSample]:
+    output = io.StringIO()
+    with _DistantRelay(broker) as relay, redirect_stdout(output), redirect_stderr(output):
+        relay.delay(far_s=TRIP_S)
+        try:
+            sample(relay, *arguments)
+        except Exception as error:
+            raise RuntimeError(f"a sample failed; its output:\n{output.getvalue()}") from error
+        return relay.samples
+
+
+def _moves(
+    fleet: Installation, near: headwater.Client, relay: Relay, rows: list[str]
+) -> list[TripSample]:
+    """All nodes and services are far away."""
+    found, nodes = {}, {}
+    for name in sampling.RESIDENT_NODES if TAKEOVER in rows else ():
+        nodes[name] = fleet.start(name, "node", "run", f"{_KINDS}:Resident", "--no-supervise")
+    for name, node in nodes.items():
+        fleet.wait_until(name, partial(is_ready, node))
+    relay.delay(far_s=TRIP_S)
+    if WAKE in rows:
+        say("waking agents")
+        sleepers = map(name_of, range(fleet.size - sampling.WAKES, fleet.size))
+        found[WAKE] = [sampling.wake_trips(near, name) for name in sleepers]
+    if TAKEOVER in rows:
+        say("killing nodes")
+        found[TAKEOVER] = [
+            sampling.takeover_trips(near, lambda name: nodes[name].send_signal(signal.SIGKILL))
+            for _ in (FIRST, WARM)
+        ]
+    relay.delay()
+    return [
+        TripSample(row, WARM if turn else FIRST, trips)
+        for row, each in found.items()
+        for turn, trips in enumerate(each)
+    ]
+
+
+def _summarise(report: Report, samples: list[TripSample]) -> None:
+    """Only figures with a target are in the report's own table; all are in its JSON."""
+    trips, chains = defaultdict[str, list[float]](list), defaultdict[str, list[int]](list)
+    for each in samples:
+        trips[name := f"{each.row}_{each.column}"].append(round(each.trips))
+        if each.chain is not None:
+            chains[name].append(each.chain)
+    figures = {name: statistics.median_high(values) for name, values in trips.items()}
+    chained = {name: statistics.median_high(values) for name, values in chains.items()}
+    report.rounds |= {name: trips[name] for name in report.targets}
+    report.details |= {name: figures[name] for name in figures if name not in report.targets}
+    report.details |= {"chains": chained, "samples": trips}
+    table = Table("round trips", FIRST, WARM, f"chain, {FIRST}", f"chain, {WARM}")
+    for row in (row for row in ROWS if f"{row}_{FIRST}" in figures):
+        names = f"{row}_{FIRST}", f"{row}_{WARM}"
+        table.add_row(row, *(str(of.get(name, "")) for of in (figures, chained) for name in names))
+    report.tables.append(table)
