@@ -208,7 +208,8 @@ async def expiry(hw):
     count = 6 * AGENTS + len(sizes) + sum(sizes.values())
     own = config("expiry").with_(finished_keep="1s")
     with closing(Retention(own, hw.partitions)) as retention, measuring("expiry", count):
-        retention.expire(wall_ms())
+        if retention.expire(wall_ms()) < count:  # a parent may have waited for its children
+            retention.expire(wall_ms())
         await asyncio.sleep(WINDOW_S)
     assert not [name async for name in hw.agents(status="done")]
 
