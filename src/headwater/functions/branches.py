@@ -39,8 +39,10 @@ class BusyTask:
     missing: Callable[[], int] = int
     """The records that it waits for, which other tasks have to come to."""
     awaits_permit: bool = False
-    tickets: list[Ticket] = field(default_factory=list)
-    """Of the limits that the called code itself uses."""
+    tickets: set[Ticket] = field(default_factory=set)
+    """Of the limits that the called code itself uses. Any thread adds to it: iterate a copy."""
+    sweep_at: int = 0
+    """The number of tickets at which the ended ones are dropped."""
     context: Context = field(default_factory=copy_context)
 
     def wait_for(self, missing: Callable[[], int]) -> None:
@@ -57,7 +59,10 @@ _own: ContextVar[BusyTask | None] = ContextVar("headwater_busy_task", default=No
 def note_ticket(ticket: Ticket) -> None:
     """A running call asks for a permit, on any thread."""
     if (busy := _own.get()) and not busy.changed.get_loop().is_closed():
-        busy.tickets.append(ticket)
+        if len(busy.tickets) >= busy.sweep_at:
+            busy.tickets.difference_update([each for each in busy.tickets.copy() if each.is_ended])
+            busy.sweep_at = 2 * len(busy.tickets)
+        busy.tickets.add(ticket)
         busy.changed.get_loop().call_soon_threadsafe(lambda: busy.wait_for(busy.missing))
 
 

@@ -203,7 +203,7 @@ class TurnCalls:
         replay, journal = self._replay, self._journal
         replay.records += not call.is_undo
         journal.reach(call.name)
-        if (found := journal.call(call.name)) is None or not found.finished:
+        if (found := journal.finished_call(call.name)) is None:
             found = await self._obtain(call, is_barred, in_saga)
         elif replay.is_async and not (replay.branches.is_parallel or replay.records % _YIELD_EVERY):
             await asyncio.sleep(0)  # a long replay must not block the node's event loop

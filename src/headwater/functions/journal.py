@@ -189,6 +189,10 @@ class TurnJournal:
         """A call as the ledger has it."""
         return self._session._peek_ledger()[0].get(self.key(name))
 
+    def finished_call(self, name: str) -> RecordedEffect | None:
+        """:meth:`call`, if it has its outcome."""
+        return found if (found := self.call(name)) is not None and found.finished else None
+
     def get(self, name: str, part: str = NOTES) -> Any:
         """A note or a record; None if there is none."""
         new = self._new[part]

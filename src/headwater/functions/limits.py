@@ -201,6 +201,6 @@ def lacks_permit() -> bool:
 
 def may_wait_for(held: list[LimitBlock], task: BusyTask) -> bool:
     """Whether a task outside of these blocks waits for a permit that they may have."""
-    wanted = (each.address for each in task.tickets if each.is_waiting)
+    wanted = (each.address for each in task.tickets.copy() if each.is_waiting)
     waits = task.awaits_permit or any(a == b.address for a in wanted for b in held)
     return waits and not {*held} <= {*task.context.run(open_blocks)}

@@ -103,7 +103,9 @@ class TurnSagas:
         if not site.in_finally and (
             site.in_main or (is_later and not awaits_in(self._replay.main, "finally"))
         ):
-            if lacks_permit() and (undo := next(filter(self._is_due, self.owed.values()), None)):
+            finished = self._replay.journal.finished_call
+            due = (each for each in self.owed.values() if finished(each.name) is None)
+            if lacks_permit() and (undo := next(due, None)):
                 await self._calls.await_permit(undo)
             async with self._proceeding:
                 self.last, owed, self.owed = [], self.owed, {}
@@ -116,9 +118,6 @@ class TurnSagas:
         """The turn must not end before the undo calls of another task."""
         in_main = current_caller() is self._replay.main
         return nullcontext() if in_main else self._replay.branches.busy(undoes=True)
-
-    def _is_due(self, undo: PlannedCall) -> bool:
-        return (found := self._replay.journal.call(undo.name)) is None or not found.finished
 
     async def run(self, call: PlannedCall) -> Any:
         """Make a call of the function."""

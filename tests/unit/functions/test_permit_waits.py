@@ -7,6 +7,8 @@ import pytest
 
 import headwater
 from headwater import Limit
+from headwater.agent.tickets import Ticket
+from headwater.functions import branches
 from headwater.testing import Harness
 from tests.support.suppliers import SoldOut
 
@@ -187,3 +189,15 @@ def test_a_saga_within_a_limit_waits_for_the_booking_of_an_earlier_task(shop):
     with Harness(trip) as h:
         h.start("t", kind=trip)
         assert sorted(shop.log) == ["book flight", "book room", "refund flight", "refund room"]
+
+
+def test_a_call_keeps_few_of_its_ended_tickets():
+    async def call():
+        with branches.Branches(1, is_async=True).busy():
+            branches.note_ticket(waiting := Ticket(None, None, bool))
+            for _ in range(100):
+                branches.note_ticket(ticket := Ticket(None, None, bool))
+                ticket.is_ended = True
+            assert {*branches._own.get().tickets} == {waiting, ticket}
+
+    asyncio.run(call())
