@@ -57,14 +57,16 @@ class KnownLeaders:
         """
         return max(least_s, min(left_s, self.patience_s(least_s)) if self.is_cut_off else left_s)
 
-    def answered(self, broker: int | None, seconds: float) -> None:
-        """A broker has answered a request of this client after ``seconds``."""
+    def answered(self, broker: int | None, seconds: float, requests: int = 1) -> None:
+        """A broker has answered ``requests`` that this client sent together, after ``seconds``."""
         self.is_cut_off = False
         if broker is None or broker < 0:  # a bootstrap server has no id
             return
-        is_first = broker not in self._connected
-        self._connected.add(broker)
-        self.round_trips.note(broker, seconds / (1 + _CONNECTING_TRIPS * is_first))
+        if broker in self._connected:
+            self.round_trips.note(broker, seconds, requests)
+        else:  # it may have been connected already, or have needed TLS and a login twice
+            self._connected.add(broker)
+            self.round_trips.note_guess(broker, seconds / (1 + _CONNECTING_TRIPS))
 
     def look_up(self, client: Any, topic: str, timeout_s: float) -> TopicMetadata:
         """Ask for a topic's leaders, which the client then uses. Raises as ``list_topics`` does."""

@@ -68,12 +68,38 @@ class RoundTrips:
         self._last_s: deque[float] = deque(maxlen=_DISTANT_ANSWERS)
         self.is_distant = False
         """Whether even the fastest of the last answers took some milliseconds."""
+        self._measured: set[int] = set()
+        """The brokers whose estimate is more than a guess."""
 
-    def note(self, broker: int, seconds: float) -> None:
-        """A broker has answered a request after ``seconds``."""
-        (self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())).note(seconds)
+    def note(self, broker: int, seconds: float, requests: int = 1) -> None:
+        """A broker has answered ``requests``, which were sent together, after ``seconds``.
+
+        They share one round trip to a distant broker, but a busy one serves them in turn. So they
+        only move an estimate that is outside of these two bounds.
+        """
+        known = self._latency_of(broker)
+        if broker not in self._measured:
+            known.usual_s = min(seconds, REQUEST_TIMEOUT_S)
+        known.note(min(max(seconds / requests, known.usual_s), seconds))
+        self._measured.add(broker)
+        self._note_distance(seconds / requests)
+
+    def note_guess(self, broker: int, seconds: float) -> None:
+        """A round trip may take ``seconds``. That lengthens waits, but is never reported."""
+        known = self._latency_of(broker)
+        if broker in self._measured and known.noted_s > time.monotonic() - _RECENT_S:
+            known.peak_s = max(known.peak_s, min(seconds, REQUEST_TIMEOUT_S))
+        else:
+            self._measured.discard(broker)
+            known.note(seconds)
+        self._note_distance(seconds)
+
+    def _note_distance(self, seconds: float) -> None:
         self._last_s.append(seconds)
         self.is_distant = min(self._last_s.copy()) >= _DISTANT_S
+
+    def _latency_of(self, broker: int) -> Latency:
+        return self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())
 
     def note_timeout(self, seconds: float) -> None:
         """A request to some broker has timed out after ``seconds``. That lengthens waits, but is no
@@ -93,10 +119,12 @@ class RoundTrips:
         return max((each.patience_s(least_s, trips) for each in latest), default=least_s)
 
     def slowest(self) -> BrokerRoundTrip | None:
-        """The slowest of the brokers that have answered in the last minute."""
+        """The slowest of the brokers that were measured in the last minute."""
         since_s = time.monotonic() - _RECENT_S
         recent = [
-            (e.usual_s, broker) for broker, e in self._latest().items() if e.noted_s > since_s
+            (each.usual_s, broker)
+            for broker, each in self._latest().items()
+            if broker in self._measured and each.noted_s > since_s
         ]
         return BrokerRoundTrip(max(recent)[1], max(recent)[0]) if recent else None
 

@@ -141,3 +141,30 @@ def test_a_timeout_lengthens_waits_for_a_while_and_is_no_round_trip(broker):
     for _ in range(100):
         trips.note(1, 0.001)
     assert trips.patience_s(0.05) < 0.06
+
+
+@pytest.mark.parametrize("first_trips", [1, 4, 16], ids=["connected", "plain", "TLS and a login"])
+def test_the_time_to_connect_lengthens_waits_and_is_no_round_trip(broker, first_trips):
+    trips = RoundTrips()
+    for measured in (None, (2, 0.06)):
+        known = leaders.KnownLeaders(trips)
+        for each in (1, 2):
+            known.answered(each, first_trips * 0.06)
+        assert trips.slowest() == measured
+        assert trips.patience_s(0) > first_trips * 0.02
+        known.answered(2, 0.06, requests=2)
+        assert trips.slowest() == (2, 0.06)
+    broker.sleep(61)
+    leaders.KnownLeaders(trips).answered(2, first_trips * 0.06)
+    assert trips.slowest() is None
+
+
+@pytest.mark.parametrize(
+    ("both_s", "usual_s"), [(0.01, 0.01), (0.06, 0.06), (0.12, 0.06), (1, 0.5)]
+)
+def test_two_requests_take_one_round_trip_or_two(broker, both_s, usual_s):
+    trips = RoundTrips()
+    trips.note(1, 0.06)
+    for _ in range(200):
+        trips.note(1, both_s, requests=2)
+    assert trips.slowest() == (1, pytest.approx(usual_s))
