@@ -91,9 +91,20 @@ def send_emergency(
 
 def send_policy(context: Context, agent_id: str, settings: Mapping[str, Any]) -> None:
     """Replace an agent's own settings for checkpoints, and wait for the acknowledgement."""
-    note = PolicyNote(policy=encode_own_policy(settings))
-    context.recovery.formats.require()  # older services would ignore them
-    send_note(context, agent_id, note)
+    send_note(context, agent_id, _policy_note(context, encode_own_policy(settings)))
+
+
+def queue_policy(context: Context, agent_id: str, policy: bytes) -> Sent:
+    """:func:`send_policy` for encoded settings, without waiting for the acknowledgement: the note
+    shares the request of the agent's next change.
+    """
+    _queue(context, sent := Sent(agent_id, _policy_note(context, policy)), block=True)
+    return sent
+
+
+def _policy_note(context: Context, policy: bytes) -> PolicyNote:
+    context.recovery.formats.require()  # older services would ignore it
+    return PolicyNote(policy=policy)
 
 
 def send_note(context: Context, agent_id: str, note: Note | Forget | PolicyNote) -> int:

@@ -2,16 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from headwater import AgentOwned, Client, Conflict, HeadwaterError, InDoubt, OutcomeUnknown
+from headwater import AgentOwned, Client, Conflict, HeadwaterError, InDoubt, OutcomeUnknown, OutdatedService
 from headwater.agent.group_commit import TryAgain, repeat
+from headwater.agent.notes import queue_policy
+from headwater.config.tables import encode_own_policy
 
 T = TypeVar("T")
 
+log = logging.getLogger("headwater.ext")
+
 _PATIENCE_S = 60.0
+_NO_CHECKPOINTS = encode_own_policy({"enabled": False})
+
+
+@contextmanager
+def without_checkpoints(agent: Any) -> Iterator[None]:
+    """Surrounds an agent's first change, whose request also turns automatic checkpoints off. They
+    would be copies of a history that is in the state.
+    """
+    note = None
+    with suppress(OutdatedService):
+        note = queue_policy(agent._context, agent.agent_id, _NO_CHECKPOINTS)
+    yield
+    if note is not None and note.offset < 0:
+        try:
+            agent.set_checkpoint_policy(enabled=False)
+        except HeadwaterError as error:  # it only saves space, and the change has been made
+            log.warning("agent %r may get automatic checkpoints: %s", agent.agent_id, error)
 
 
 def read(hw: Client, agent_id: str, select: Callable[[Any], T]) -> T:

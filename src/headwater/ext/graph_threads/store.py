@@ -24,7 +24,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 from weakref import WeakValueDictionary
@@ -38,13 +38,13 @@ from headwater import (
     Conflict,
     Fenced,
     HeadwaterError,
-    OutdatedService,
     Recovered,
     Session,
     Unprovable,
 )
 from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain, repeat
 from headwater.ext._common import agent_id
+from headwater.ext._unclaimed import without_checkpoints
 from headwater.ext.graph_threads.history import (
     LAYOUT,
     PageSummary,
@@ -305,11 +305,10 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """
         agent = self._agent
         while agent.version == self._stamp_version or _stamp_of(agent.state.data) == self._stamp:
-            if self._stamp.edition is None:
-                _without_checkpoints(agent)
-            with suppress(Conflict):
+            is_new = self._stamp.edition is None
+            with suppress(Conflict), without_checkpoints(agent) if is_new else nullcontext():
                 with agent.change() as state:
-                    if self._stamp.edition is None:
+                    if is_new:
                         state.data = _new_data(self.thread_id)
                     result = edit(state)
                 self._stamp = after or _stamp_of(agent.state.data)
@@ -496,8 +495,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """False if a deletion or another writer has come first."""
         with self._store.connect().agent(page_id, session=_SESSION, claim=None) as page:
             if page.version == 0:
-                _without_checkpoints(page)
-                with suppress(Conflict):
+                with suppress(Conflict), without_checkpoints(page):
                     with page.change(expected_version=0) as state:
                         state.data = {LAYOUT_KEY: LAYOUT, "blocks": blocks}
                     return True
@@ -626,12 +624,6 @@ def _refusal_of(write: ThreadWrite, history: ThreadHistory) -> Exception | None:
     except Exception as error:  # noqa: BLE001 - raised in its caller
         return error
     return None
-
-
-def _without_checkpoints(agent: Any) -> None:
-    """Headwater's automatic checkpoints would be copies of a history that is in the state."""
-    with suppress(OutdatedService):
-        agent.set_checkpoint_policy(enabled=False)
 
 
 def _new_data(thread_id: str) -> dict[str, Any]:
