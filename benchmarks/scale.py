@@ -33,12 +33,13 @@ TARGETS = {
     "bystander_ratio": Target(at_most=3),
 }
 _APP = "benchmarks.scale_agents"
-_FULL = {"rounds": 3, "waiting": 60, "warm": 60, "lives": 400, "at_once": 50, "window_s": 10}
-_QUICK = _FULL | {"rounds": 1, "lives": 200, "window_s": 4}
+_FULL = {"rounds": 3, "waiting": 60, "warm": 60, "lives": 200, "at_once": 50, "window_s": 10}
+"""``warm``, ``lives`` and ``at_once`` are for each node: a node's batches depend on its load."""
+_QUICK = _FULL | {"rounds": 1, "lives": 100, "window_s": 4}
 _NODES, _IMITATED_NODES, _IMITATED_AGENTS = 4, 49, 200
 _SOURCE_PARTITIONS = 12
 _LIGHT_AT_ONCE = 4
-"""So few lives share no requests, on one node or on four."""
+"""In the whole fleet. So few lives share no requests, on one node or on four."""
 _SETTLE_S = 2
 _TOPICS = ("events", "index", "routes", "heartbeats", "snapshots")
 
@@ -164,7 +165,7 @@ def _fleet(params: Mapping[str, Any]) -> Iterator[_ScaledFleet]:
 
 
 def measure_fleet(params: dict[str, Any]) -> dict[str, Any]:
-    """The side: the same load on one node and on four, in alternating order."""
+    """The side: one node and four, with the same load on each node, in alternating order."""
     found: dict[int, list[dict[str, float]]] = {1: [], _NODES: []}
     order = [size for n in range(params["rounds"]) for size in list(found)[:: -1 if n % 2 else 1]]
     with _fleet(params) as fleet:
@@ -174,6 +175,7 @@ def measure_fleet(params: dict[str, Any]) -> dict[str, Any]:
         engine.start_server()
         engine.start_client()
         for number, size in enumerate(order):
+            warm, lives, at_once = (params[each] * size for each in ("warm", "lives", "at_once"))
             if size != len(fleet.nodes):
                 engine.ask("finish_waiting")
                 fleet.resize(size)
@@ -181,10 +183,10 @@ def measure_fleet(params: dict[str, Any]) -> dict[str, Any]:
                 engine.ask("leave_waiting", f"waiting-{number}", params["waiting"])
                 if size > 1:
                     fleet.restart_in_turn()
-                engine.ask("lives", f"warm-{number}", params["warm"], params["at_once"], PATIENCE_S)
+                engine.ask("lives", f"warm-{number}", warm, at_once, PATIENCE_S)
                 time.sleep(_SETTLE_S)
-            load = fleet.load(f"load-{number}", params["lives"], params["at_once"])
-            light = fleet.load(f"light-{number}", params["lives"] // 3, _LIGHT_AT_ONCE)
+            load = fleet.load(f"load-{number}", lives, at_once)
+            light = fleet.load(f"light-{number}", params["lives"] // 2, _LIGHT_AT_ONCE)
             found[size].append(load | {"light_cpu_ms_worker": light["cpu_ms_worker"]})
         engine.ask("finish_waiting")
     return {"one": found[1], "four": found[_NODES]}
