@@ -23,7 +23,7 @@ from tests.support.postgres import postgres
 _BARS = {
     "turn_known_ratio": 1.0,
     "turn_elsewhere_ratio": 1.5,
-    "turn_new_ratio": 2,
+    "turn_new_ratio": 1.4,
     "turn_concurrent_ratio": 1.1,
     "turn_long_ratio": 0.9,
     "put_1mb_ratio": 0.5,

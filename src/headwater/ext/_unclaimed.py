@@ -7,7 +7,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-from headwater import AgentOwned, Client, Conflict, HeadwaterError, InDoubt, OutcomeUnknown, OutdatedService
+from headwater import (
+    AgentOwned,
+    Client,
+    Conflict,
+    HeadwaterError,
+    InDoubt,
+    OutcomeUnknown,
+    OutdatedService,
+)
 from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.notes import queue_policy
 from headwater.config.tables import encode_own_policy

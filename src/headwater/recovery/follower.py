@@ -146,7 +146,8 @@ class Replica:
 
     def newest(self, agent_id: str) -> Recovered:
         """An agent at the end of its log, whether it exists or not; it is followed from now on.
-        For one that is followed already, this only asks where the log ends.
+        For one that is followed already, or new in a followed partition, this only asks
+        where the log ends.
 
         The caller may fold the agent. Any other change needs :func:`copied`.
         """
@@ -157,7 +158,9 @@ class Replica:
             if (state := self.read(agent_id, end, deadline_s)) is not None:
                 agent, size = state.agent.share(), state.size_bytes
                 return replace(state.found, agent=agent, next_offset=state.end, _state_bytes=size)
-        found = recovery.look(agent_id)
+        if (found := recovery.glance(agent_id, None)) is None:
+            found = recovery.look(agent_id)
+        recovery.check_position(found.partition)
         self.follow([replace(found, agent=found.agent.share())])
         return found
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping, 
 from dataclasses import replace
 from heapq import merge
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 from headwater.kafka.guard import TopicGuard
 from headwater.log.fold import Head, new_agent
@@ -37,6 +37,7 @@ class MemoryRecovery(Recovery):
         follower: Any = cluster
         self.follower = follower
         self.guard = TopicGuard(cluster.config, {})
+        self.check_position = cast("Any", lambda _: None)
         self.deletions = Deletions(self)
         self.formats = stand_in(is_open=True, require=lambda: None)
         self.transactions = stand_in(counted=lambda _, records: records)
