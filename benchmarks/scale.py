@@ -33,13 +33,15 @@ TARGETS = {
     "bystander_ratio": Target(at_most=3),
 }
 _APP = "benchmarks.scale_agents"
-_FULL = {"rounds": 3, "waiting": 60, "warm": 60, "lives": 200, "at_once": 50, "window_s": 10}
+_FULL = {"rounds": 3, "waiting": 60, "warm": 30, "lives": 150, "at_once": 50, "window_s": 10}
 """``warm``, ``lives`` and ``at_once`` are for each node: a node's batches depend on its load."""
 _QUICK = _FULL | {"rounds": 1, "lives": 100, "window_s": 4}
 _NODES, _IMITATED_NODES, _IMITATED_AGENTS = 4, 49, 200
 _SOURCE_PARTITIONS = 12
 _LIGHT_AT_ONCE = 4
 """In the whole fleet. So few lives share no requests, on one node or on four."""
+_PACED_LIVES, _PACED_S = 24, 6
+"""For each node. Nodes that share few cores reach the same rate of lives only if it is low."""
 _SETTLE_S = 2
 _TOPICS = ("events", "index", "routes", "heartbeats", "snapshots")
 
@@ -90,6 +92,7 @@ def figures(one: Mapping[str, float], four: Mapping[str, float]) -> dict[str, fl
         "log_reads": four["nodes_fetched_kb_events"] / four["written_kb_events"],
         "cpu_4_over_1": four["cpu_ms_worker"] / one["cpu_ms_worker"],
         "light_cpu_4_over_1": four["light_cpu_ms_worker"] / one["light_cpu_ms_worker"],
+        "paced_cpu_4_over_1": four["paced_cpu_ms_worker"] / one["paced_cpu_ms_worker"],
         "largest_share": four["most_lives_of_a_worker"] * _NODES / four["lives"],
     }
 
@@ -120,11 +123,13 @@ class _ScaledFleet:
             self.engine.start_node(name, first, *classes, "--no-supervise", *options)
         self.engine.wait_for(f"the nodes {names}", lambda: set(names) <= self._live())
 
-    def load(self, name: str, lives: int, at_once: int) -> dict[str, float]:
-        """Amounts for each life, with the work that is left to the background."""
+    def load(self, name: str, lives: int, at_once: int, ramp_s: float = 0) -> dict[str, float]:
+        """Amounts for each life, with the work that is left to the background. With ``ramp_s``,
+        ``at_once`` lives start at random times within it, and none follows them.
+        """
         before, cpu_s = self._bytes(), self.engine.cpu_s()
         self.kafka.relay.take_traffic()
-        load = self.engine.ask("lives", name, lives, at_once, PATIENCE_S)
+        load = self.engine.ask("lives", name, lives, at_once, 0 if ramp_s else PATIENCE_S, ramp_s)
         time.sleep(_SETTLE_S)
         lives, requests = load["lives"], self.kafka.relay.take_traffic().by_client()
         found = by_role("cpu_ms", self.engine.cpu_s() - cpu_s, 1000 / lives)
@@ -186,8 +191,11 @@ def measure_fleet(params: dict[str, Any]) -> dict[str, Any]:
                 engine.ask("lives", f"warm-{number}", warm, at_once, PATIENCE_S)
                 time.sleep(_SETTLE_S)
             load = fleet.load(f"load-{number}", lives, at_once)
-            light = fleet.load(f"light-{number}", params["lives"] // 2, _LIGHT_AT_ONCE)
-            found[size].append(load | {"light_cpu_ms_worker": light["cpu_ms_worker"]})
+            light = fleet.load(f"light-{number}", params["lives"] // 3, _LIGHT_AT_ONCE)
+            paced = fleet.load(f"paced-{number}", n := _PACED_LIVES * size, n, _PACED_S)
+            for name, each in (("light", light), ("paced", paced)):
+                load |= {f"{name}_{key}": each[key] for key in ("cpu_ms_worker", "lives_per_s")}
+            found[size].append(load)
         engine.ask("finish_waiting")
     return {"one": found[1], "four": found[_NODES]}
 

@@ -5,7 +5,9 @@ from benchmarks.traffic import _AnswerReader, _record_bytes
 def test_the_fields_of_a_round():
     four = {"nodes_fetched_kb_events": 15, "written_kb_events": 10, "cpu_ms_worker": 12}
     four |= {"most_lives_of_a_worker": 110, "lives": 400, "light_cpu_ms_worker": 21}
-    found = scale.figures({"cpu_ms_worker": 10, "light_cpu_ms_worker": 20}, four)
+    one = {"cpu_ms_worker": 10, "light_cpu_ms_worker": 20, "paced_cpu_ms_worker": 20}
+    found = scale.figures(one, four | {"paced_cpu_ms_worker": 25})
+    assert found.pop("paced_cpu_4_over_1") == 1.25
     assert found.pop("light_cpu_4_over_1") == 1.05
     assert found == {"log_reads": 1.5, "cpu_4_over_1": 1.2, "largest_share": 1.1}
 
