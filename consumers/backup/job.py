@@ -14,13 +14,14 @@ from functools import partial
 from typing import Any
 
 from headwater.backup.archive import SEGMENT_BYTES, Archive
-from headwater.backup.format import INDEX
+from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS
 from headwater.backup.names import START, Offsets, is_behind
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError
 from headwater.fleet.conditions import Condition
 from headwater.kafka.access import BACKUP
 from headwater.kafka.membership import Membership
+from headwater.kafka.prefetch import Spans
 from headwater.kafka.topics import connect_topics
 from headwater.loops import End, LoopThreads
 from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
@@ -264,17 +265,18 @@ class Backup:
         self._source.check_position.together(sorted(due))
         segments = sum(copier.copies.segments for copier in copiers)
         copied: dict[int, Copier] = {}
-        for copier in (each for each in copiers if each.partition in ends):
-            if stop.is_set():
-                return
-            self._busy_since_s = time.monotonic()
-            with trying_again(f"partition {copier.partition}", self._errors):
-                at_s, at = asked_s, ends[copier.partition]
-                if copier.partition in due:
-                    if time.monotonic() - asked_s > _FRESH_S:
-                        at_s, at = time.monotonic(), self._source.ends(copier.partition)
-                    copier.copy(at.indexed, at_s, at)
-                copied[copier.partition] = copier
+        with self._source.reading(_new_spans(copiers, told)):
+            for copier in (each for each in copiers if each.partition in ends):
+                if stop.is_set():
+                    return
+                self._busy_since_s = time.monotonic()
+                with trying_again(f"partition {copier.partition}", self._errors):
+                    at_s, at = asked_s, ends[copier.partition]
+                    if copier.partition in due:
+                        if time.monotonic() - asked_s > _FRESH_S:
+                            at_s, at = time.monotonic(), self._source.ends(copier.partition)
+                        copier.copy(at.indexed, at_s, at)
+                    copied[copier.partition] = copier
         has_grown = segments < sum(copier.copies.segments for copier in copiers)
         self._note_lags(copied, ends | self._source.told_ends(copied) if has_grown else ends)
         if self._moments is not None and any(copier.partition == 0 for copier in copiers):
@@ -316,6 +318,15 @@ class Backup:
             list(stats.partitions), stats.copies.records, stats.copies.segments,
             stats.copies.stored_bytes, max(lags, default=0.0),
         )  # fmt: skip
+
+
+def _new_spans(copiers: list[Copier], ends: dict[int, Offsets]) -> dict[str, Spans]:
+    """By topic, what the next copies read; in the order in which they do."""
+    seen = {each.partition: each.seen for each in copiers if each.seen and each.partition in ends}
+    return {
+        TOPICS[topic]: {p: (at[topic], ends[p][topic]) for p, at in seen.items()}
+        for topic in (INDEX, CHECKPOINTS, SNAPSHOTS)
+    }
 
 
 def failing(error: str) -> list[Condition]:

@@ -129,9 +129,11 @@ class MomentTaker:
             raise Unavailable("the log ends before the compactor's position; trying again")
         there, needed = tail_names(self._archive), set[TailName]()
         firsts = self._source.first_events()
-        for p, cut in enumerate(moment.cuts):
-            own = [name for name in there if name.partition == p]
-            needed.update(self._copy_tail(p, firsts[p], cut, own))
+        cuts = dict(enumerate(moment.cuts))
+        own = {p: [name for name in there if name.partition == p] for p in cuts}
+        with self._source.reading({"events": {p: _lacking(cuts[p], own[p]) for p in cuts}}):
+            for p, cut in cuts.items():
+                needed.update(self._copy_tail(p, firsts[p], cut, own[p]))
         crash_point("backup.before_moment")
         save_moment(self._archive, moment)
         crash_point("backup.after_moment")
@@ -176,6 +178,12 @@ class MomentTaker:
             needs = min([needs, *_parts_of(message)])
         save(end)
         return names
+
+
+def _lacking(cut: PartitionCut, there: Sequence[TailName]) -> tuple[int, int]:
+    """From the first event of a tail that is in no file to keep, to the tail's end."""
+    kept = [name for name in there if name.first >= cut.position]
+    return min((start for start, _ in gaps(kept, cut.position, cut.end)), default=cut.end), cut.end
 
 
 def _parts_of(message: Message) -> Sequence[int]:

@@ -83,8 +83,10 @@ class RouteCopier:
             begun, earlier = _RoutesProgress(), []
         ends, index_ends = self._ends()
         with newest_records((kept for kept, _ in earlier), self._cipher) as records:
-            for partition, span in enumerate(zip(begun.offsets, ends, strict=True)):
-                records.take(map(_kept, source.routes(partition, *span)))
+            spans = dict(enumerate(zip(begun.offsets, ends, strict=True)))
+            with source.reading({"routes": spans}):
+                for partition, span in spans.items():
+                    records.take(map(_kept, source.routes(partition, *span)))
             self._unseen = list(self._compare(records, index_ends))
         self._read, self._index_ends = _RoutesProgress(topic_id, ends), index_ends
 
@@ -129,7 +131,11 @@ class RouteCopier:
         """The records with acts that the index lacks. Reads all of it if that is faster."""
         candidates = filter(_may_be_act, records)
         is_most = sum(map(_may_be_act, records)) * _LOOKUP_COST > sum(index_ends)
-        with newest_records(self._all_lives(index_ends) if is_most else (), self._cipher) as whole:
+        with newest_records((), self._cipher) as whole:
+            if is_most:
+                spans = {p: (0, end) for p, end in enumerate(index_ends)}
+                with self._source.reading({"index": spans}):
+                    whole.take(self._all_lives(index_ends))
             while batch := list(islice(candidates, _AT_ONCE)):
                 names = {agent_of(_key(kept)) for kept in batch}
                 lives = _lives_in(whole, names) if is_most else self._source.lives(names)

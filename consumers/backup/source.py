@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
 
 from confluent_kafka import Message
 from msgspec.structs import replace
@@ -21,12 +21,13 @@ from headwater.kafka import clients
 from headwater.kafka.layout import topics_created_at
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.positions import PositionCheck
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.prefetch import PrefetchingPool, Spans, prefetching
 from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.writer import OnDemandWriter, open_writer
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.lives import LIFE_KEY, LifeEntry
+from headwater.log.pages import USUAL_TAIL
 from headwater.log.snapshots import POSITION_KEY
 from headwater.recovery.log_reader import LogReader
 from headwater.tiers import open_tier
@@ -34,9 +35,13 @@ from headwater.wire import FORMAT
 
 log = logging.getLogger("headwater.backup")
 
-# Partitions are read one after the other, each only as far as it has grown.
+# Each partition is read only as far as it has grown.
 _TUNING = clients.SCANS | {"queued.max.messages.kbytes": 16 * 1024}
 _COPIED = (POSITION_KEY, POLICY_KEY, LIFE_KEY)
+
+
+class _SourceLog(LogReader):
+    pool_type = PrefetchingPool
 
 
 class Source:
@@ -45,9 +50,9 @@ class Source:
     def __init__(self, config: Config, partitions: int) -> None:
         self.config = config
         self.partitions = partitions
-        self._readers = ReaderPool(config, _TUNING)
+        self._readers = PrefetchingPool(config, _TUNING)
         self._readers.kept = 1  # or each pass would connect anew
-        self._log = LogReader(config, partitions)
+        self._log = _SourceLog(config, partitions)
         self._survey = OffsetSurvey(config)
         self.check_position = PositionCheck(self._readers, self._log.undecided, self._survey)
 
@@ -77,6 +82,14 @@ class Source:
         include what its entries refer to, up to the visibility of one transaction.
         """
         return Offsets(*(self.end(topic, partition) for topic in range(len(TOPICS))))
+
+    @contextmanager
+    def reading(self, spans: Mapping[str, Spans]) -> Iterator[None]:
+        """Fetch what the block will read of some topics, by requests that partitions share."""
+        with prefetching() as prefetch:
+            for name, each in spans.items():
+                prefetch.fetch(self._readers.topic(name), each)
+            yield
 
     def read(
         self, topic: int, partition: int, start: int, until: int
@@ -150,9 +163,16 @@ class Source:
     def lives(self, agent_ids: Iterable[str]) -> dict[str, LifeEntry]:
         """The life entries of some agents, through the pages of the index."""
         found: dict[str, LifeEntry] = {}
-        for partition, keys in self._log.by_partition(agent_ids):
-            index = self._log.index_of(partition, keys, lives=True)
-            found |= {key.decode(): index.life(key) for key in keys or ()}
+        wanted, topic = dict(self._log.by_partition(agent_ids)), self._readers.topic("index")
+        firsts = self._survey.firsts("index", wanted)
+        ranges = {p: (firsts[p], end) for p, end in self._survey.ends("index", firsts).items()}
+        tails = {p: (max(first, end - USUAL_TAIL), end) for p, (first, end) in ranges.items()}
+        with prefetching() as prefetch:
+            prefetch.fix_ranges(topic, ranges)
+            prefetch.fetch(topic, tails)
+            for partition, keys in wanted.items():
+                index = self._log.index_of(partition, keys, lives=True)
+                found |= {key.decode(): index.life(key) for key in keys or ()}
         return found
 
     def pinned(self, partition: int) -> BackupPin | None:

@@ -7,20 +7,21 @@ Rounds of agents that have changed use at most 5 % of a core, and a sweep over a
 round is followed by a pause in proportion to its CPU time. New snapshots are checked at once
 (:mod:`.new_snapshots`), and the sweep skips what has just passed (:mod:`.verified`). Suspect agents
 are checked again before a failure is reported. A late sweep uses up to a fifth of a core. The sweep
-also checks what is derived from the log (:mod:`.derived`).
+also checks what is derived from the log (:mod:`.derived`). Small partitions take their rounds of
+changes together (:mod:`.shared_rounds`).
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from itertools import filterfalse
+from itertools import filterfalse, takewhile
 from typing import TypeVar
 
 from headwater.clock import wall_ms
@@ -37,12 +38,13 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import agent_component, events_component
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import FailureEvent, FailureType, Route
+from headwater.kafka.prefetch import prefetching
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.survey import OffsetSurvey
 from headwater.log.snapshots import PROOF_ERRORS, Pointer, prove_chain
 from headwater.loops import LoopThreads, Restart
-from headwater.recovery import Failed, Recovery
+from headwater.recovery import Failed
 from headwater.recovery.bulk import owned_heads
 from headwater.recovery.replay import ReplayStep, strict_snapshots
 from headwater.recovery.verify import Verified, is_undecided, verify
@@ -61,6 +63,7 @@ from .index_cursors import IndexCursors, SweepPosition
 from .new_snapshots import NewSnapshotChecker
 from .replay import ReplayResult, replay
 from .saved_sweeps import load_sweeps
+from .shared_rounds import AuditRecovery, fetch_changes
 from .state_corruption import (
     TransitionHistory,
     corrupt_state,
@@ -76,6 +79,7 @@ FIRST = timedelta(seconds=10)
 
 _REST_TIMES, _SWEEP_REST_TIMES, _LATE_REST_TIMES = 20, 100, 4
 _LEAST_REST_S = 1.0
+_SHARED_TURNS = 16
 _SUSPECT_S = 60.0
 _POLL_S = 0.2
 # A log that ends early for so long has lost records; before, its leader may be a replaced one.
@@ -110,7 +114,7 @@ class StateAuditor:
         self._log_due = Throttle(_REPORT_S)
         self._first_s = first.total_seconds()
         self._route = route
-        self._recovery = Recovery(config, agents_partitions)
+        self._recovery = AuditRecovery(config, agents_partitions)
         self._recovery.scans.tune(_SHORT_SCANS)
         self._recovery.points.tune(_MANY_POINTS)
         self._loops = LoopThreads()
@@ -122,7 +126,11 @@ class StateAuditor:
         self._doubted: dict[Topic, float] = {}
         self._short_since: dict[int, float] = {}
         self._cursors = IndexCursors(self._recovery)
-        self._passed = VerifiedAgents(OffsetSurvey(config), self._recovery.scans)
+        self._survey = OffsetSurvey(config)
+        self._passed = VerifiedAgents(self._survey, self._recovery.scans)
+        self._turns: deque[tuple[int, list[str]]] = deque()
+        """Rounds of changes whose copies have yet to be compared: the partition and the agents."""
+        self._rested_s = 0.0
         self._look_s = 0.0
         self._mine: frozenset[int] = frozenset()
         self._resumed: frozenset[int] = frozenset()
@@ -174,7 +182,7 @@ class StateAuditor:
                         rest = _LATE_REST_TIMES if self._cursors.is_late else _SWEEP_REST_TIMES
                         sweep_s = _throttled(self._sweep, verifier, rest)
                     if time.monotonic() >= next_s:
-                        next_s = _throttled(self._audit_changed, verifier)
+                        next_s = self._take_turn(verifier)
                     if time.monotonic() >= derived_s:
                         derived_s = _throttled(self.derived.recheck, self.scope)
                     if time.monotonic() >= sample_s:
@@ -197,6 +205,7 @@ class StateAuditor:
             # Another instance may have found other partitions correct; open failures are rechecked.
             self._mine, self._found, self._over = mine, {}, {}
             self._doubted.clear()
+            self._turns.clear()
             self._resumed &= mine
             self._sweeps = {n: each for n, each in self._sweeps.items() if n in mine}
             self._held_back = {n: each for n, each in self._held_back.items() if n in mine}
@@ -205,16 +214,47 @@ class StateAuditor:
         self._cursors.expect_changes(fresh.grown)
         fresh.grown.clear()
 
+    def _take_turn(self, verifier: CopyVerifier) -> float:
+        """As `_throttled`, but rounds that were taken together also share their pauses."""
+        took_s, least_s = _timed(self._audit_changed, verifier)
+        now_s = time.monotonic()
+        self._rested_s = max(self._rested_s, now_s) + _REST_TIMES * took_s
+        return now_s + least_s if self._turns else max(now_s + least_s, self._rested_s)
+
     def _audit_changed(self, verifier: CopyVerifier) -> None:
-        if self.scope.partitions:
-            number, ids = self._cursors.next_changed(self.scope.partitions)
-            self._passed.of(number).difference_update(ids)
-            if (portion := self._cursors.portion).has_strays or portion.doubtful:
-                with _apart(events_component(number)):
-                    self.derived.check(portion, self.scope, is_last=False)
-            if portion.has_strays:
-                self._cursors.sweep_first([number])
-            self._round(number, ids, verifier)
+        """Copies are compared in each partition's own turn: that waits for nodes, and needs events
+        that are newer than the prefetched ones.
+        """
+        if not self._turns and (partitions := self.scope.partitions):
+            self._verify_changed(partitions)
+        if self._turns:
+            self._compare_copies(*self._turns.popleft(), verifier)
+
+    def _verify_changed(self, partitions: frozenset[int]) -> None:
+        turns = self._cursors.next_turns(partitions)[:_SHARED_TURNS]
+        small = list(takewhile(self._passed.is_small, turns))
+        with prefetching() as prefetch:
+            changed, left = self._cursors.changed_from(small), set[int]()
+            if changed:
+                fetched = fetch_changes(prefetch, self._recovery, self._survey, changed)
+                left = changed.keys() - fetched
+            for _ in list(takewhile(lambda each: each not in left, small)) or turns[:1]:
+                self._turns.append(self._round_of_changes(partitions))
+
+    def _round_of_changes(self, partitions: frozenset[int]) -> tuple[int, list[str]]:
+        try:
+            number, ids = self._cursors.next_changed(partitions)
+        except CorruptData:
+            self._cursors.sweep_first([self._cursors.portion.number])  # which reports it
+            raise
+        self._passed.of(number).difference_update(ids)
+        if (portion := self._cursors.portion).has_strays or portion.doubtful:
+            with _apart(events_component(number)):
+                self.derived.check(portion, self.scope, is_last=False)
+        if portion.has_strays:
+            self._cursors.sweep_first([number])
+        self._round(number, ids)
+        return number, ids
 
     def _sweep(self, verifier: CopyVerifier) -> None:
         """Also takes agents with open failures, which would otherwise wait for a whole sweep."""
@@ -240,7 +280,8 @@ class StateAuditor:
                 if sweep.is_full and portion.end:
                     self.derived.check(portion, self.scope, is_last=sweep.is_over)
             finally:
-                self._round(number, sorted({*ids, *here}), verifier)
+                self._round(number, ids := sorted({*ids, *here}))
+                self._compare_copies(number, ids or self._remembered(number), verifier)
         except Exception:
             self._cursors.repeat()
             raise
@@ -273,33 +314,48 @@ class StateAuditor:
         """Find the partitions that need further rounds."""
         passed, cursors = self._passed, self._cursors
         had_agents = set(filter(passed.of, partitions))
-        doubted = passed.look(partitions, now_s)
+        doubted = passed.look(partitions, now_s, has_compactor=self.scope.has_compactor)
         cursors.sweep_first(doubted & had_agents)
         cursors.sweep_again(doubted)
         cursors.expect_changes(set(filterfalse(passed.is_unchanged, partitions)))
         cursors.pass_over(set(filter(passed.is_unused, partitions - had_agents)))
 
-    def _round(self, number: int, ids: Sequence[str], verifier: CopyVerifier) -> None:
-        """The sweep returns to agents that have not passed, and to those on nodes."""
+    def _round(self, number: int, ids: Sequence[str]) -> None:
+        """The sweep returns to agents that have not passed, and to those on nodes that it does not
+        remember.
+        """
         passed = self._passed.of(number)
         try:
             if ids:
-                self._verify(number, ids, passed, verifier)
+                self._verify(number, ids, passed)
         finally:
-            is_hosted = any(route and route.needs_node for route in map(self._route, ids))
-            if is_hosted or not passed.issuperset(ids):
+            is_forgotten = not self._passed.is_small(number) and self._has_hosted(ids)
+            if is_forgotten or not passed.issuperset(ids):
                 self._cursors.sweep_again([number])
 
-    def _verify(
-        self, number: int, ids: Sequence[str], passed: set[str], verifier: CopyVerifier
-    ) -> None:
+    def _remembered(self, number: int) -> list[str]:
+        """The agents of a small partition, if some are on nodes. Their copies are compared between
+        two sweeps, too, without a read of the index.
+        """
+        if not self._has_hosted(passed := self._passed.of(number)):
+            return []
+        self._cursors.sweep_if_due(number)
+        return sorted(passed)
+
+    def _has_hosted(self, ids: Iterable[str]) -> bool:
+        return any(route and route.needs_node for route in map(self._route, ids))
+
+    def _compare_copies(self, number: int, ids: Sequence[str], verifier: CopyVerifier) -> None:
+        if ids:
+            self._report_copies(verifier.verify_next(number, ids, self.scope))
+
+    def _verify(self, number: int, ids: Sequence[str], passed: set[str]) -> None:
         began_ms, replayed = wall_ms(), dict[str, ReplayResult]()
         if new := [each for each in ids if each not in passed]:
             wrong = self._wrong(number, new, replayed)
             self._suspects |= dict.fromkeys(wrong, time.monotonic() + _SUSPECT_S)
             self._check_transitions(number, new, replayed, began_ms)
             passed.update(set(new).difference(wrong))
-        self._report_copies(verifier.verify_next(number, ids, self.scope))
         if self._log_due.allow() is not None:
             counts, self._verified = self._verified, Counter()
             log.info(
@@ -508,6 +564,12 @@ def _apart(component: str) -> Iterator[None]:
 
 def _throttled(work: Callable[[T], None], argument: T, rest_times: int = _REST_TIMES) -> float:
     """Run a task, and return when the next one may start to keep the share of CPU time."""
+    took_s, least_s = _timed(work, argument)
+    return time.monotonic() + max(least_s, rest_times * took_s)
+
+
+def _timed(work: Callable[[T], None], argument: T) -> tuple[float, float]:
+    """Run a task, and return its CPU time and the shortest pause after it."""
     began_s, least_s = time.thread_time(), _LEAST_REST_S
     try:
         work(argument)
@@ -516,8 +578,7 @@ def _throttled(work: Callable[[T], None], argument: T, rest_times: int = _REST_T
     except Exception:
         log.exception("verifying agents failed unexpectedly, retrying")
         least_s = _LEAST_REST_S * _REST_TIMES
-    took_s = time.thread_time() - began_s
-    return time.monotonic() + max(least_s, rest_times * took_s)
+    return time.thread_time() - began_s, least_s
 
 
 def _is_unknown(each: Verified | Failed) -> bool:

@@ -141,8 +141,22 @@ class IndexCursors:
         self._doubted.update(partitions)
         self.sweep_again(partitions)
 
+    def sweep_if_due(self, number: int) -> None:
+        """:meth:`sweep_again`, if that sweep would be a full one."""
+        if _is_full_due(self.sweeps[number]):
+            self.sweep_again([number])
+
     def _is_resting(self, number: int) -> bool:
         return number in self._resting and self.sweeps[number].is_over
+
+    def next_turns(self, partitions: Collection[int]) -> list[int]:
+        """What the next calls of :meth:`next_changed` take, up to the last of these partitions."""
+        first = _after(self._changed_last, partitions)
+        return sorted(each for each in partitions if each >= first)
+
+    def changed_from(self, partitions: Collection[int]) -> dict[int, int]:
+        """Where :meth:`next_changed` continues, in those partitions that may have grown."""
+        return {n: self._changed.get(n, 0) for n in partitions if n not in self._unchanged}
 
     def next_changed(self, partitions: Collection[int]) -> tuple[int, list[str]]:
         """The next of these partitions, and agents that have changed since its last turn."""
@@ -197,7 +211,7 @@ class IndexCursors:
         self._resting.add(number)
         self._doubted.discard(number)
         if (last := self.sweeps.get(number)) is not None:
-            is_full = is_doubted or last.has_gaps or abs(now_ms - last.covered_at) > _FULL_MS
+            is_full = is_doubted or _is_full_due(last)
             return replace(sweep, covered_at=last.covered_at, is_full=is_full)
         if end - first <= _LARGE:
             return sweep
@@ -210,6 +224,10 @@ class IndexCursors:
         if sweep.is_over and sweep.is_full and not sweep.has_gaps:
             sweep = replace(sweep, covered_at=sweep.began_at)
         self.sweeps[self.portion.number] = sweep
+
+
+def _is_full_due(last: SweepPosition) -> bool:
+    return last.has_gaps or abs(wall_ms() - last.covered_at) > _FULL_MS
 
 
 def _after(last: int, partitions: Collection[int]) -> int:

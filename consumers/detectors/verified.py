@@ -32,6 +32,7 @@ class _VerifiedPartition:
     spans: _Spans = ()
     records: int | None = None
     is_unchanged: bool = False
+    awaits_commit: bool = False
     until_s: float = math.inf
 
 
@@ -49,6 +50,10 @@ class VerifiedAgents:
         known = self._partitions[number]
         return known.agents if known.spans else set()
 
+    def is_small(self, number: int) -> bool:
+        """Whether a partition was small at the last look, so that its agents are remembered."""
+        return bool(self._partitions[number].spans)
+
     def is_unchanged(self, number: int) -> bool:
         """Whether a partition had the same offsets at the last two looks."""
         return self._partitions[number].is_unchanged
@@ -57,13 +62,20 @@ class VerifiedAgents:
         """Whether a partition has had neither an event nor a snapshot."""
         return self._partitions[number].spans[1:] == ((0, 0), (0, 0))
 
-    def look(self, partitions: Collection[int], now_s: float) -> set[int]:
+    def look(
+        self, partitions: Collection[int], now_s: float, *, has_compactor: bool = False
+    ) -> set[int]:
         """Forget the agents of partitions that may have lost records, or have got some that the
         index does not show, and return those partitions. Reads the ones that have not grown: the
-        client checks each batch's checksum.
+        client checks each batch's checksum. A compactor has until the next look to commit new
+        events.
         """
         spans, known = self._spans(partitions), self._partitions
-        kept = {p for p in spans if now_s < known[p].until_s and _follows(known[p].spans, spans[p])}
+        kept = {
+            p
+            for p in spans
+            if now_s < known[p].until_s and _follows(known[p], spans[p], has_compactor)
+        }
         same = {p: spans[p] for p in sorted(kept) if spans[p] == known[p].spans and known[p].agents}
         try:
             counts = self._count(same)
@@ -74,6 +86,7 @@ class VerifiedAgents:
             del known[p]
         for p, found in spans.items():
             known[p].is_unchanged = known[p].spans == found
+            known[p].awaits_commit = known[p].spans[:1] == found[:1] and known[p].spans != found
             known[p].spans, known[p].records = found, counts.get(p)
             known[p].until_s = min(known[p].until_s, now_s + VALID_S)
         return set(partitions) - kept
@@ -101,8 +114,10 @@ class VerifiedAgents:
         self._survey.close()
 
 
-def _follows(before: _Spans, now: _Spans) -> bool:
+def _follows(known: _VerifiedPartition, now: _Spans, has_compactor: bool) -> bool:
     """Whether the logs are the same, or have only grown, and the index with them."""
-    if not before or before[0] == now[0]:
+    if not (before := known.spans) or (before[0] == now[0] and known.awaits_commit):
+        return False
+    if before[0] == now[0] and not (has_compactor and before[1] == now[1]):
         return before == now
     return all(old[0] == new[0] and old[1] <= new[1] for old, new in zip(before, now, strict=True))

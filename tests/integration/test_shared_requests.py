@@ -1,24 +1,30 @@
 """Readers, checks and heartbeats that share their requests give the same results."""
 
+import threading
 from contextlib import closing
 from itertools import count
 from unittest.mock import Mock
 
 import pytest
 
+from consumers.backup import routes
+from consumers.backup.job import Backup
 from consumers.backup.source import Source
-from consumers.detectors import auditor
+from consumers.detectors import auditor, index_cursors, shared_rounds
 from consumers.detectors.data_inconsistency import AuditScope
 from headwater.errors import TopicsReplaced
 from headwater.fleet.feed import Feed, Sender, shared_consumer
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import ProcessRole, Route
-from headwater.kafka import clients
+from headwater.kafka import clients, positions
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
+from headwater.kafka.scanner import Scanner
 from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import connect_fleet
 from headwater.process.program import beating_together, heartbeats_of
+from headwater.tiers import open_tier
+from tests.support.audited import spoil
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tests.support.stage import Stage, compacting
@@ -135,3 +141,89 @@ def test_a_sweep_that_ends_with_a_doubt_counts_once_the_doubt_is_settled(stage):
         audit._cursors.sweep_again([0])  # so soon after a full sweep, it checks only states
         audit._sweep(copies)
         assert audit.sweeps[0].end and audit.sweeps[0].is_full
+
+
+def change_all(stage):
+    with compacting(stage.config):
+        for name in "abcdef":
+            stage.say(name, "2")
+        stage.await_end()
+
+
+def single_reads(monkeypatch):
+    """Collects this thread's reads of one partition."""
+    reads, thread = [], threading.get_ident()
+    for method in Scanner.scan, Scanner.range:
+
+        def noted(self, *arguments, method=method):
+            if threading.get_ident() == thread:
+                reads.append(arguments)
+            return method(self, *arguments)
+
+        monkeypatch.setattr(Scanner, method.__name__, noted)
+    monkeypatch.setattr(positions, "_VALID_S", 600)
+    return reads
+
+
+@pytest.fixture
+def audit(stage):
+    """It has swept both partitions. All agents are on a node."""
+    route = Route(agent_id="a", kind="K", node_id="n")
+    with closing(auditor.StateAuditor(stage.config, 2, lambda _: route)) as made:
+        made.scope = AuditScope(partitions=frozenset({0, 1}))
+        made.copies = Mock(**{"verify_next.return_value": ()})
+        for _ in range(2):
+            made._sweep(made.copies)
+        made.copies.reset_mock()
+        made._verified.clear()
+        yield made
+
+
+def test_the_audit_reads_no_small_partition_alone(stage, audit, monkeypatch):
+    change_all(stage)
+    reads = single_reads(monkeypatch)
+    for turns in 1, 2:
+        audit._take_turn(audit.copies)
+        assert (audit._verified["agents"], audit.copies.verify_next.call_count) == (6, turns)
+    audit._sweep(audit.copies)
+    assert (reads, audit._suspects, audit.copies.verify_next.call_count) == ([], {}, 3)
+
+    monkeypatch.setattr(index_cursors, "_FULL_MS", 0)
+    audit.derived.check = Mock()
+    for _ in range(3):
+        audit._sweep(audit.copies)
+    audit.derived.check.assert_called_once()
+
+
+def test_shared_rounds_find_damage_and_leave_much_work_to_its_turn(stage, audit, monkeypatch):
+    monkeypatch.setattr(shared_rounds, "_NEW_RECORDS", 1)
+    name = next(filter(audit._recovery.partition_of, "abcdef"))
+    assert spoil(stage.config, 2, name)
+    for suspects in [], [name]:
+        audit._audit_changed(audit.copies)
+        assert list(audit._suspects) == suspects
+
+
+@pytest.mark.parametrize("lookup_cost", [0, 1000])
+def test_a_pass_of_the_backup_reads_no_partition_alone(stage, monkeypatch, lookup_cost):
+    monkeypatch.setattr(routes, "_LOOKUP_COST", lookup_cost)
+    connect_fleet(stage.config)
+    backup, found = Backup(stage.config, open_tier("memory:")), []
+
+    def work(stop):
+        eventually(lambda: len(backup._copiers) == 2, 60, "partitions")
+        backup._pass(stop)
+        change_all(stage)
+        with closing(Sender(stage.config)) as sender:
+            for name in "abcdef":
+                stage.say(name, "3")
+                sender.put("routes", name, Route(agent_id=name, kind="K", node_id="n"))
+        before, reads = backup.stats().copies, single_reads(monkeypatch)
+        backup._pass(stop)
+        after = backup.stats().copies
+        found.extend([reads, after.segments - before.segments, after.events - before.events])
+        stop.set()
+
+    backup._work = work
+    backup.run(threading.Event())
+    assert found == [[], 2, 6]

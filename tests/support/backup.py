@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from typing import cast
 
 from confluent_kafka import Message
@@ -67,6 +68,10 @@ class MemorySource(Source):
         for offset, key, value in found:
             if start <= offset < until:
                 yield Kept(topic, offset, 1, key, value)
+
+    def reading(self, spans):
+        """Reads take no requests."""
+        return nullcontext()
 
     def events(self, partition: int, start: int, until: int) -> Iterator[Message]:
         """Those of the rig's log."""

@@ -21,6 +21,8 @@ from headwater.log.lists import ListRun
 from headwater.log.lives import LIFE_KEY, SLEEPER_KEY
 from headwater.state.values import shallow
 
+USUAL_TAIL = 1024
+"""The root is usually among so many of the last offsets of an index partition."""
 ROOT_KEY, ROOT_HEADER = b"!pages", "pages"
 NO_ROOT = -1
 """In the header: the partition is small, and has no root yet."""

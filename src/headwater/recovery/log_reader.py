@@ -70,15 +70,17 @@ def tail_end(end: int | None, position: int) -> int | None:
 class LogReader:
     """The follower and the pools of readers for the topics of one cluster. Thread-safe."""
 
+    pool_type: type[ReaderPool] = ReaderPool
+
     def __init__(self, config: Config, partitions: int, follow_index: bool = False) -> None:
         self.config = config
         self.partitions = partitions
-        self.points = ReaderPool(config, clients.POINT_READS)
+        self.points = self.pool_type(config, clients.POINT_READS)
         if self.points.is_distant:
             self.points.tune(_DISTANT_POINTS)
-        self.near = ReaderPool(config, clients.NEAR_READS)
-        self.scans = ReaderPool(config, clients.SCANS_TO_THE_END)
-        self.undecided = ReaderPool(config, clients.UNDECIDED)
+        self.near = self.pool_type(config, clients.NEAR_READS)
+        self.scans = self.pool_type(config, clients.SCANS_TO_THE_END)
+        self.undecided = self.pool_type(config, clients.UNDECIDED)
         self._pools = self.points, self.near, self.scans, self.undecided
         self.guard = self.points.guard
         self.check_position = PositionCheck(self.points, self.undecided, OffsetSurvey(config))

@@ -1,5 +1,7 @@
 """Which records of routes a backup saves, and how many it reads."""
 
+from contextlib import nullcontext
+
 import pytest
 from confluent_kafka import Message
 
@@ -38,6 +40,9 @@ class LabelSource:
 
     def compact(self, name, user):
         self.entries[name] = LifeEntry(has_start=True, labels={"user": user})
+
+    def reading(self, spans):
+        return nullcontext()
 
     def routes_id(self):
         return self.id

@@ -49,3 +49,16 @@ def test_an_agent_counts_as_verified_while_its_logs_are_intact(change, at_s, is_
     vars(logs).update(change)
     found = verified.look({0}, at_s), verified.of(0)
     assert found == ((set(), {"a"}) if is_kept else ({0}, set()))
+
+
+@pytest.mark.parametrize(
+    ("then", "doubted"), [({"index": (2, 11)}, set()), ({}, {0}), ({"events": (2, 30)}, {0})]
+)
+def test_a_compactor_has_until_the_next_look_to_commit_new_events(then, doubted):
+    logs = Logs()
+    verified = VerifiedAgents(logs, logs)
+    verified.look({0}, 0)
+    logs.events = 2, 20
+    assert not verified.look({0}, 1, has_compactor=True)
+    vars(logs).update(then)
+    assert verified.look({0}, 2, has_compactor=True) == doubted
