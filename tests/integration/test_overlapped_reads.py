@@ -41,6 +41,25 @@ def test_a_listing_fetches_no_partition_alone(stage, monkeypatch):
     with headwater.connect(stage.config) as hw:
         monkeypatch.setattr(Reader, "scan", Mock(side_effect=AssertionError))
         assert list(hw.agents(limit=50)) == [*NAMES, "new"]
+        assert {each.agent_id: each.version for each in hw.recover_many(NAMES)} == {
+            name: 1 + (name == "a") for name in NAMES
+        }
+
+
+def test_a_silent_partition_fails_only_its_own_agents(stage, monkeypatch):
+    scan_many = Reader.scan_many
+
+    def without_one(reader, topic, spans):
+        yield from scan_many(reader, topic, {p: span for p, span in spans.items() if p != 1})
+        if 1 in spans:
+            raise headwater.Unavailable("no answer")
+
+    with headwater.connect(stage.config) as hw:
+        monkeypatch.setattr(Reader, "scan_many", without_one)
+        failed = {each.agent_id for each in hw.recover_many(NAMES) if hasattr(each, "error")}
+        assert failed == {name for name in NAMES if hw._recovery.partition_of(name) == 1} != set()
+        with pytest.raises(headwater.Unavailable):
+            hw.agents(limit=50)
 
 
 def test_an_error_of_one_partition_fails_no_other_in_a_shared_fetch(stage):

@@ -729,6 +729,7 @@ class Client:
         start = "" if after is None else as_id(after, "after")
         parts = self._life.statuses.finder.by_partition(selection, start)
         if statuses is not None:
+            parts = parts if limit is None else [heapq.merge(*parts)]  # a page checks few of each
             parts = [self._life.statuses.having(statuses, part) for part in parts if statuses]
         if selection.labels or selection.waits or limit is not None:
             return iter(list(islice(heapq.merge(*parts), limit)))

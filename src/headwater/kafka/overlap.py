@@ -119,3 +119,10 @@ def begun(items: Iterable[T]) -> Iterator[T]:
     """The same items, of which the first is read now."""
     rest = iter(items)
     return chain(list(islice(rest, 1)), rest)
+
+
+def begun_together(is_distant: bool, parts: Iterable[Iterator[T]]) -> Sequence[Iterator[T]]:
+    """The items of several partitions. At a distance, the first of each is read now."""
+    if not is_distant:
+        return list(parts)
+    return across_partitions(True, *(partial(begun, part) for part in parts))

@@ -17,7 +17,7 @@ from weakref import WeakSet
 from confluent_kafka import Message
 
 from headwater.config import Config
-from headwater.errors import Unavailable, Unprovable
+from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.clients import consumer, flush_log, stranded_check
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.offsets import offset_of
@@ -379,7 +379,10 @@ class Topic:
     def _shared(self, partition: int, start: int, until: int) -> list[Message] | None:
         if (lockstep := current_lockstep()) is None or until - start > _SHARED_OFFSETS:
             return None
-        return lockstep.share(Topic._whole_spans, self, partition, (start, until))
+        found = lockstep.share(Topic._whole_spans, self, partition, (start, until))
+        if isinstance(found, str):
+            raise Unavailable(found)
+        return found
 
     def _told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
         with self._pool.lend() as reader:
@@ -389,19 +392,21 @@ class Topic:
         with self._pool.lend() as reader:
             return reader.told_ends(self.name, partitions)
 
-    def _whole_spans(self, spans: Mapping[int, tuple[int, int]]) -> dict[int, list[Message]]:
-        """An error that is about one partition is left to the read that this then makes alone."""
+    def _whole_spans(self, spans: Mapping[int, tuple[int, int]]) -> dict[int, list[Message] | str]:
+        """For each partition its records, or why it has not answered. Any other error of one
+        partition is left to the read that this then makes alone.
+        """
         read: dict[int, list[Message]] = {partition: [] for partition in spans}
-        whole, size_bytes = {}, 0
-        with (
-            suppress(Unprovable, LogEndsEarlier),
-            self._pool.lend() as reader,
-            closing(reader.scan_many(self.name, spans)) as batches,
-        ):
-            for partition, batch, is_whole in batches:
-                read[partition] += batch
-                if is_whole:
-                    whole[partition] = read[partition]
-                if (size_bytes := size_bytes + sum(map(len, batch))) > _SHARED_BYTES:
-                    break
+        whole, size_bytes = dict[int, list[Message] | str](), 0
+        try:
+            with self._pool.lend() as reader, closing(reader.scan_many(self.name, spans)) as parts:
+                for partition, batch, is_whole in parts:
+                    read[partition] += batch
+                    if is_whole:
+                        whole[partition] = read[partition]
+                    if (size_bytes := size_bytes + sum(map(len, batch))) > _SHARED_BYTES:
+                        break
+        except HeadwaterError as error:
+            if type(error) is Unavailable:
+                return {partition: whole.get(partition, str(error)) for partition in spans}
         return whole

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile
 from typing import Self, TypeVar
 
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from headwater.errors import ConfigError, RetryableError, describe
 from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
-from headwater.kafka.overlap import across_partitions, begun
+from headwater.kafka.overlap import across_partitions, begun_together
 from headwater.log.fold import Head, genesis
 from headwater.log.lists import (
     EXISTING,
@@ -120,13 +120,11 @@ class AgentFinder:
 
     def resting_routes(self) -> Iterator[Route]:
         """The routes of all agents that have finished or sleep, sorted by id."""
-        ids = self.sorted(Selection(stages=_RESTING))
+        recovery, ids = self._recovery, self.sorted(Selection(stages=_RESTING))
         for batch in in_batches(ids):
-            found = [
-                resting_route(entry.head, life)
-                for partition, keys in self._recovery.by_partition(batch)
-                for entry, life in agent_lives(self._recovery, partition, keys)
-            ]
+            parts = (agent_lives(recovery, *each) for each in recovery.by_partition(batch))
+            lives = chain(*begun_together(recovery.is_distant, parts))
+            found = (resting_route(entry.head, life) for entry, life in lives)
             yield from sorted(filter(None, found), key=lambda route: route.agent_id)
 
     def sorted(self, selection: Selection, after: str = "") -> Iterator[str]:
@@ -137,13 +135,12 @@ class AgentFinder:
         """As :meth:`sorted`, for each partition."""
         start = _first_key(selection, after)
         recorded = cache(self._directory.recorded)
-        parts: Sequence[Iterator[bytes]] = [
+        parts = (
             self._in_partition(selection, number, start, recorded)
             for number in range(self._recovery.partitions)
-        ]
-        if self._recovery.is_distant:
-            parts = across_partitions(True, *(partial(begun, part) for part in parts))
-        return [_as_ids(selection, filter(None, part)) for part in parts]
+        )
+        begun = begun_together(self._recovery.is_distant, parts)
+        return [_as_ids(selection, filter(None, part)) for part in begun]
 
     def _lists(self) -> Sequence[tuple[IndexLists, int] | None]:
         recovery = self._recovery

@@ -22,6 +22,7 @@ from headwater.errors import (
 )
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import raw_headers
+from headwater.kafka.overlap import across_partitions
 from headwater.log.fold import (
     PATCHING,
     Admission,
@@ -64,6 +65,8 @@ _DENSE = 0.1
 # Up to this distance between most of them, a fetch of 256 kB is likely to bring several.
 _NEAR_OFFSETS, _FEW = 128, 16
 _PORTION_BYTES = 1 << 20
+_AT_ONCE = 32
+"""So many agents are read from all of their distant partitions at once, and so held in memory."""
 
 
 def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> Iterator[IndexEntry]:
@@ -166,8 +169,14 @@ def recover_many(
     """
     # A thread that reads ahead would share Python's lock with the proof, which costs more than it
     # saves. Kafka's client has threads without that lock.
-    reads = (_isolated(recovery, *part) for part in _checked_early(recovery, agent_ids))
-    for portion in _begun_early(reads):
+    names = None if agent_ids is None else list(agent_ids)
+    portions: Iterable[_Portion]
+    if names is not None and len(names) <= _AT_ONCE and recovery.is_distant:
+        reads = (_isolated(recovery, *part) for part in recovery.by_partition(names))
+        portions = chain(*across_partitions(True, *(partial(list, each) for each in reads)))
+    else:
+        portions = _begun_early(_isolated(recovery, *p) for p in _checked_early(recovery, names))
+    for portion in portions:
         for found in _recover(recovery, portion, asked_for=agent_ids is not None):
             # Inboxes are not agents, but one that is damaged has to be reported.
             is_hidden = is_inbox(found.agent_id) or is_built_in(found.agent_id)
