@@ -12,7 +12,9 @@ from headwater.kafka import clients, overlap, positions, round_trips
 from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
 from headwater.kafka.reader import Reader
 from headwater.kafka.survey import OffsetSurvey
+from headwater.recovery import Recovery
 from tests.support.clusters import fresh_config
+from tests.support.processes import eventually
 from tests.support.stage import Stage, compacting
 
 pytestmark = pytest.mark.kafka
@@ -32,6 +34,8 @@ def stage(headwater_kafka, monkeypatch):
             for name in NAMES:
                 made.say(name, "1")
             made.await_end()
+            with closing(Recovery(made.config, 3)) as recovery:
+                eventually(lambda: all(map(recovery.lists, range(3))), 60, "the lists are complete")
         yield made
 
 
