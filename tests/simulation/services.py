@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import consumers.backup.copier
 import consumers.backup.job
 import headwater.agent.large
+import headwater.fleet.directory
 import headwater.log.life_table
 import headwater.log.pages
 import headwater.node.sleeping
@@ -62,6 +63,7 @@ headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 
 streams.snapshots.paging.MOST_LISTED, streams.snapshots.paging.LIST_PAGE_BYTES = (4, 8), 40
 headwater.recovery.index._SMALL = streams.snapshots.paging.TAIL
 streams.snapshots.partition._KEPT_AGENTS = 2
+headwater.fleet.directory._RECENT = 4
 streams.snapshots.retiring.MOST_KEPT = 1
 headwater.log.life_table.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4
 BACKUP = "backup"

@@ -396,10 +396,7 @@ class Takeover:
     def _claim_free(
         self, wanted: dict[str, _Wanted], owner: bytes, *, ours: bool
     ) -> Iterator[Taken]:
-        for w in tuple(wanted.values()):
-            if (error := self._refusal(w.head, owner, ours=ours)) is not None:
-                del wanted[w.who.agent_id]
-                yield Taken(who=w.who, error=error)
+        yield from self._refused(wanted, owner, ours=ours)
         # This only names the wait for a deadline. An abandoned step's wait ends in `_rounds`.
         with AgentWait(_claim_of(wanted), is_of_act=True).lasting():
             free = [wanted[head.agent_id] for head in self._free([w.head for w in wanted.values()])]
@@ -407,6 +404,14 @@ class Takeover:
             for taken in self._claim(free):
                 del wanted[taken.who.agent_id]
                 yield taken
+        if any(w.who.agent_id in wanted for w in free):  # another process was faster
+            yield from self._refused(wanted, owner, ours=ours)
+
+    def _refused(self, wanted: dict[str, _Wanted], owner: bytes, *, ours: bool) -> Iterator[Taken]:
+        for w in tuple(wanted.values()):
+            if (error := self._refusal(w.head, owner, ours=ours)) is not None:
+                del wanted[w.who.agent_id]
+                yield Taken(who=w.who, error=error)
 
     def _rounds(self, wanted: Mapping[str, _Wanted], deadline: float) -> Iterator[None]:
         """Yields whenever agents may have become free, until none is left or the time is up."""

@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from typing import TypeVar
 
-from headwater.agent.claim import Claimant, ClaimPolicy, owned_by
+from headwater.agent.claim import Claimant, ClaimPolicy, owned_by, release_command
 from headwater.agent.context import Context
 from headwater.agent.session import Session
 from headwater.agent.staging import awaiting_report, looking
@@ -32,6 +32,7 @@ def own(
     policy: ClaimPolicy,
     timeout_s: float,
     seen: int | None = None,
+    found: Recovered | None = None,
     *,
     is_of_act: bool = True,
 ) -> Session:
@@ -39,7 +40,8 @@ def own(
     otherwise after ``timeout_s``. ``"steal"`` first asks the owner's node to release it.
 
     A claim revives a deleted agent. If it was deleted after the version ``seen``, this raises
-    :class:`AgentNotFound` instead, also if another agent has the id by now.
+    :class:`AgentNotFound` instead, also if another agent has the id by now. ``found`` is the agent
+    if the caller has just read it, and no longer uses it.
     """
 
     def refuse_deleted(head: Head) -> str:
@@ -48,12 +50,12 @@ def own(
         return ""
 
     agent_id, claimer, recovery = who.agent_id, context.claimer, context.recovery
-    recovered = recovery.look(agent_id)
+    recovered = found or recovery.look(agent_id)
     if claimer.is_owned(recovered.head):
         if policy == "refuse":
             raise owned_by(recovered.head, 'claim="refuse"')
         if policy == "steal":
-            claimer.ask_for_release(agent_id, recovered.head.node_id, recovered.head.epoch)
+            _ask_for_release(context, recovered.head)
     objection = None if seen is None else refuse_deleted
     takeover = claimer.takeover(objection=objection, is_of_act=is_of_act)
     try:
@@ -71,6 +73,14 @@ def own(
         if tried := takeover.tried[agent_id]:
             context.claims.give_up(agent_id, tried, late=True)
         raise
+
+
+def _ask_for_release(context: Context, head: Head) -> None:
+    owner = head.agent_id, head.node_id, head.epoch
+    if context.directory._has_topic():  # its producer is connected already
+        context.directory.command(release_command(context.config, *owner))
+    else:
+        context.claimer.ask_for_release(*owner)
 
 
 def owning_in_wave(context: Context, who: Claimant, seen: int) -> Staged[Session | None]:

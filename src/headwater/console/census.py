@@ -54,7 +54,7 @@ class FollowedStatuses(StatusReader):
     def _routes(self, heads: list[Head]) -> dict[str, Route | None]:
         return {head.agent_id: self._tables.routes.get(head.agent_id) for head in heads}
 
-    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
+    def _live(self, partition: int, history_s: float = 0.0) -> dict[bytes, NodeProcess]:
         views = self._tables.processes()
         return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
+from typing import NamedTuple
 
 from confluent_kafka import Message
 
@@ -28,17 +29,22 @@ from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import header_pairs
+from headwater.kafka.overlap import across_partitions
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.topics import connect_fleet, connect_topics
 from headwater.log.causes import PERSON
 from headwater.log.chain import partition_of
+from headwater.log.fold import Head
 from headwater.log.lives import LIFE_HEADER, LifeNote, encode_life
 from headwater.log.records import Kind, encode_outside
+from headwater.threads import together
 
 _TOPIC = "routes"
 _STALE_S = 3600.0
 """A copy that is older is read from the beginning: brokers remove tombstones after a day."""
 _IDENTITY_S = 5.0
+_RECENT = 1000
+"""A call about one agent reads so many records of a partition. What older ones say is in the log."""
 _LINGER_MS = 100
 """Until the caller has handed over all of its records, and waits for them."""
 
@@ -78,6 +84,17 @@ class NoteWriter:
             "events", agent_id, _NoteRecord(value), headers=[header],
             partition=partition_of(agent_id.encode(), self.partitions),
         )  # fmt: skip
+
+
+class RecentRoute(NamedTuple):
+    """An agent's route by the newest records; ``is_certain`` if none before them is unread."""
+
+    route: Route | None
+    is_certain: bool = True
+
+    def holds_for(self, head: Head) -> bool:
+        """Whether no unread route can outrank it."""
+        return self.is_certain or (self.route is not None and self.route.epoch >= head.epoch)
 
 
 class RoutesTopic:
@@ -122,6 +139,7 @@ class RoutesCursor:
         self._identity = topic.identity()
         self._position = 0
         self._read_s = suspended_clock()
+        self.has_skipped = False
         self.is_doubted = False
         """Whether the last read has shown that it is void."""
 
@@ -130,8 +148,10 @@ class RoutesCursor:
         is_old = suspended_clock() - self._read_s > _STALE_S
         return is_old or self._identity != self._topic.identity()
 
-    def read(self) -> Iterator[Message]:
-        """The records up to the end. It may be void afterwards."""
+    def read(self, on_skip: Callable[[], None] | None = None) -> Iterator[Message]:
+        """The records up to the end. It may be void afterwards. With ``on_skip``, it reads only the
+        newest ones, and first calls that if there are more.
+        """
         if self._identity is None:
             return
         began_s, topic = suspended_clock(), self._readers.topic(_TOPIC)
@@ -139,11 +159,13 @@ class RoutesCursor:
             first, end = topic.range(self._partition)
             if end < self._position:
                 raise Unavailable(f"the leader of {topic.name} lacks records; try again")
-            if (start := max(first, self._position)) < end:
-                for _, messages, _ in topic.scan_many({self._partition: (start, end)}):
-                    for message in messages:
-                        yield message
-                        self._position = offset_of(message) + 1
+            start = max(first, self._position)
+            if on_skip is not None and end - start > _RECENT:
+                on_skip()
+                self.has_skipped, start = True, end - _RECENT
+            for message in topic.scan(self._partition, start, end):
+                yield message
+                self._position = offset_of(message) + 1
         except HeadwaterError:
             self._topic.doubt()
             if not self.is_void():
@@ -159,6 +181,13 @@ class _PartitionCopy:
     cursor: RoutesCursor | None = None
     read_s: float = -math.inf
     lock: threading.RLock = field(default_factory=threading.RLock)
+    has_gap: bool = False
+    """Whether ``routes`` lacks older records."""
+    keeps_all: bool = False
+    """Once a call has needed all records, none is skipped any more."""
+
+    def skip(self) -> None:
+        self.has_gap, self.read_s, self.routes = True, -math.inf, RouteTable(with_labels=True)
 
 
 class AgentDirectory:
@@ -175,6 +204,38 @@ class AgentDirectory:
         self._sender: Sender | None = None
         self._warm: set[tuple[str, str | None]] = set()
         self._lock = threading.Lock()
+
+    def open(self) -> None:
+        """Connect the producer, and look its topics up. Errors are left to the calls."""
+        with suppress(HeadwaterError):
+            _, identity = together(partial(self._sender_for, "events", None), self._topic.identity)
+            if identity is not None:
+                self._sender_for(_TOPIC, identity)
+
+    def recent_route(self, agent_id: str, max_age_s: float = 0.0) -> RecentRoute:
+        """:meth:`route` at a cost that does not grow with the fleet."""
+        copy = self._read(partition_for(_TOPIC, agent_id), max_age_s, needs_all=False)
+        with copy.lock:
+            return RecentRoute(copy.routes.get(agent_id), not copy.has_gap)
+
+    def recent_labels(self, agent_id: str) -> dict[str, str] | None:
+        """:meth:`labels` by the newest records; None if they do not tell."""
+        copy = self._read(partition_for(_TOPIC, LABELS + agent_id), needs_all=False)
+        with copy.lock:
+            return dict(copy.routes.labels.get(agent_id, ())) or (None if copy.has_gap else {})
+
+    def possible_keys(self, agent_id: str) -> list[str]:
+        """The keys of an agent's three records, without those that are known not to exist."""
+        keys = LABELS + agent_id, SET_ASIDE + agent_id, agent_id
+        numbers = sorted({partition_for(_TOPIC, key) for key in keys})
+        self._has_topic()  # or the reads would wait for it in turn
+        reads = (partial(self._read, each, needs_all=False) for each in numbers)
+        copies = across_partitions(self._readers.is_distant, *reads)
+        found = []
+        for key in keys:
+            with (copy := copies[numbers.index(partition_for(_TOPIC, key))]).lock:
+                found += [key] * (copy.has_gap or copy.routes.has_record(key))
+        return found
 
     def route(self, agent_id: str, max_age_s: float = 0.0) -> Route | None:
         """An agent's route, as of ``max_age_s`` ago or later."""
@@ -239,14 +300,14 @@ class AgentDirectory:
 
     def set_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
         """Replace an agent's labels. After a loss of the topic, it may have unlisted ones."""
-        if (known := self.labels(agent_id)) != labels or not known:
+        if (known := self.recent_labels(agent_id)) != labels or not known:
             record = labels_record(agent_id, labels)
             note = LifeNote(at=record.updated_at if record else wall_ms(), labels=dict(labels))
-            self.write(agent_id, {LABELS + agent_id: record} if known or record else {}, note)
+            self.write(agent_id, {LABELS + agent_id: record} if known != labels else {}, note)
 
     def derive_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
         """Repeat the labels that the log has."""
-        if labels != self.labels(agent_id):
+        if labels != self.recent_labels(agent_id):
             self.write(agent_id, {LABELS + agent_id: labels_record(agent_id, labels)})
 
     def set_status(
@@ -361,21 +422,26 @@ class AgentDirectory:
     def _has_topic(self) -> bool:
         return self._topic.identity() is not None
 
-    def _read(self, partition: int, max_age_s: float = 0.0) -> _PartitionCopy:
+    def _read(
+        self, partition: int, max_age_s: float = 0.0, *, needs_all: bool = True
+    ) -> _PartitionCopy:
         copy, since_s = self._copies[partition], suspended_clock() - max_age_s
         with copy.lock:
             now_s = suspended_clock()
+            if needs_all and copy.has_gap and not copy.keeps_all:
+                copy.cursor, copy.read_s = None, -math.inf
+            copy.keeps_all |= needs_all
             # Callers that waited for the lock share a read that began after their calls.
             while copy.read_s <= since_s:
                 if copy.cursor is None or copy.cursor.is_void():
                     copy.routes = RouteTable(with_labels=True)
                     copy.cursor = RoutesCursor(self._topic, self._readers, partition)
-                for message in copy.cursor.read():
+                for message in copy.cursor.read(None if copy.keeps_all else copy.skip):
                     route = decoded(Route, message)
                     if route is not None or message.value() is None:
                         copy.routes.take((message.key() or b"").decode(errors="replace"), route)
                 if not copy.cursor.is_doubted:
-                    copy.read_s = now_s
+                    copy.read_s, copy.has_gap = now_s, copy.cursor.has_skipped
                     break
         return copy
 

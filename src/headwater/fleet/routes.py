@@ -193,6 +193,12 @@ class RouteTable:
         """The route of an agent."""
         return self._routes.get(agent_id)
 
+    def has_record(self, key: str) -> bool:
+        """Whether it has the route, the labels or the mark with this key."""
+        if key.startswith(SET_ASIDE):
+            return key.removeprefix(SET_ASIDE) in self.set_aside
+        return key.removeprefix(LABELS) in (self.labels if key.startswith(LABELS) else self._routes)
+
     def on(self, node_id: str) -> list[Route]:
         """The routes to a node, sorted by agent."""
         return self._of(self._by_node.get(node_id, ()))

@@ -23,7 +23,7 @@ from headwater.agent.claim import Taken, release_command, same_session
 from headwater.agent.current import current_agent
 from headwater.agent.owning import releasing, releasing_in_wave, undo_claim
 from headwater.agent.session import Session
-from headwater.agent.staging import looking
+from headwater.agent.staging import looking, reading_life
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
 from headwater.clock import wall_ms
 from headwater.config.levels import WEAK
@@ -39,7 +39,7 @@ from headwater.life.lives import patience_s, why_done
 from headwater.life.reporting import Report
 from headwater.log.fold import Head
 from headwater.log.inboxes import inbox_id, run_requests
-from headwater.log.lives import CancelNote, LifeEntry, LifeNote
+from headwater.log.lives import NO_LIFE, CancelNote, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
@@ -332,19 +332,21 @@ class Cancellation:
 
     def _decide_all(self, claimed: Sequence[tuple[Session, int]]) -> list[Future[Route | None]]:
         """One read checks all their lives, and their changes share requests."""
-        names = [session.agent_id for session, _ in claimed]
-        lives = lives_of(self._context.recovery, names + self._noted[: self._is_resumed])
+        # A deletion makes a version, so an agent that is unchanged has the same life.
+        names = [session.agent_id for session, seen in claimed if session.version != seen]
+        names += self._noted[: self._is_resumed]
+        lives = dict(zip(names, lives_of(self._context.recovery, names), strict=True))
         # Then its caller has done everything, and a finished agent may have been reopened since.
-        is_over = self._is_resumed and lives.pop().cancel is None
+        is_over = self._is_resumed and lives[self._noted[0]].cancel is None
         calls = (
             beside(partial(_give_up, session))
-            if is_over or life.born_version > seen
-            else self._deciding(session, life)
-            for (session, seen), life in zip(claimed, lives, strict=True)
+            if is_over or lives.get(session.agent_id, NO_LIFE).born_version > seen
+            else self._deciding(session)
+            for session, seen in claimed
         )
         return self._context.waves.together(calls)
 
-    def _deciding(self, session: Session, life: LifeEntry) -> Staged[Route | None]:
+    def _deciding(self, session: Session) -> Staged[Route | None]:
         """Returns the route of an agent that has ended."""
         if outcome_of(session._document) is not None:
             yield from apart()
@@ -358,6 +360,7 @@ class Cancellation:
         session.flush()
         crash_point("life.after_cancel")
         if _is_cleaning(session._document):
+            _, life = yield from reading_life(self._context.recovery, session.agent_id)
             yield from apart()
             self._route(session.recovered, life, is_free=True)
             return None

@@ -35,9 +35,9 @@ from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.life.expiring import FamilyMember, decide_expiry, family_of, is_covered
 from headwater.life.holding import holding_family
 from headwater.life.lives import AgentLives
+from headwater.life.locating import labels_of
 from headwater.life.repair import Repairer
 from headwater.life.restoring import restore_owned
-from headwater.life.selecting import AgentFinder
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER, Deletion, expiry_request
 from headwater.log.fold import Head
 from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote, UndoNote
@@ -325,7 +325,8 @@ class _FamilyDeletion(ExitStack):
             if not (yield from self._covers(found)):
                 raise AgentNotFound(f"agent {agent_id!r} was created after its owner had expired")
             try:
-                session = yield from self._own(found, stops=self._erase or belonging is not None)
+                stops = self._erase or belonging is not None
+                session = yield from self._own(found, stops=stops, is_fresh=True)
             except AgentNotFound:  # another deletion came first, which may not have erased it
                 return (yield from self.stop(agent_id, belonging, owner))
         stopped = yield from self.owned(session, belonging)
@@ -438,11 +439,24 @@ class _FamilyDeletion(ExitStack):
             self._lives.report(session.agent_id, session._document, "it was deleted")
             crash_point("delete.before_record")
             yield from writing_deletion(session, self._erase, with_owner=with_owner)
-            yield from self._lives.forgetting(session.agent_id)
+            yield from self._forgetting(session.agent_id)
+
+    def _forgetting(self, agent_id: str) -> Staged[None]:
+        if self._how == Duty.EXPIRE:  # many agents share one read of all routes
+            yield from self._lives.forgetting(agent_id)
+        else:
+            yield from apart()
+            self._lives.forget_deleted(agent_id)
 
     def _own(
-        self, found: Recovered, *, stops: bool = False, request_id: str | None = None
+        self,
+        found: Recovered,
+        *,
+        stops: bool = False,
+        request_id: str | None = None,
+        is_fresh: bool = False,
     ) -> Staged[Session]:
+        """An agent that ``is_fresh`` was just read, and becomes the session's."""
         context, timeout_s = self._context, self._timeout.total_seconds()
         who = replace(same_session(found), request_id=request_id)
         stops, why = stops and context.directory._has_topic(), "it is being deleted"
@@ -455,7 +469,9 @@ class _FamilyDeletion(ExitStack):
         if stops:
             session = self._lives.seize(found.agent_id, timeout_s, why, found.version)
         else:
-            session = own(context, who, "wait", timeout_s, found.version)
+            session = own(
+                context, who, "wait", timeout_s, found.version, found if is_fresh else None
+            )
         return self.enter_context(releasing(session))
 
     def _may_run(self, session: Session) -> Staged[bool]:
@@ -480,11 +496,10 @@ class _FamilyDeletion(ExitStack):
         """Complete an earlier deletion, or turn it into an erasure."""
         context, agent_id = self._context, found.agent_id
         if not found.head.deleted:
-            if belonging is None and AgentFinder(context.recovery, context.directory).labels(
-                agent_id
-            ):
+            if belonging is None and labels_of(context.recovery, context.directory, agent_id):
                 context.directory.set_labels(agent_id, {})
-            yield from self._lives.forgetting(agent_id, with_labels=False)
+            if self._how == Duty.EXPIRE or context.directory.recent_route(agent_id).route:
+                yield from self._lives.forgetting(agent_id, with_labels=False)
             raise AgentNotFound(f"agent {agent_id!r} is not in the log")
         erasure = yield from reading_deletion(context.recovery, agent_id, erasing=True)
         is_erased = erasure is not None and erasure.version == found.version
@@ -513,7 +528,7 @@ class _FamilyDeletion(ExitStack):
 
     def _clear(self, agent_id: str, version: int, *, erase: bool) -> Staged[None]:
         yield from self._context.inboxes.deleting(agent_id, version, erase=erase)
-        yield from self._lives.forgetting(agent_id)
+        yield from self._forgetting(agent_id)
 
     def _last_state(self, found: Recovered) -> Document:
         """The state, or else the one before its deletion; empty if that is no longer kept."""

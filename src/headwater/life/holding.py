@@ -24,7 +24,7 @@ from headwater.life.lives import AgentLives
 from headwater.life.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.lives import NO_LIFE, LifeEntry
-from headwater.recovery import Recovered, Recovery
+from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import agent_heads, agent_lives, look_many
 from headwater.state.life import children_of, outcome_of, start_of
 from headwater.state.spawns import spawns_of
@@ -51,8 +51,8 @@ class SelectedLife(NamedTuple):
 
 
 class FamilySurvey:
-    """The members of some families, read in batches. It keeps no states. ``has_work`` says whether
-    a member has to be acted on.
+    """The members of some families, read in batches. It keeps one state at most. ``has_work`` says
+    whether a member has to be acted on.
     """
 
     def __init__(self, lives: AgentLives, has_work: Callable[[Recovered], Staged[bool]]) -> None:
@@ -65,6 +65,8 @@ class FamilySurvey:
         self.busy: set[str] = set()
         """The members with work, and their ancestors."""
         self._parents: dict[str, str] = {}
+        self._kept: Recovered | None = None
+        """The last member that was added alone. Its next read continues from there."""
 
     def add(self, level: Sequence[SelectedLife]) -> None:
         """Read these agents, and those of their descendants that are not known yet."""
@@ -73,6 +75,7 @@ class FamilySurvey:
             children: list[SelectedLife] = []
             for batch in batches(level):
                 found, absent = self.read(batch)
+                self._kept = found[0] if len(found) == len(batch) == 1 else self._kept
                 for head in (each for each in absent if each.agent_id in spawned):
                     self.heads[head.agent_id] = head
                     self._mark(head.agent_id, spawned[head.agent_id])
@@ -116,7 +119,7 @@ class FamilySurvey:
     def read(self, batch: Sequence[SelectedLife]) -> tuple[list[Recovered], list[Head]]:
         """Those of the lives that exist, and the heads of the ids without any agent."""
         recovery, read = self._context.recovery, dict[str, Recovered]()
-        for result in look_many(recovery, {each.agent_id for each in batch}):
+        for result in self._look({each.agent_id for each in batch}):
             if isinstance(result, Recovered):
                 read[result.agent_id] = result
             else:
@@ -133,6 +136,18 @@ class FamilySurvey:
             and (not each.parent or is_child(found.agent.document, each.parent, each.version or 0))
         }
         return list(members.values()), [r.head for r in read.values() if not r.head.exists]
+
+    def _look(self, names: Collection[str]) -> Iterable[Recovered | Failed]:
+        recovery, kept = self._context.recovery, self._kept
+        if len(names) != 1:
+            return look_many(recovery, names)
+        (name,), self._kept = names, None
+        try:
+            if kept is not None and kept.agent_id == name:
+                return [recovery.advance(kept)]
+            return [recovery.look(name)]
+        except HeadwaterError as error:
+            return [Failed(agent_id=name, error=error)]
 
     def in_waves(
         self, call: Callable[[Recovered], Staged[R]], members: Sequence[Recovered]
@@ -232,10 +247,8 @@ class FamilyHold:
         """The lease of each live node that may run one of the kinds. Silence counts from when a
         heartbeat was read, since a node's clock may be behind.
         """
-        now_s, nodes = suspended_clock(), list[FleetNode]()
-        for partition, copy in enumerate(self._statuses._copies):
-            self._statuses._live(partition)
-            nodes += (FleetNode.of(each, now_s) for each in list(copy.table.latest.values()))
+        now_s = suspended_clock()
+        nodes = [FleetNode.of(each, now_s) for each in self._statuses.nodes()]
         return {
             each.node_id: each.lease_s
             for each in nodes

@@ -31,6 +31,7 @@ from headwater.errors import (
     AgentExists,
     AgentNotFound,
     AgentOwned,
+    AuthenticationFailed,
     Conflict,
     TerminalError,
     Unprovable,
@@ -319,6 +320,20 @@ class AgentLives:
         """:meth:`forgetting` by itself."""
         alone(self.forgetting(agent_id, with_labels=with_labels))
 
+    def forget_deleted(self, agent_id: str) -> None:
+        """:meth:`forget` after a deletion. It writes a tombstone in vain rather than read all of
+        ``routes``, unless the id has a successor already.
+        """
+        recovery, directory = self._context().recovery, self._context().directory
+        if not (keys := directory.possible_keys(agent_id)):
+            return
+        if not (found := recovery.look(agent_id)).head.exists:
+            with suppress(AuthenticationFailed):  # it may not need that right
+                directory.derive(dict.fromkeys(keys))
+                alone(self._deriving_successor(recovery.advance(found)))
+                return
+        self.forget(agent_id)
+
     def forgetting(self, agent_id: str, *, with_labels: bool = True) -> Staged[None]:
         """Remove from ``routes`` what a deleted agent has left, and nothing of its successor."""
         context, directory = self._context(), self._context().directory
@@ -332,8 +347,12 @@ class AgentLives:
             return
         yield from shared(_derive_all, directory, item=labels)
         yield from shared(_forget_all, directory, item=agent_id)
-        # Those may have been the route and labels of a successor that has just been started.
-        document = (yield from looking(context.recovery, agent_id)).agent.document
+        yield from self._deriving_successor((yield from looking(context.recovery, agent_id)))
+
+    def _deriving_successor(self, found: Recovered) -> Staged[None]:
+        """Tombstones may have removed the route and labels of one that has just been started."""
+        context, directory = self._context(), self._context().directory
+        agent_id, document = found.agent_id, found.agent.document
         if (start := start_of(document)) is None or outcome_of(document) is not None:
             return
         yield from apart()

@@ -10,6 +10,7 @@ from headwater.agent.steps import is_asked_again
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.status import STATUSES, life_of, situation_of
 from headwater.life.lifecycle import Lifecycle
+from headwater.life.locating import stands_in
 from headwater.life.selecting import glanced_life, route_of_life
 from headwater.log.fold import Head
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
@@ -82,7 +83,9 @@ def read_status(
     glanced = None if until is None else glanced_life(recovery, agent_id, until)
     head, life = glanced or noted_agent(recovery, agent_id)
     if not life.kind:  # a release of format 3 has noted no start, or there was none
-        return head, lifecycle.directory.route(agent_id)
+        recent = lifecycle.directory.recent_route(agent_id)
+        is_known = recent.holds_for(head) or stands_in(recovery, agent_id, life)
+        return head, recent.route if is_known else lifecycle.directory.route(agent_id)
     return head, route_of_life(head, life)
 
 

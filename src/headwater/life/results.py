@@ -9,15 +9,26 @@ import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from headwater.agent.staging import asking_end, glancing
 from headwater.agent.waits import AgentWait, AwaitedAgent
-from headwater.errors import AgentFailed, AgentNotFound, HeadwaterError, ResultTimeout, Unavailable
+from headwater.errors import (
+    AgentFailed,
+    AgentNotFound,
+    AuthenticationFailed,
+    HeadwaterError,
+    ResultTimeout,
+    Unavailable,
+    Unprovable,
+)
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.status import STATUSES, life_of
+from headwater.kafka.overlap import overlap
+from headwater.kafka.reader import LogEndsEarlier
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
@@ -32,6 +43,7 @@ from headwater.life.outcomes import (
 from headwater.life.selecting import glanced_life, route_of_life
 from headwater.log.causes import TIMEOUT, is_cause
 from headwater.log.fold import PATCHING, Admission, Agent, advance
+from headwater.log.inboxes import inbox_id
 from headwater.log.lives import NO_LIFE
 from headwater.log.records import StateChange
 from headwater.log.rules import Situation
@@ -190,7 +202,8 @@ class ResultWatch(FollowedAgent):
         try:
             if route is not None and route.pending and self.head.epoch > self._entry.born_epoch:
                 # Only the route says why a node has given it back.
-                route = self._context.directory.route(self._agent_id) or route
+                recent = self._context.directory.recent_route(self._agent_id)
+                route = recent.route if recent.route and recent.holds_for(self.head) else route
                 doing = _whereabouts(route, wait)
             situation, report = self._life.statuses.describe(self.head, self._entry, route)
         except HeadwaterError:  # the caller expects a ResultTimeout
@@ -255,7 +268,10 @@ class ResultWatch(FollowedAgent):
 
     def _read(self, glanced: Recovered | None) -> None:
         if not self.is_loaded:
-            self._glance(glanced)
+            # Near the brokers, a second glance costs less than a read up to the barrier.
+            self._glance(glanced, confirms=self._recovery.is_distant)
+        if not self.is_loaded and self._done is None:
+            self.recover(confirms=True)
         self.read_arrived(block=True)
         document, until = self.agent.document, self.next_offset
         is_known = self._is_released and self._has_state
@@ -315,26 +331,61 @@ class ResultWatch(FollowedAgent):
         _, self._route = read_status(self._life, self._agent_id, until)
         self._knows_status = True
 
-    def _glance(self, found: Recovered | None = None) -> None:
+    def _glance(self, found: Recovered | None = None, *, confirms: bool = False) -> None:
         """Take the agent from the follower, if its log alone says whether it has finished. The
         first time, that is read to the end: an earlier life of the id may have had a result.
         """
         found = found or self._recovery.glance(self._agent_id, self.next_offset or None)
-        if found is not None and found.head.exists:
+        if found is not None and found.head.exists and not (confirms and self._ends_with(found)):
             document = found.agent.document
             if outcome_of(document) or (start_of(document) and not self._is_released):
                 self._continue_from(found)
 
-    def recover(self, until: int | None = None) -> None:
+    def recover(self, until: int | None = None, *, confirms: bool = False) -> None:
         """Read the state and the status, and follow the agent unless they have its result."""
         self.close()
         found = self._recovery.look(self._agent_id)
         if not found.head.exists:
             raise AgentNotFound(f"agent {self._agent_id!r} does not exist, or was deleted")
+        if confirms and self._ends_with(found):
+            return
         self._continue_from(found)
         if self._done is None:
             self._read_status()
             self._done = None if self._entry.outcome else self._result_by_status(found)
+
+    def _ends_with(self, found: Recovered) -> bool:
+        """Take the result of an agent whose outcome is confirmed."""
+        if self._is_current or (outcome := self._confirmed_outcome(found)) is None:
+            return False
+        self._context.causality.recovered(found.partition, found.next_offset)
+        self._is_current, self._is_released = True, False
+        self._done = self._result(outcome, found.agent.document)
+        return True
+
+    def _confirmed_outcome(self, found: Recovered) -> WatchOutcome | None:
+        """Its stored outcome, if neither it nor its inbox has a further record before a barrier.
+        Then neither has to be read again.
+        """
+        recovery, name, start = self._recovery, self._agent_id, found.next_offset
+        if outcome_of(document := found.agent.document) is None:
+            return None
+        keys = {name.encode(), inbox_id(name, recovery.partitions).encode()}
+        partition = found.partition
+
+        def has_later_record() -> bool:
+            deadline_s = time.monotonic() + recovery.config.read_timeout.total_seconds()
+            end = self._context.inboxes.true_ends([partition], deadline_s)[partition]
+            return end <= start or bool(recovery.read_tail(partition, keys, start, end)[0])
+
+        with (
+            suppress(Unprovable, LogEndsEarlier, AuthenticationFailed),  # left to `ask_again`
+            recovery.reaching({partition: start}),
+        ):
+            read = partial(stored_outcome, self._life, name, document, start)
+            has_changed, outcome = overlap(recovery.is_distant, has_later_record, read)
+            return None if has_changed else outcome
+        return None
 
     def _continue_from(self, found: Recovered) -> None:
         context = self._context

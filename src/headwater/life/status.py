@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import math
-import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
-from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, lru_cache, partial
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple, TypeVar
 
 from headwater.agent.lease import heartbeat_partition
-from headwater.clock import suspended_clock, wall_ms
-from headwater.errors import RetryableError, TerminalError, Unprovable
+from headwater.clock import suspended_clock
+from headwater.errors import AgentNotFound, RetryableError, TerminalError, Unprovable
 from headwater.fleet.deriving import resting_route
-from headwater.fleet.directory import AgentDirectory
-from headwater.fleet.feed import partitions_of
-from headwater.fleet.nodes import NodeProcess, NodeTable
-from headwater.fleet.processes import HISTORY_S, process_views
-from headwater.fleet.records import AgentReport, Route
+from headwater.fleet.directory import AgentDirectory, RecentRoute
+from headwater.fleet.feed import partition_for, partitions_of
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.processes import HISTORY_S
+from headwater.fleet.recent_heartbeats import RecentHeartbeats
+from headwater.fleet.records import AgentReport, ProcessRole, Route
 from headwater.fleet.status import (
     STATUSES,
     LifeStatus,
@@ -26,16 +26,34 @@ from headwater.fleet.status import (
     needs_state,
     situation_of,
 )
-from headwater.life.selecting import FIRST_BATCH, AgentFinder, directory_of, in_batches, resting
+from headwater.kafka.overlap import across_partitions, overlap
+from headwater.life.locating import stands_in
+from headwater.life.selecting import (
+    FIRST_BATCH,
+    AgentFinder,
+    directory_of,
+    in_batches,
+    resting,
+    route_of_life,
+)
 from headwater.log.fold import Head
 from headwater.log.limits import PermitQueue, PermitStage, QueueEntry, agent_share, kind_address
 from headwater.log.lives import LifeEntry
 from headwater.log.rules import Situation
 from headwater.log.snapshots import IndexEntry
-from headwater.recovery import Failed, Recovery
-from headwater.recovery.bulk import agent_lives, look_many
+from headwater.recovery import Failed, Recovered, Recovery
+from headwater.recovery.bulk import agent_lives, look_many, noted_agent
 
 T = TypeVar("T")
+
+_HISTORIES_S = 4.0, 16.0, HISTORY_S
+"""A node reports its kinds and its busy agents within the first, and all agents within the last."""
+_ROUTE_AGE_S = 1.0
+_AT_ONCE = 2048
+"""The partitions of so many agents are read side by side."""
+
+_partition_of = lru_cache(1024)(heartbeat_partition)
+_Live = Callable[[int, float], dict[bytes, NodeProcess]]
 
 
 class ListedAgent(NamedTuple):
@@ -50,16 +68,6 @@ class ListedAgent(NamedTuple):
     situation: Situation
 
 
-@dataclass(slots=True)
-class _HeartbeatCopy:
-    """One partition of the heartbeats, as of ``read_s``."""
-
-    table: NodeTable = field(default_factory=NodeTable)
-    position: int = 0
-    read_s: float = -math.inf
-    lock: threading.Lock = field(default_factory=threading.Lock)
-
-
 class StatusReader:
     """The statuses of agents. Reads only during calls, and only new heartbeats. Thread-safe."""
 
@@ -67,7 +75,9 @@ class StatusReader:
         self._recovery = recovery
         self._directory = directory or directory_of(recovery)
         self.finder = AgentFinder(recovery, self._directory)
-        self._copies = [_HeartbeatCopy() for _ in range(partitions_of("heartbeats"))]
+        numbers = range(partitions_of("heartbeats"))
+        self._copies = [RecentHeartbeats(recovery.scans, each) for each in numbers]
+        self._brief = [RecentHeartbeats(recovery.scans, each, is_brief=True) for each in numbers]
 
     def status(self, agent_id: str) -> LifeStatus:
         """See ``Client.status``."""
@@ -75,43 +85,103 @@ class StatusReader:
 
     def situation(self, agent_id: str) -> Situation:
         """An agent's row in the table of a life. Raises :class:`AgentNotFound`."""
-        # Before the state, so that a route that says DONE is not newer than it.
-        route = self._directory.route(agent_id)
+        recovery, is_distant = self._recovery, self._recovery.is_distant
+        reads = self._directory.recent_route, recovery.recover
         try:
-            found = self._recovery.recover(agent_id)
+            recent, found = overlap(is_distant, *(partial(read, agent_id) for read in reads))
+            head, life = found.head, life_of(found.agent.document)
+            if life.outcome:
+                return self._situation(head, life, None, None)
+            (route, found), owner = overlap(
+                is_distant,
+                partial(self._route_and_agent, recent, found, is_in_order=not is_distant),
+                partial(self._owner, head, self._live),
+            )
         except Unprovable:  # a damaged agent has a status, too
             for each in self.listed([agent_id]):
                 return self.describe(each.entry.head, each.life, each.route)[0]
             raise
-        return self.describe(found.head, life_of(found.agent.document), route)[0]
+        if not found.head.exists:
+            raise AgentNotFound(f"agent {agent_id!r} was deleted")
+        if found.head.nonce != head.nonce:
+            owner = self._owner(found.head, self._live)
+        situation = self._situation(found.head, life_of(found.agent.document), route, owner)
+        is_by_log = route is not recent.route
+        return self._or_queued(situation, route, self._live, self.places, is_by_log=is_by_log)
+
+    def _route_and_agent(
+        self, recent: RecentRoute, found: Recovered, *, is_in_order: bool
+    ) -> tuple[Route | None, Recovered]:
+        """The route, and the agent as of a later moment: a route that says DONE must not be newer
+        than the state. ``is_in_order`` if ``recent`` was read before ``found``.
+        """
+        recovery, route, name = self._recovery, recent.route, found.agent_id
+        if not (holds := recent.holds_for(found.head)) or _may_rest(found.head, route):
+            head, life = noted_agent(recovery, name)
+            is_in_order = head == found.head
+            if not holds and stands_in(recovery, name, life):
+                route = route_of_life(head, life)
+            elif not holds:
+                route, is_in_order = self._directory.route(name), False
+            if _may_rest(head, route):
+                route = resting_route(head, life) or route
+        return route, found if is_in_order else recovery.advance(found)
 
     def describe(
         self, head: Head, life: LifeEntry, route: Route | None
     ) -> tuple[Situation, AgentReport | None]:
         """The situation of an agent that has been read, and what its live owner reports."""
-        if not life.outcome and (route is None or (route.needs_node and not head.owned)):
+        if not life.outcome and _may_rest(head, route):
             route = resting(self._recovery, head.agent_id) or route
-        live = self._live(heartbeat_partition(head.node_id)) if head.owned else {}
-        owner = live.get(head.incarnation)
+        owner = self._owner(head, self._live)
         report = None if owner is None else owner.agents.get(head.agent_id)
         found = self._situation(head, life, route, owner)
         return self._or_queued(found, route, self._live, self.places), report
+
+    def nodes(self) -> list[NodeProcess]:
+        """All nodes with a heartbeat in the last minute, without their agents."""
+        across_partitions(self._recovery.is_distant, *(each.live for each in self._brief))
+        return [node for each in self._brief for node in list(each.table.latest.values())]
+
+    def _owner(self, head: Head, live: _Live) -> NodeProcess | None:
+        """The live owner, by as many of its heartbeats as it takes to report this agent."""
+        owner = None
+        for history_s in _HISTORIES_S if head.owned else ():
+            owner = live(_partition_of(head.node_id), history_s).get(head.incarnation)
+            if _has_reported(owner, head.agent_id) if owner else history_s * 1000 > head.lease_ms:
+                break
+        return owner
 
     def _or_queued(
         self,
         found: Situation,
         route: Route | None,
-        live: Callable[[int], dict[bytes, NodeProcess]],
+        live: _Live,
         places: Callable[[str], list[QueueEntry]],
+        *,
+        is_by_log: bool = False,
     ) -> Situation:
         """Only the nodes know whether a kind is limited. A restored agent keeps its dead owner
-        until it has a place.
+        until it has a place, which a route that ``is_by_log`` does not show.
         """
-        if found not in (Situation.PENDING, Situation.DOWN):
+        if route is None or found not in (Situation.PENDING, Situation.DOWN):
             return found
-        processes = (each for number in range(len(self._copies)) for each in live(number).values())
+        processes = self._running_kind(route.kind, live)
         waits = is_queued(route, processes, lambda r: _lacks_place(r.agent_id, places(r.kind)))
+        if waits and is_by_log and found is Situation.DOWN:
+            route = self._directory.route(route.agent_id, _ROUTE_AGE_S)
+            waits = route is not None and route.pending
         return Situation.QUEUED if waits else found
+
+    def _running_kind(self, kind: str, live: _Live) -> Iterator[NodeProcess]:
+        """Enough live processes to tell whether a kind has a queue. One partition usually does."""
+        history_s = max(_HISTORIES_S[0], self._recovery.config.timing.lease.total_seconds())
+        numbers = sorted(range(len(self._copies)), key=lambda n: not self._copies[n].has_kind(kind))
+        first, *others = (partial(live, number, min(history_s, HISTORY_S)) for number in numbers)
+        yield from (found := first().values())
+        if all(each.kinds[kind].queued == 0 for each in found if kind in each.kinds):
+            for processes in across_partitions(self._recovery.is_distant, *others):
+                yield from processes.values()
 
     def places(self, kind: str) -> list[QueueEntry]:
         """The entries in the queue of a kind with ``max_running``."""
@@ -129,34 +199,58 @@ class StatusReader:
 
     def having(self, statuses: Collection[LifeStatus], agent_ids: Iterable[str]) -> Iterator[str]:
         """Those of some sorted ids whose agents have one of these statuses."""
-        return (e.entry.head.agent_id for e in self.in_order(agent_ids) if e.status in statuses)
+        for batch in in_batches(agent_ids):
+            found = self.listed(batch, needs_routes=False)
+            yield from sorted(each.entry.head.agent_id for each in found if each.status in statuses)
 
     def in_order(self, agent_ids: Iterable[str], first: int = FIRST_BATCH) -> Iterator[ListedAgent]:
         """:meth:`listed` for sorted ids, in their order. Reads the ``first`` ones at once."""
         for batch in in_batches(agent_ids, first):
             yield from sorted(self.listed(batch), key=lambda each: each.entry.head.agent_id)
 
-    def listed(self, agent_ids: Iterable[str] | None = None) -> Iterator[ListedAgent]:
-        """Those of ``agent_ids`` (None: all) that exist, partition by partition."""
-        for partition, keys in self._recovery.by_partition(agent_ids):
-            is_imported = self.finder.is_imported(partition)
-            found = list(agent_lives(self._recovery, partition, keys))
+    def listed(
+        self, agent_ids: Iterable[str] | None = None, *, needs_routes: bool = True
+    ) -> Iterator[ListedAgent]:
+        """Those of ``agent_ids`` (None: all) that exist, partition by partition. Unless the caller
+        ``needs_routes``, these may be derived from the log, and then name no node.
+        """
+        parts = list(self._recovery.by_partition(agent_ids))
+        are_few = agent_ids is not None and sum(len(keys or ()) for _, keys in parts) <= _AT_ONCE
+        for group in [parts] if are_few and self._recovery.is_distant else zip(parts):
+            read = across_partitions(True, *(partial(self._lives, *each) for each in group))
             live, places = cache(self._live), cache(self.places)
-            yield from self._described(found, live, places, is_imported=is_imported)
+            for is_imported, alike in groupby(read, itemgetter(0)):
+                found = [each for _, lives in alike for each in lives]
+                yield from self._described(
+                    found, live, places, is_imported=is_imported, needs_routes=needs_routes
+                )
+
+    def _lives(
+        self, partition: int, keys: set[bytes] | None
+    ) -> tuple[bool, list[tuple[IndexEntry, LifeEntry]]]:
+        is_imported = self.finder.is_imported(partition)
+        return is_imported, list(agent_lives(self._recovery, partition, keys))
 
     def _described(
         self,
         found: list[tuple[IndexEntry, LifeEntry]],
-        live: Callable[[int], dict[bytes, NodeProcess]],
+        live: _Live,
         places: Callable[[str], list[QueueEntry]],
         *,
         is_imported: bool = True,
+        needs_routes: bool = True,
     ) -> list[ListedAgent]:
-        if is_imported:
-            routes, recorded = (
-                self._routes([e.head for e, life in found if not life.outcome]),
-                {},
-            )
+        recorded: dict[str, dict[str, str]] = {}
+        by_log: dict[str, Route | None] = {}
+        unfinished = [(entry.head, life) for entry, life in found if not life.outcome]
+        if is_imported and (needs_routes or any(life.damage for _, life in unfinished)):
+            routes = self._routes([head for head, _ in unfinished])
+        elif is_imported:
+            recent = self._recorded([head for head, _ in unfinished], self._directory.recent_route)
+            for head, life in unfinished if recent else ():
+                if not recent[head.agent_id].holds_for(head):
+                    by_log[head.agent_id] = route_of_life(head, life)
+            routes = {name: each.route for name, each in recent.items()} | by_log
         else:
             heads = [entry.head for entry, _ in found]
             routes = self._recorded(heads, self._directory.route)
@@ -171,13 +265,13 @@ class StatusReader:
             if needs_state(life, routes.get(entry.head.agent_id))
         ]
         proved, rows = lives_from_states(self._recovery, doubted), []
-        owners_of = cache(lambda node_id: live(heartbeat_partition(node_id)))
         for entry, life in found:  # not lazily: the heartbeats must be as old as the heads
             head, name = entry.head, entry.head.agent_id
-            owners = owners_of(head.node_id) if head.owned else {}
-            owner = owners.get(head.incarnation)
+            owner = self._owner(head, live)
             situation = self._situation(head, proved.get(name, life), routes.get(name), owner)
-            situation = self._or_queued(situation, routes.get(name), live, places)
+            situation = self._or_queued(
+                situation, routes.get(name), live, places, is_by_log=name in by_log
+            )
             status, is_gone = STATUSES[situation], head.owned and owner is None
             labels = recorded.get(name) or life.labels
             rows.append(
@@ -193,23 +287,23 @@ class StatusReader:
         if not heads or not self._directory._has_topic():
             return {}
         began_s = suspended_clock()
+        if self._recovery.is_distant:
+            names = {partition_for("routes", each.agent_id): each.agent_id for each in heads}
+            across_partitions(True, *(partial(read, name, 0.0) for name in names.values()))
         return {h.agent_id: read(h.agent_id, suspended_clock() - began_s) for h in heads}
 
-    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
+    def _live(self, partition: int, history_s: float) -> dict[bytes, NodeProcess]:
         """The live processes with heartbeats in a partition, by incarnation."""
-        copy, topic = self._copies[partition], self._recovery.scans.topic("heartbeats")
-        with copy.lock:
-            # How long reading takes does not count as silence.
-            now_ms, now_s = wall_ms(), suspended_clock()
-            first, end = topic.range(partition)
-            if now_s - copy.read_s > HISTORY_S or not first <= copy.position <= end:
-                start = topic.first_after(partition, now_ms - round(HISTORY_S * 1000))
-                copy.table, copy.position = NodeTable(), end if start is None else min(start, end)
-            for message in topic.scan(partition, copy.position, end):
-                copy.table.take_message(message, now_s)
-            copy.position, copy.read_s = end, now_s
-            views = process_views(copy.table, now_ms)
-            return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
+        return self._copies[partition].live(history_s)
+
+
+def _may_rest(head: Head, route: Route | None) -> bool:
+    return route is None or (route.needs_node and not head.owned)
+
+
+def _has_reported(owner: NodeProcess, agent_id: str) -> bool:
+    is_listed = owner.all_listed or owner.agents.get(agent_id) is not None
+    return is_listed or owner.beat.role is not ProcessRole.NODE
 
 
 def _lacks_place(agent_id: str, entries: list[QueueEntry]) -> bool:

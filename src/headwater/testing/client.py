@@ -173,7 +173,7 @@ class _MemoryStatuses(StatusReader):
         super().__init__(fleet.recovery, directory)
         self._fleet = fleet
 
-    def _live(self, partition: int) -> dict[bytes, NodeProcess]:
+    def _live(self, partition: int, history_s: float = 0.0) -> dict[bytes, NodeProcess]:
         return self._fleet.live
 
     def _situation(

@@ -200,9 +200,9 @@ class MemoryDirectory(AgentDirectory):
         stand_in: Any = SimpleNamespace
         sender: Any = MemorySender(process)
         self._sender, self._topic = sender, stand_in(identity=lambda: "memory")
-        self._copies = [stand_in(routes=cluster.routes, lock=cluster.lock)]
+        self._copies = [stand_in(routes=cluster.routes, lock=cluster.lock, has_gap=False)]
 
-    def _read(self, partition: int, max_age_s: float = 0.0) -> Any:
+    def _read(self, partition: int, max_age_s: float = 0.0, *, needs_all: bool = True) -> Any:
         return self._copies[0]
 
 

@@ -41,7 +41,7 @@ class MemoryRecovery(Recovery):
         self.deletions = Deletions(self)
         self.formats = stand_in(is_open=True, require=lambda: None)
         self.transactions = stand_in(counted=lambda _, records: records)
-        self.scans = self.undecided = stand_in(topic=self._topic)
+        self.scans = self.undecided = stand_in(topic=self._topic, is_distant=False)
         self.skips, self.sources, self.cache, self._known_ends = set(), [], None, {}
         self._threads = ElasticThreads(1, "headwater-recovery")
 

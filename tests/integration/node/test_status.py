@@ -11,6 +11,7 @@ from click.testing import CliRunner
 import headwater
 from headwater import AgentFailed, AgentNotFound, AsyncClient, Unprovable
 from headwater.cli import cli
+from headwater.fleet import recent_heartbeats
 from headwater.fleet.records import RouteStatus
 from headwater.life import status as status_module
 from headwater.node.hosted import kind_of
@@ -147,9 +148,9 @@ def test_filters_combine_and_refuse_an_unknown_status(fleet):
 
 
 def test_an_agent_is_down_once_its_nodes_lease_has_expired(fleet, monkeypatch):
-    later_ms = status_module.wall_ms() + 600_000
+    later_ms = recent_heartbeats.wall_ms() + 600_000
     with headwater.connect(fleet.config) as hw:
-        monkeypatch.setattr(status_module, "wall_ms", lambda: later_ms)
+        monkeypatch.setattr(recent_heartbeats, "wall_ms", lambda: later_ms)
         assert (hw.status("waits"), hw.status("open")) == ("down", "owner gone")
         assert sorted(hw.agents(status="down")) == ["broken", "waits"]
 
