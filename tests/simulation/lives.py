@@ -19,7 +19,7 @@ from headwater.errors import AgentExists, AgentNotFound, PointNotFound, Retryabl
 from headwater.fleet.deriving import labels_in
 from headwater.fleet.feed import decoded
 from headwater.fleet.records import HOLDS, Route
-from headwater.fleet.routes import LABELS, RouteTable
+from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
 from headwater.life.selecting import resting
 from headwater.state.belongings import attached_to
 from headwater.state.life import children_of, outcome_of, start_of
@@ -275,6 +275,7 @@ class LivesWorld(World):
                 if not key.startswith(LABELS):
                     table.take(key, last[key])
         last = {key: route for key, route in last.items() if not key.startswith(HOLDS)}
+        last = {key: route for key, route in last.items() if route or not key.startswith(SET_ASIDE)}
         labels = {k.removeprefix(LABELS): labels_in(r) for k, r in last.items() if k[0] == "!"}
         yield {route.agent_id: route for route in table.all()}, labels
         yield {key: route for key, route in last.items() if route and key[0] != "!"}, labels
