@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +12,7 @@ from benchmarks.cluster import read_all
 from benchmarks.compaction import compacting
 from benchmarks.load import BEGIN, Chain, Event, Feeder, Texts, make_chains, set_data
 from benchmarks.report import say
+from benchmarks.year_fill import fill, name_of
 from headwater.config import Config
 from headwater.kafka.topics import connect_topics
 from headwater.log.chain import partition_of
@@ -41,16 +42,21 @@ class Fleet:
 
 
 def build_fleet(config: Config, agents: int, measured: int, *, tail: bool) -> Fleet:
-    """Topics with ``agents`` agents, ``measured`` of them of 50 KB; events, then the compactor.
+    """Topics with ``agents`` agents, ``measured`` of them of 50 KB.
 
-    Each has been through a commit with a full snapshot and SUPERSEDED with an increment. With
+    In the partitions of those, each agent has been through a commit with a full snapshot and
+    SUPERSEDED with an increment. The agents of other partitions are written directly. With
     ``tail`` the compactor is stopped, and TAIL events follow in each of MEASURED_PARTITIONS.
     """
     started = time.monotonic()
     partitions = connect_topics(config)
     where = MEASURED_PARTITIONS if tail else range(partitions)
     large = make_chains(names_in("agent", partitions, where, measured), partitions, agents)
-    names = (f"bystander-{n}" for n in range(agents - measured))
+    bystanders = range(agents - measured)
+    if unread := [each for each in range(partitions) if each not in where]:
+        fill(config, bystanders, asleep=False, partitions=unread)
+    left = sum(partition_of(name_of(n).encode(), partitions) in where for n in bystanders)
+    names = names_in("bystander", partitions, where, left)
     small = make_chains(names, partitions, agents + 1)
     texts = Texts(agents)
     feeder = Feeder(config, config.topic("events"))
@@ -61,7 +67,7 @@ def build_fleet(config: Config, agents: int, measured: int, *, tail: bool) -> Fl
             say(f"{agents:,} agents: {turn + 1} of {1 + SUPERSEDED} changes compacted")
     if tail:
         feeder.send(_tail(large, texts))
-    _check(config, {chain.key: chain for chain in large})
+    _check(config, {chain.key: chain for chain in large}, where)
     say(f"{agents:,} agents, built in {time.monotonic() - started:.0f} s")
     return Fleet(heads={chain.key.decode(): chain.hash.hex() for chain in large})
 
@@ -115,11 +121,11 @@ def _tail(large: list[Chain], texts: Texts) -> list[Event]:
     return [_change(c, rng.randrange(STATE_KEYS), texts.take(CHANGE_BYTES)) for c in turns]
 
 
-def _check(config: Config, large: dict[bytes, Chain]) -> None:
+def _check(config: Config, large: dict[bytes, Chain], where: Sequence[int]) -> None:
     """The index as it is to be: each measured agent's entry written SUPERSEDED + 1 times."""
     written = dict.fromkeys(large, 0)
     longest = dict.fromkeys(large, 0)
-    for message in read_all(config, config.topic("index"), range(config.partitions or 0)):
+    for message in read_all(config, config.topic("index"), where):
         key = message.key() or b""
         if key in large and message.value() is not None:
             written[key] += 1

@@ -72,30 +72,33 @@ def labels_of(number: int) -> dict[str, str]:
     return {"user_id": f"user-{number // OF_A_USER:08}", "tenant": f"tenant-{number % 50:02}"}
 
 
-def _pass_events(config: Config) -> None:
+def _pass_events(config: Config, partitions: Sequence[int] = PARTITIONS) -> None:
     """Let each partition of new ``events`` begin after offset 0, as it does after retention."""
     topic = config.topic("events")
     with closing(Writer(clients.producer(config), 60)) as writer:
-        for partition in PARTITIONS:
+        for partition in partitions:
             writer.put(topic, partition, None, b"")
         writer.settle()
-    delete_before(clients.admin(config), topic, dict.fromkeys(PARTITIONS, _FIRST_EVENT), 60)
+    delete_before(clients.admin(config), topic, dict.fromkeys(partitions, _FIRST_EVENT), 60)
 
 
-def fill(config: Config, numbers: range, *, asleep: bool) -> dict[str, float]:
-    """Add finished or sleeping agents, while no compactor runs. Returns, for each agent, the CPU
-    time of that and the bytes of its records before compression.
+def fill(
+    config: Config, numbers: range, *, asleep: bool, partitions: Sequence[int] = PARTITIONS
+) -> dict[str, float]:
+    """Add finished or sleeping agents, while no compactor runs. Leaves out those of other
+    ``partitions``. Returns, for each agent, the CPU time of that and the bytes of its records
+    before compression.
     """
     if not numbers.start:
-        _pass_events(config)
+        _pass_events(config, partitions)
     config = config.with_(send_timeout=timedelta(minutes=10), kafka=_BATCHES)
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn"), gc.disable) as pool:
         chunks = (numbers[at : at + _CHUNK] for at in range(0, len(numbers), _CHUNK))
         split = list(pool.map(_by_partition, chunks))
-        parts = ([n for chunk in split for n in chunk[partition]] for partition in PARTITIONS)
-        used = pool.map(partial(_fill_partition, config, asleep), PARTITIONS, parts)
+        parts = [[n for chunk in split for n in chunk[partition]] for partition in partitions]
+        used = pool.map(partial(_fill_partition, config, asleep), partitions, parts)
         totals = sum(used, Counter[str]())
-    return {name: total / len(numbers) for name, total in totals.items()}
+    return {name: total / sum(map(len, parts)) for name, total in totals.items()}
 
 
 def _by_partition(numbers: range) -> list[list[int]]:
