@@ -234,10 +234,9 @@ class StateAuditor:
         turns = self._cursors.next_turns(partitions)[:_SHARED_TURNS]
         small = list(takewhile(self._passed.is_small, turns))
         with prefetching() as prefetch:
-            changed, left = self._cursors.changed_from(small), set[int]()
-            if changed:
-                fetched = fetch_changes(prefetch, self._recovery, self._survey, changed)
-                left = changed.keys() - fetched
+            if left := set(changed := self._cursors.changed_from(small)):
+                with suppress(HeadwaterError):  # or one partition could hold up all others
+                    left -= fetch_changes(prefetch, self._recovery, self._survey, changed)
             for _ in list(takewhile(lambda each: each not in left, small)) or turns[:1]:
                 self._turns.append(self._round_of_changes(partitions))
 

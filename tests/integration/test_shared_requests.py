@@ -12,7 +12,7 @@ from consumers.backup.job import Backup
 from consumers.backup.source import Source
 from consumers.detectors import auditor, index_cursors, shared_rounds
 from consumers.detectors.data_inconsistency import AuditScope
-from headwater.errors import TopicsReplaced
+from headwater.errors import CorruptData, TopicsReplaced, Unavailable
 from headwater.fleet.feed import Feed, Sender, shared_consumer
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import ProcessRole, Route
@@ -202,6 +202,22 @@ def test_shared_rounds_find_damage_and_leave_much_work_to_its_turn(stage, audit,
     for suspects in [], [name]:
         audit._audit_changed(audit.copies)
         assert list(audit._suspects) == suspects
+
+
+def test_partitions_are_audited_alone_if_their_shared_requests_fail(audit, monkeypatch):
+    monkeypatch.setattr(auditor, "fetch_changes", Mock(side_effect=Unavailable("no leader")))
+    for _ in range(2):
+        audit._take_turn(audit.copies)
+    assert audit._verified["agents"] == 6
+
+
+def test_the_sweep_returns_to_a_partition_whose_changes_are_unreadable(audit, monkeypatch):
+    damaged = CorruptData("a batch has a wrong checksum", "checksum")
+    monkeypatch.setattr(index_cursors, "read_portion", Mock(side_effect=damaged))
+    for task in audit._audit_changed, audit._sweep:
+        with pytest.raises(CorruptData):
+            task(audit.copies)
+    assert [each.component for each in audit._found.values()] == ["events:0"]
 
 
 @pytest.mark.parametrize("lookup_cost", [0, 1000])
