@@ -25,6 +25,7 @@ from headwater.errors import HeadwaterError, KeyUnavailable, TopicMismatch, Unsu
 from headwater.kafka import clients
 from headwater.kafka.headers import KEY_HEADER, first_data_key
 from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.writer import Headers, open_writer
 from headwater.wire import MARKER, OLDEST_FORMAT, check_not_newer, codec, is_outdated
 
@@ -33,6 +34,7 @@ log = logging.getLogger("headwater.kafka")
 _FORMAT_HEADER = "headwater.format"
 # Format 3 parses the format of every record as a number, and so refuses to connect with this text.
 _ENCRYPTED_FORMAT = b"4: these topics are encrypted; upgrade headwater"
+_MEASUREMENTS = 3
 INSPECTION_TIMEOUT = timedelta(seconds=3)
 
 
@@ -127,9 +129,12 @@ def read_layout(config: Config) -> list[Message]:
 
 @contextmanager
 def layout_reader(config: Config) -> Iterator[Callable[[], list[Message]]]:
-    """:func:`read_layout` by a client that begins to connect now."""
+    """:func:`read_layout` by a client that begins to connect now, and measures the distance."""
     with closing(Reader(config, clients.POINT_READS)) as reader:
         yield lambda: list(_records(reader, config.topic("layout"), 0))
+        for _ in range(_MEASUREMENTS):
+            if round_trips_of(config).is_distance_unsure:
+                reader.end(config.topic("layout"), 0)
 
 
 def topics_created_at(readers: ReaderPool) -> int:

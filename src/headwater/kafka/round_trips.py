@@ -21,6 +21,7 @@ _RISE, _FALL = 1 / 4, 1 / 8
 _PEAK_FALL = 1 / 16
 _MARGIN = 2.0
 _DISTANT_S, _DISTANT_ANSWERS = 0.004, 8
+_SURE_S, _SURE_ANSWERS = 0.04, 4
 
 
 class Latency:
@@ -82,7 +83,8 @@ class RoundTrips:
             known.usual_s = min(seconds, REQUEST_TIMEOUT_S)
         known.note(min(max(seconds / requests, known.usual_s), seconds))
         self._measured.add(broker)
-        self._note_distance(seconds / requests)
+        self._last_s.append(seconds)
+        self.is_distant = min(self._last_s.copy()) >= _DISTANT_S
 
     def note_guess(self, broker: int, seconds: float) -> None:
         """A round trip may take ``seconds``. That lengthens waits, but is never reported."""
@@ -92,11 +94,12 @@ class RoundTrips:
         else:
             self._measured.discard(broker)
             known.note(seconds)
-        self._note_distance(seconds)
 
-    def _note_distance(self, seconds: float) -> None:
-        self._last_s.append(seconds)
-        self.is_distant = min(self._last_s.copy()) >= _DISTANT_S
+    @property
+    def is_distance_unsure(self) -> bool:
+        """Whether it rests on so few and short answers that a busy processor may explain them."""
+        last_s = self._last_s.copy()
+        return self.is_distant and len(last_s) < _SURE_ANSWERS and min(last_s) < _SURE_S
 
     def _latency_of(self, broker: int) -> Latency:
         return self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())

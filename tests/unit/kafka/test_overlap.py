@@ -85,6 +85,15 @@ def test_a_few_slow_answers_do_not_make_brokers_distant():
     assert judged == [False] * 8 + [True, False]
 
 
+def test_a_short_distance_is_measured_again_and_a_new_client_does_not_hide_it():
+    trips, unsure = RoundTrips(), []
+    for _ in range(4):
+        trips.note(1, 0.01)
+        trips.note_guess(1, 0.002)
+        unsure.append(trips.is_distance_unsure)
+    assert (trips.is_distant, unsure) == (True, [True] * 3 + [False])
+
+
 def test_one_renewal_at_a_time_begins_at_half_of_the_lifetime(monkeypatch):
     renewal, answered, begun = renewing.Renewal(10), threading.Event(), []
 
