@@ -83,7 +83,7 @@ def _open_clients(client: Client) -> None:
     does not answer delays this only briefly, and errors are left to the calls that meet them.
     """
     threads = ElasticThreads(1, "headwater-connect")
-    parts = client._recovery.connect, client._publisher.connect
+    parts = client._recovery.connect, client._publisher.connect, client._directory.open
     with suppress(RuntimeError):  # the program is ending, and starts no thread
         patience_s = round_trips_of(client.config).patience_s(_OPEN_S, _OPEN_TRIPS)
         call_within(patience_s, partial(threads.submit, together, *parts))

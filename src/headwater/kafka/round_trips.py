@@ -99,7 +99,7 @@ class RoundTrips:
     def is_distance_unsure(self) -> bool:
         """Whether it rests on so few and short answers that a busy processor may explain them."""
         last_s = self._last_s.copy()
-        return self.is_distant and len(last_s) < _SURE_ANSWERS and min(last_s) < _SURE_S
+        return self.is_distant and len(last_s) < (_SURE_ANSWERS if min(last_s) < _SURE_S else 2)
 
     def _latency_of(self, broker: int) -> Latency:
         return self._brokers.get(broker) or self._brokers.setdefault(broker, Latency())
