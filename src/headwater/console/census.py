@@ -146,7 +146,9 @@ class AgentCensus(FollowedStatuses):
         resting = listed_ids(part.lists, replace(selection, stages=stages), after) if stages else ()
         return heapq.merge(tracked, (name for name in resting if name not in part.statuses))
 
-    def listed(self, agent_ids: Iterable[str] | None = None) -> Iterator[ListedAgent]:
+    def listed(
+        self, agent_ids: Iterable[str] | None = None, *, needs_routes: bool = True
+    ) -> Iterator[ListedAgent]:
         """Each with the status under which it is counted. Their entries have only the head."""
         live = cache(self._live)
         for number, keys in self._recovery.by_partition(agent_ids or ()):

@@ -116,7 +116,7 @@ class FormatGate:
             self.keep_open()
             return
         with self._lock:
-            if not self.is_open and (names := self._check()):
+            if self._clock() >= self._open_until_s and (names := self._check()):
                 raise OutdatedService(
                     f"a value needs format {_GATED}, which these running processes cannot read: "
                     f"{', '.join(names)}. Upgrade or stop them, and try again; nothing was "
