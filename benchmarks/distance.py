@@ -7,12 +7,11 @@ import logging
 import multiprocessing
 import os
 import re
-import signal
 import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, as_completed
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from fnmatch import fnmatch
 from functools import partial
@@ -24,12 +23,12 @@ from rich.table import Table
 
 import headwater
 from benchmarks import distance_samples as sampling
+from benchmarks.distance_agents import Expense
 from benchmarks.distance_calls import CALLS, COMMANDS, EXEMPT
 from benchmarks.distance_samples import FIRST, ROWS, TAKEOVER, TRIP_S, WAKE, WARM
 from benchmarks.report import Report, Target, say
 from benchmarks.year_fill import name_of
 from benchmarks.year_installation import (
-    NODE,
     Installation,
     has_copied,
     has_passed,
@@ -37,7 +36,7 @@ from benchmarks.year_installation import (
     is_ready,
 )
 from headwater import cli
-from tests.support.relay import Exchange, Relay, kind_of
+from tests.support.relay import Exchange, Relay, client_of, kind_of
 
 AGENTS, QUICK_AGENTS = 100_000, 10_000
 _BARS = {
@@ -61,19 +60,19 @@ _PROCESSES = 6
 """Each takes one sample at a time, and mostly waits."""
 _CALLS_OF_A_CONNECTION = 5
 _START_S = 600
-_KINDS = "benchmarks.distance_agents"
 
 
 class TripSample(NamedTuple):
     """``trips`` is a duration. ``chain`` is the largest number of requests within it of which each
-    was sent after the answer to the one before; time spent computing or sleeping adds none.
+    was sent after the answer to the one before; a busy machine lengthens it only by the requests
+    that go on in the background.
     """
 
     row: str
     column: str
     trips: float
-    chain: int | None = None
-    requests: Sequence[str] = ()
+    chain: int
+    requests: Sequence[str]
 
 
 class _DistantRelay(Relay):
@@ -82,32 +81,34 @@ class _DistantRelay(Relay):
     def __init__(self, broker: int) -> None:
         super().__init__(broker)
         self.samples: list[TripSample] = []
-        self._answered: list[tuple[float, float, bytes]] | None = None
+        self._answered: list[tuple[float, float, bytes]] = []
         self._theirs, self._ours = (
             b"127.0.0.1" + port.to_bytes(4) for port in (broker, _port(self.address))
         )
 
     async def answer(self, request: bytes, exchange: Exchange) -> bytes:
-        sent_s = time.monotonic() - TRIP_S
+        sent_s = time.time() - TRIP_S
         answer = await exchange(request)
-        if (answered := self._answered) is not None:
-            answered.append((sent_s, time.monotonic(), request[:200]))
+        if self._far_s:
+            self._answered.append((sent_s, time.time(), request[:200]))
         return answer if kind_of(request) == "Fetch" else answer.replace(self._theirs, self._ours)
 
     @contextmanager
     def sample(self, row: str, column: str) -> Iterator[None]:
-        self._answered = answered = []
-        began_s = free_s = time.monotonic()
+        began_s = time.time()
         yield
-        trips, self._answered = (time.monotonic() - began_s) / TRIP_S, None
-        chain, lines = 0, []
-        for sent_s, answered_s, request in answered:
+        self.samples.append(self.between(row, column, began_s, time.time()))
+
+    def between(self, row: str, column: str, began_s: float, ended_s: float) -> TripSample:
+        answered, self._answered = self._answered, []
+        chain, free_s, lines = 0, began_s, []
+        for sent_s, answered_s, request in (e for e in answered if began_s <= e[1] <= ended_s):
             if sent_s >= free_s:
                 chain, free_s = chain + 1, answered_s
             times = (f"{(each - began_s) / TRIP_S:6.1f}" for each in (sent_s, answered_s))
             topics = re.findall(r"headwater\.([a-z-]+)", request.decode("latin-1"))
-            lines.append(" ".join([*times, kind_of(request), *topics]))
-        self.samples.append(TripSample(row, column, trips, chain, lines))
+            lines.append(" ".join([*times, client_of(request), kind_of(request), *topics]))
+        return TripSample(row, column, (ended_s - began_s) / TRIP_S, chain, lines)
 
 
 def _port(address: str) -> int:
@@ -132,6 +133,7 @@ def run(*, quick: bool, call: Collection[str] = (), trace: bool = False) -> Repo
         notes=[f"not measured: {name} {why}" for name, why in EXEMPT.items()],
     )
     logging.getLogger("headwater").setLevel(logging.ERROR)  # each old snapshot gets a warning
+    samples = []
     with installation() as fleet, _DistantRelay(_port(fleet.config.bootstrap_servers)) as relay:
         say(f"writing {agents:,} agents, of which a tenth sleep")
         fleet.grow(agents - agents // 10)
@@ -139,19 +141,24 @@ def run(*, quick: bool, call: Collection[str] = (), trace: bool = False) -> Repo
         with headwater.connect(fleet.config, follow_index=True) as near:
             fleet.config = fleet.config.with_(bootstrap_servers=relay.address)
             _start(fleet)
-            samples = _calls(fleet, near, rows)
-            samples += _moves(fleet, near, relay, rows)
-    for each in samples if trace else ():
-        say("\n".join([f"{each.row}, {each.column}: {each.trips:.1f}", *each.requests]))
+            for part in _calls(fleet, near, rows), _moves(fleet, near, relay, rows):
+                for each in part:
+                    samples.append(each)
+                    line = f"{each.row}, {each.column}: {each.trips:.1f}, chain {each.chain}"
+                    say("\n".join([line, *(each.requests if trace else ())]))
     _summarise(report, samples)
     return report
+
+
+def _node(kind: type) -> tuple[str, ...]:
+    return "node", "run", f"{kind.__module__}:{kind.__name__}", "--no-supervise"
 
 
 def _start(fleet: Installation) -> None:
     say("starting all services and a node")
     commands = {
         "services": (is_ready, "services", "compactor", "detector", "strategies", "insights"),
-        "node": (is_ready, *NODE, f"{_KINDS}:Expense", "--no-supervise"),
+        "node": (is_ready, *_node(Expense)),
         "retention": (has_passed, "retain"),
         "backup": (has_copied, "backup", "run"),
     }
@@ -160,7 +167,7 @@ def _start(fleet: Installation) -> None:
         fleet.wait_until(name, partial(commands[name][0], process), _START_S)
 
 
-def _calls(fleet: Installation, near: headwater.Client, rows: list[str]) -> list[TripSample]:
+def _calls(fleet: Installation, near: headwater.Client, rows: list[str]) -> Iterator[TripSample]:
     """Only the caller is far away."""
     say("making an agent for each sample")
     calls = [row for row in rows if row in CALLS]
@@ -179,7 +186,11 @@ def _calls(fleet: Installation, near: headwater.Client, rows: list[str]) -> list
     setup = str(fleet.data), context.Barrier(size)
     with ProcessPoolExecutor(size, context, _prepare_process, setup) as pool:
         taken = [pool.submit(_take, broker, *job) for job in jobs]
-        return [sample for each in taken for sample in each.result()]
+        try:
+            for each in as_completed(taken):
+                yield from each.result()
+        finally:
+            pool.shutdown(cancel_futures=True)
 
 
 def _prepare_process(data: str, all_ready: Any) -> None:
@@ -204,31 +215,21 @@ def _take(broker: int, sample: Callable[..., None], *arguments: Any) -> list[Tri
 
 
 def _moves(
-    fleet: Installation, near: headwater.Client, relay: Relay, rows: list[str]
-) -> list[TripSample]:
+    fleet: Installation, near: headwater.Client, relay: _DistantRelay, rows: list[str]
+) -> Iterator[TripSample]:
     """All nodes and services are far away."""
-    found, nodes = {}, {}
-    for name in sampling.RESIDENT_NODES if TAKEOVER in rows else ():
-        nodes[name] = fleet.start(name, "node", "run", f"{_KINDS}:Resident", "--no-supervise")
+    relay.delay(far_s=TRIP_S)
+    kinds = sampling.distant_nodes(rows)
+    nodes = {name: fleet.start(name, *_node(kind)) for name, kind in kinds.items()}
     for name, node in nodes.items():
         fleet.wait_until(name, partial(is_ready, node))
-    relay.delay(far_s=TRIP_S)
-    if WAKE in rows:
-        say("waking agents")
-        sleepers = map(name_of, range(fleet.size - sampling.WAKES, fleet.size))
-        found[WAKE] = [sampling.wake_trips(near, name) for name in sleepers]
-    if TAKEOVER in rows:
-        say("killing nodes")
-        found[TAKEOVER] = [
-            sampling.takeover_trips(near, lambda name: nodes[name].send_signal(signal.SIGKILL))
-            for _ in (FIRST, WARM)
-        ]
+    for turn in range(sampling.WAKES * (WAKE in rows)):
+        times = sampling.wake_times(near, name_of(fleet.size - 1 - turn))
+        yield relay.between(WAKE, WARM if turn else FIRST, *times)
+    for column in (FIRST, WARM) * (TAKEOVER in rows):
+        times = sampling.takeover_times(near, lambda name: nodes[name].kill())
+        yield relay.between(TAKEOVER, column, *times)
     relay.delay()
-    return [
-        TripSample(row, WARM if turn else FIRST, trips)
-        for row, each in found.items()
-        for turn, trips in enumerate(each)
-    ]
 
 
 def _summarise(report: Report, samples: list[TripSample]) -> None:
@@ -236,8 +237,7 @@ def _summarise(report: Report, samples: list[TripSample]) -> None:
     trips, chains = defaultdict[str, list[float]](list), defaultdict[str, list[int]](list)
     for each in samples:
         trips[name := f"{each.row}_{each.column}"].append(round(each.trips))
-        if each.chain is not None:
-            chains[name].append(each.chain)
+        chains[name].append(each.chain)
     figures = {name: statistics.median_high(values) for name, values in trips.items()}
     chained = {name: statistics.median_high(values) for name, values in chains.items()}
     report.rounds |= {name: trips[name] for name in report.targets}

@@ -18,8 +18,10 @@ from typing import Any, Protocol
 import headwater
 from benchmarks.distance_agents import TOPIC, Resident
 from benchmarks.distance_calls import CALLS, COMMANDS, waiting
+from benchmarks.year_agents import Approval
 from benchmarks.year_fill import PARTITIONS
 from headwater.cli import cli
+from headwater.fleet.processes import read_processes
 from headwater.log.chain import partition_of
 
 TRIP_S = 0.1
@@ -27,10 +29,9 @@ FIRST, WARM = "first", "warm"
 WAKE, TAKEOVER = "sleeper", "takeover"
 ROWS = ("connect", "close", *CALLS, *COMMANDS, WAKE, TAKEOVER)
 WAKES = 6
-RESIDENT_NODES = ("resident-1", "resident-2", "resident-3")
 _RESIDENTS = 36
 _EXPIRED_S = 11
-PACE_S = 1
+_PACE_S = 1
 _SETTLE_S = 8
 """For snapshots and warm replicas."""
 _PATIENCE_S = 120
@@ -123,21 +124,28 @@ def sample_warm(kafka: DistantKafka, others: list[str], subjects: list[SampleSub
         for turn, subject in enumerate(subjects):
             if not turn or CALLS[subject.row].reads_all_partitions:
                 time.sleep(_EXPIRED_S)
-            next_s = time.monotonic() + PACE_S
+            next_s = time.monotonic() + _PACE_S
             _sample(kafka, hw, subject, WARM)
             time.sleep(max(0, next_s - time.monotonic()))
 
 
-def wake_trips(near: headwater.Client, sleeper: str) -> float:
-    """From a stored message to the beginning of the step."""
-    time.sleep(PACE_S)
+def distant_nodes(rows: Sequence[str]) -> dict[str, type[headwater.HostedAgent]]:
+    """The nodes that a wake and a takeover need, each with its kind."""
+    residents = dict.fromkeys((f"resident-{n}" for n in range(3) if TAKEOVER in rows), Resident)
+    return {**residents, **({"waking": Approval} if WAKE in rows else {})}
+
+
+def wake_times(near: headwater.Client, sleeper: str) -> tuple[float, float]:
+    """When a message was stored, and when the step began."""
+    time.sleep(_PACE_S)
     near.send(sleeper, "yes", topic=TOPIC)
-    sent_s = time.time()
-    return float(near.result(sleeper, timeout=_PATIENCE_S) - sent_s) / TRIP_S
+    return time.time(), near.result(sleeper, timeout=_PATIENCE_S)
 
 
-def takeover_trips(near: headwater.Client, kill: Callable[[str], object]) -> float:
-    """From the kill of the fullest node until each of its agents has begun a step elsewhere."""
+def takeover_times(near: headwater.Client, kill: Callable[[str], object]) -> tuple[float, float]:
+    """Kills the fullest node. Returns when its lease ended, and when the last of its agents began a
+    step elsewhere.
+    """
     residents = [_id_in(turn, f"resident-{turn}") for turn in range(_RESIDENTS)]
 
     def began_after(since_s: float, name: str) -> float:
@@ -156,4 +164,7 @@ def takeover_trips(near: headwater.Client, kill: Callable[[str], object]) -> flo
     killed_s = time.time()
     kill(victim)
     moved = [began_after(killed_s, name) for name in residents if nodes[name] == victim]
-    return (max(moved) - killed_s) / TRIP_S
+    [last] = (
+        v.process.beat for v in read_processes(near.config) if v.node_id == victim and v.process
+    )
+    return (last.sent_at + last.lease_ms) / 1000, max(moved)

@@ -24,26 +24,31 @@ import threading
 import time
 import traceback
 from collections import defaultdict
+from concurrent.futures import Future
 from contextlib import contextmanager, redirect_stdout
 from fnmatch import fnmatch
-from functools import partial
+from functools import partial, reduce
+from inspect import unwrap
+from operator import add, or_
 from statistics import median
 
 import headwater
 from benchmarks import distance_samples as sampling
 from benchmarks import year_fill
-from benchmarks.distance_agents import Expense, Resident
+from benchmarks.distance_agents import Expense
 from benchmarks.distance_calls import CALLS, COMMANDS
 from benchmarks.distance_samples import FIRST, ROWS, TAKEOVER, TRIP_S, WAKE, WARM
-from benchmarks.year_agents import Approval
 from headwater.kafka.topics import connect_fleet
+from headwater.threads import complete, together
 from tests.simulation.broker import cluster as brokers
+from tests.simulation.broker.admin import AdminClient
 from tests.simulation.broker.client import Client
 from tests.simulation.broker.consumer import Consumer
 from tests.simulation.defaults import SERVERS, config, run_node, run_services
 
 SLEEPERS = 240
 CALLS_OF_A_CONNECTION = 4
+NODE_START_S = 15
 NEAR_S = 0.00005
 far = set()
 """The names of the distant processes."""
@@ -58,13 +63,13 @@ class SimulatedDistance:
 
     @contextmanager
     def sample(self, row, column):
-        began_s = sim.now
+        began_s = time.time()
         yield
-        note(row, column, (sim.now - began_s) / TRIP_S, began_s, {sim.running().proc.name})
+        note(row, column, began_s, time.time(), {sim.running().proc.name})
 
 
-def note(row, column, trips, began_s, processes):
-    samples[row][column].append(trips)
+def note(row, column, began_s, ended_s, processes):
+    samples[row][column].append(trips := (ended_s - began_s) / TRIP_S)
     if patterns and row in rows:
         print(f"{row}, {column}: {trips:.1f}", file=sys.stderr)
         for sent_s, process, text in requests:
@@ -83,8 +88,41 @@ def traced(client, node, kind, *arguments, send=Client.send):
             callers += [code.co_name] * ("/tests/" not in code.co_filename)
         name = f"{client.proc.name} {type(client).__name__}{client.proc.clients.index(client)}"
         text = f"{name} broker {node} {kind} {' < '.join(callers[:12])}"
-        requests.append((sim.now, client.proc.name, text))
+        requests.append((kernel.wall(), client.proc.name, text))
     return send(client, node, kind, *arguments)
+
+
+def at_once(method):
+    """Real clients ask about all partitions or topics at once, and simulated ones in turn."""
+
+    def ask(client, subjects, *arguments, **options):
+        if client.proc.name not in far or not subjects:
+            return method(client, subjects, *arguments, **options)
+        calls = (partial(unwrap(method), client, [s], *arguments, **options) for s in subjects)
+        answers = together(*calls)
+        return reduce(or_ if isinstance(answers[0], dict) else add, answers)
+
+    return ask
+
+
+def describe_later(admin, topics, describe=AdminClient.describe_topics, **options):
+    """The simulated client knows the ids without a request."""
+    known = describe(admin, topics, **options)
+    late = {name: Future() for name in known}
+
+    def answer():
+        for name, future in late.items():
+            complete(future, known[name].result)()
+
+    threading.Timer(2 * admin.latency(), answer).start()
+    return late
+
+
+def find_all_leaders(client, partition, find=Client.find_leader):
+    """Real metadata are about a whole topic."""
+    for each in client.cluster.topics[partition.topic]:
+        if each is partition or each not in client._leaders:
+            find(client, each)
 
 
 def far_away(jobs):
@@ -115,24 +153,17 @@ def measure_calls(near):
 
 
 def measure_moves(near):
-    nodes = {
-        name: sim.process(name, partial(run_node, name, Resident))
-        for name in sampling.RESIDENT_NODES * (TAKEOVER in rows)
-    }
-    time.sleep(3)
-    far.update(["services", "node", *nodes])
+    kinds = sampling.distant_nodes(rows)
+    far.update(["services", *kinds])
+    nodes = {name: sim.process(name, partial(run_node, name, kind)) for name, kind in kinds.items()}
+    time.sleep(NODE_START_S * bool(nodes))
     for turn in range(sampling.WAKES * (WAKE in rows)):
-        began_s = sim.now + sampling.PACE_S
-        trips = sampling.wake_trips(near, year_fill.name_of(turn))
-        note(WAKE, WARM if turn else FIRST, trips, began_s, far)
-    kills = []
-
-    def kill(name):
-        kills.append(sim.now)
-        sim.kill(nodes[name])
-
+        note(
+            WAKE, WARM if turn else FIRST, *sampling.wake_times(near, year_fill.name_of(turn)), far
+        )
     for column in (FIRST, WARM) * (TAKEOVER in rows):
-        note(TAKEOVER, column, sampling.takeover_trips(near, kill), kills[-1], far)
+        times = sampling.takeover_times(near, lambda name: sim.kill(nodes[name]))
+        note(TAKEOVER, column, *times, far)
 
 
 def measure():
@@ -141,7 +172,7 @@ def measure():
     for partition, numbers in enumerate(year_fill._by_partition(range(SLEEPERS))):
         year_fill._fill_partition(own, True, partition, numbers)
     sim.process("services", run_services)
-    sim.process("node", partial(run_node, "node", Expense, Approval))
+    sim.process("node", partial(run_node, "node", Expense))
     with headwater.connect(own, follow_index=True) as near:
         measure_calls(near)
         measure_moves(near)
@@ -152,6 +183,11 @@ seed, *patterns = sys.argv[1:] or ["1"]
 rows = [row for row in ROWS if any(fnmatch(row, each) for each in patterns or "*")]
 if patterns:
     Client.send = traced
+AdminClient._each = at_once(AdminClient._each)
+AdminClient.describe_configs = at_once(AdminClient.describe_configs)
+AdminClient.describe_topics = describe_later
+Consumer.offsets_for_times = at_once(Consumer.offsets_for_times)
+Client.find_leader = find_all_leaders
 Client.latency = lambda client: TRIP_S / 2 if client.proc.name in far else NEAR_S
 Consumer.is_contended = lambda client, *_: client.proc.name in far  # a request waits for a fetch
 year_fill.RECORDS_A_ROUND = 0  # so many records without a wait count as polling

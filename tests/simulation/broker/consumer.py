@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 from confluent_kafka import (
@@ -187,6 +187,7 @@ class Fetcher:
 def serial(call: Callable[..., Any]) -> Callable[..., Any]:
     """One thread at a time calls a consumer; another one waits until a poll has returned."""
 
+    @wraps(call)
     def locked(self: Consumer, *args: Any, **more: Any) -> Any:
         with self.lock:
             if self.closed:
