@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from contextlib import suppress
 
 import msgspec
 
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
+from headwater.errors import HeadwaterError
 from headwater.fleet.audit import audit
 from headwater.fleet.feed import Sender, partition_for
 from headwater.fleet.records import FailureEvent, FailureType, Severity
@@ -80,6 +82,8 @@ class FailureLog:
         self._tables = TopicTables({"recovery": self._take}, keep_records=False)
         self._tables.follow(config, {"recovery": "beginning"}, via)
         self.sender = Sender(config)
+        with suppress(HeadwaterError):  # then the first report looks them up
+            self.sender.warm("recovery", "audit")
         self._table = FailureTable()
         self._sent: dict[Topic, tuple[FailureEvent, DeliveryReport]] = {}
 

@@ -264,6 +264,7 @@ class Reconciler:
             self._unlisted = {n: ledger.next_offset for n, ledger in self._ledgers.items()}
             self._spare.clear()
         for cursor in self._cursors:
+            self._route_woken()  # a wake does not wait for all of these round trips
             for message in cursor.read():
                 self._take(message, now_s)
         if self._unchecked is None and not any(each.is_doubted for each in self._cursors):

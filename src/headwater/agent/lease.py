@@ -445,6 +445,11 @@ class Lease(Heartbeats):
         """Partitions may have new leaders: look them up before claims are sent."""
         self._claims_search.ask(self.config.topic("events"))
 
+    def prepare_takeover(self) -> None:
+        """Look up the leaders for probes and claims in advance."""
+        self._claims_search.ask(self._topic)
+        self.doubt_leaders()
+
     def send_claim(self, partition: int, key: bytes, value: bytes) -> int:
         """Write a claim and return its offset once it is acknowledged."""
         return self._send(self.config.topic("events"), partition, key, value)

@@ -283,6 +283,7 @@ class Node:
         loops.start("heartbeats", self.fleet.follow_heartbeats)
         loops.start("routes", self._follow_routes)
         loops.start("health", self.health.run)
+        self.lease.prepare_takeover()
         self.reporter.address = self.outbox.address = self.health.await_address()
         self.reporter.peers = self.health.peers
         self.lease.report = self.reporter

@@ -10,12 +10,13 @@ from headwater.agent.session import Session
 from headwater.errors import AgentNotFound, HeadwaterError
 from headwater.fleet.records import Route, RouteStatus
 from headwater.life.lifecycle import Lifecycle
+from headwater.life.selecting import glanced_life
 from headwater.log.fold import Head
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.hosted import AgentKind
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import life_as_of
 from headwater.state.life import start_of
 
 OTHER_LIFE = "the command is for an agent of this id that was deleted since"
@@ -106,12 +107,14 @@ class RouteChecks:
 
     def _was_stopped(self, route: Route, found: Recovered, before: Head | None) -> bool:
         """A route may be late, or kept from a topic that was deleted. If another process than the
-        route's has claimed the agent, the log says whether that has stopped it.
+        route's has claimed the agent, the log up to this claim says whether that has stopped it.
         """
         start = start_of(found.agent.document)
         if _names_owner(route, before) or (start and start.epoch == found.head.epoch - 1):
             return False
-        life = noted_life(self._life.recovery, found.agent_id)
+        recovery = self._life.recovery
+        glanced = glanced_life(recovery, found.agent_id, found.next_offset)
+        life = life_as_of(recovery, found) if glanced is None else glanced[1]
         is_halted = life.status in (RouteStatus.STOPPED, RouteStatus.QUARANTINED)
         return is_halted and max(life.epoch, life.born_epoch) >= route.epoch
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -119,6 +119,20 @@ def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
     return noted_agent(recovery, agent_id)[1]
 
 
+def life_as_of(recovery: Recovery, found: Recovered) -> LifeEntry:
+    """:func:`noted_life`, at least as far as an agent was read. Does not ask for the log's end."""
+    key, partition = found.agent_id.encode(), found.partition
+    index = recovery.index_of(partition, {key}, lives=True)
+    try:
+        tails, _ = _tails(
+            recovery, partition, index, {key}, max(found.next_offset, index.next_offset)
+        )
+    except Unprovable:  # events were deleted since
+        return noted_life(recovery, found.agent_id)
+    head = (index.entry(key) or _no_entry(key)).head
+    return _folded(recovery, head, index.life(key), tails.get(key, ()))[1]
+
+
 def noted_agent(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry]:
     """:func:`noted_life`, with the head. Raises :class:`UndecodableRecord` for its index entry."""
     key = agent_id.encode()
@@ -191,6 +205,10 @@ def look_many(
     takes tails from the follower where it has them, see :meth:`Recovery.glance`.
     """
     for part in recovery.by_partition(agent_ids):
+        if recovery.is_distant and not glancing and len(keys := part[1] or ()) == 1:
+            # That reads its snapshots beside its tail.
+            yield _recover_alone(recovery.look, min(keys).decode())
+            continue
         for portion in _isolated(recovery, *part, glancing=glancing):
             yield from _recover(recovery, portion, asked_for=True, missing_ok=True)
 
@@ -353,7 +371,7 @@ def _recover(
                 recovery.fold_tail(agent, found.tail, losers := Losers())
         except PROOF_ERRORS:
             # Alone it is recovered from a newer index entry, or from another layer.
-            yield _recover_alone(recovery, agent_id)
+            yield _recover_alone(recovery.recover, agent_id)
             continue
         except HeadwaterError as error:
             yield Failed(agent_id=agent_id, error=error)
@@ -404,9 +422,9 @@ def _prove(
     return agent, check_time(name, created_at, wall_ms())
 
 
-def _recover_alone(recovery: Recovery, agent_id: str) -> Recovered | Failed:
+def _recover_alone(recover: Callable[[str], Recovered], agent_id: str) -> Recovered | Failed:
     try:
-        return recovery.recover(agent_id)
+        return recover(agent_id)
     except HeadwaterError as error:
         return Failed(agent_id=agent_id, error=error)
 

@@ -128,11 +128,16 @@ class LogReader:
             partial(self.guard.check, now=True),
         )
 
-    def with_events_end(self, partition: int, read: Callable[[], T]) -> tuple[T, int | None]:
+    def with_events_end(
+        self, partition: int, read: Callable[[], T], *, is_glance: bool = False
+    ) -> tuple[T, int | None]:
         """A read of the index, and :meth:`events_end` if asking meanwhile saves time."""
         if not self.is_distant:
             return read(), None
-        found, end = overlap(True, read, partial(self.events_end, partition))
+        # Where the index is not followed, the check is shorter after its read.
+        checks = not is_glance and self._index is not None and self._index.follows(partition)
+        check = [partial(self.check_position, partition)] * checks
+        found, end, *_ = overlap(True, read, partial(self.events_end, partition), *check)
         return found, end
 
     def narrow_index(self, own: Callable[[], frozenset[int]]) -> None:
@@ -294,7 +299,9 @@ class LogReader:
         self.guard.check()
         with suppress(TerminalError):  # a full recovery reports it, if it is not past
             index, until = (
-                self.with_events_end(partition, read) if until is None else (read(), until)
+                self.with_events_end(partition, read, is_glance=True)
+                if until is None
+                else (read(), until)
             )
             if index is None:
                 return None
