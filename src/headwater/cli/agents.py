@@ -137,7 +137,7 @@ def _rows(
     predicting: bool,
 ) -> tuple[list[_Row], FleetPrediction | None]:
     from headwater.fleet.status import stages_of
-    from headwater.life.selecting import Selection
+    from headwater.life.selecting import FIRST_BATCH, Selection
     from headwater.life.status import StatusReader
     from headwater.recovery.calibrate import Predictor
     from headwater.state.life import as_selector
@@ -153,7 +153,8 @@ def _rows(
                 built_in=False,
                 waits=frozenset(waiting_for),
             )
-            listed = reader.in_order(reader.finder.sorted(selection, after))
+            first = FIRST_BATCH if limit is None or statuses else min(limit + 1, FIRST_BATCH)
+            listed = reader.in_order(reader.finder.sorted(selection, after), first)
             matches = (each for each in listed if not statuses or each.status in statuses)
             found = list(islice(matches, limit))
             if next(matches, None) is not None:

@@ -101,8 +101,9 @@ def restore(
         if confirm(what, yes=yes, dry_run=dry_run):
             done = _restore(client, agent_id, moment, session=session, reason=reason)
             detail = {"before": done.before, "version": done.version, "restored_version": version}
+            about = f"agent:{agent_id}"
             record_in_audit(
-                client.config, "agent.restored", f"agent:{agent_id}", what, reason, detail
+                client.config, "agent.restored", about, what, reason, detail, is_connected=True
             )
     if as_json:
         emit_json(
@@ -155,7 +156,9 @@ def delete(
             client.checkpoints(agent_id)  # raises for an unknown id
         if done := confirm(what, yes=yes, dry_run=dry_run, final=erase):
             client.delete(agent_id, erase=erase, timeout=timeout)
-            record_in_audit(client.config, action, f"agent:{agent_id}", what, reason)
+            record_in_audit(
+                client.config, action, f"agent:{agent_id}", what, reason, is_connected=True
+            )
     if as_json:
         outcome = {"deleted": done, "erased": done and erase, "dry_run": dry_run}
         emit_json({"agent_id": agent_id, **outcome})

@@ -9,7 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -42,6 +42,8 @@ NO_SERVER = "localhost:1"
 
 VARIABLES = "headwater.variables"
 """The key, in the context's ``meta``, of variables that a command's options stand for."""
+_CHECKED = "headwater.checked"
+"""The key of the result of :func:`fleet_config`, with its number of partitions."""
 
 
 def environment(ctx: click.Context | None = None) -> dict[str, str]:
@@ -92,11 +94,20 @@ def check_topics(config: Config) -> int:
 
     Raises :class:`NoTopics` if the cluster has no Headwater topics.
     """
-    from headwater.kafka.topics import ALL, FLEET, connect_topics
+    from headwater.kafka.topics import connect_topics
+
+    with _connecting(config) as existing:
+        return connect_topics(existing)
+
+
+@contextmanager
+def _connecting(config: Config) -> Iterator[Config]:
+    """Settings that create no topics. The errors of the block get their causes."""
+    from headwater.kafka.topics import ALL, FLEET
 
     silence_client_logs()
     try:
-        return connect_topics(config.with_(create_topics=False))
+        yield config.with_(create_topics=False)
     except Unavailable as error:
         raise explained(config, error) from error
     except TopicMismatch as error:
@@ -116,10 +127,13 @@ def fleet_config(ctx: click.Context | None = None, **settings: Any) -> Config:
     from headwater.kafka.topics import FLEET, connect_fleet
 
     config = load_config(ctx, **settings)
-    check_topics(config)
     try:
-        connect_fleet(config.with_(create_topics=False))
+        with _connecting(config) as existing:
+            _command_meta()[_CHECKED] = config, connect_fleet(existing)
+    except NoTopics:
+        raise
     except TopicMismatch as error:
+        check_topics(config)
         if _has_topics(config, FLEET):
             raise
         raise NoTopics(
@@ -129,14 +143,24 @@ def fleet_config(ctx: click.Context | None = None, **settings: Any) -> Config:
     return config
 
 
+def _command_meta() -> dict[str, Any]:
+    ctx = click.get_current_context(silent=True)
+    return {} if ctx is None else ctx.meta
+
+
 @contextmanager
 def reading(config: Config | None = None, *, follow_index: bool = False) -> Iterator[Recovery]:
     """A read-only connection. Raises :class:`NoTopics` as :func:`check_topics` does."""
     from headwater.recovery import Recovery
 
     config = config or load_config()
-    recovery = Recovery(config, check_topics(config), follow_index)
+    checked, partitions = _command_meta().get(_CHECKED, (None, 0))
+    if checked is not config:
+        partitions = check_topics(config)
+    recovery = Recovery(config, partitions, follow_index)
     try:
+        if recovery.is_distant:
+            recovery.connect()
         yield recovery
     finally:
         recovery.close()
@@ -147,9 +171,9 @@ def connected(config: Config | None = None, types: Iterable[Any] = ()) -> Iterat
     """A connection that can write, to existing topics. Raises as :func:`reading` does."""
     import headwater
 
-    config = config or load_config()
-    check_topics(config)
-    with headwater.connect(config.with_(create_topics=False), types=types) as client:
+    with _connecting(config or load_config()) as existing:
+        client = headwater.connect(existing, types=types).open()
+    with closing(client):
         yield client
 
 
@@ -205,18 +229,23 @@ def record_in_audit(
     reason: str,
     detail: Mapping[str, Any] | None = None,
     failure_id: str = "",
+    *,
+    is_connected: bool = False,
 ) -> None:
     """Write an action of the current user to the audit log, and wait until it is stored.
 
-    The action has taken place: if this fails, the command has succeeded nevertheless.
+    The action has taken place: if this fails, the command has succeeded nevertheless. A command
+    that ``is_connected`` has checked the topics.
     """
     from headwater.fleet.audit import audit
     from headwater.fleet.feed import Sender
     from headwater.kafka.topics import connect_topics
 
-    connect_topics(config)
+    if not is_connected:
+        connect_topics(config)
     sender = Sender(config)
     try:
+        sender.warm("audit")
         record = audit(
             sender, user(config), action, component,
             message=message, reason=reason, detail=detail, failure_id=failure_id,

@@ -8,7 +8,7 @@ import contextlib
 import json
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -39,7 +39,7 @@ from headwater.cli.output import confirm, counted, emit_json, emit_table, record
 from headwater.cli.values import parse_task, tagged_option
 from headwater.clock import wall_ms
 from headwater.errors import AgentExists, AgentNotFound, AgentOwned, HeadwaterError
-from headwater.fleet.processes import read_nodes, read_processes
+from headwater.fleet.processes import read_processes
 from headwater.state.ids import is_built_in
 
 if TYPE_CHECKING:
@@ -88,28 +88,33 @@ def start(
     New agents need --kind. Stopped agents resume with the state that they had. With --task or
     --label, or while no node runs, the start is kept until a node of this kind takes it.
     """
+    from headwater.threads import together
+
     task, labels = options.pop("task"), options.pop("labels")
-    kept, nodes, routes = task is not None or bool(labels), [], {}
+    kept = task is not None or bool(labels)
     if kept and (node_id or force):
         raise click.UsageError("--task and --label cannot be combined with --node or --force")
     task = parse_task(task, options.pop("tagged"))
     try:
         config = fleet_config()
-        routes = {} if kept and kind else _routes(config, agent_ids)
-        if not (kept or node_id):
-            nodes = [p for p in read_processes(config) if (p.role, p.mode) == ("NODE", "RUNNING")]
+        routes, views = together(
+            lambda: {} if kept and kind else _routes(config, agent_ids),
+            lambda: None if node_id else _processes(config, are_needed=not kept),
+        )
     except NoTopics:
         if node_id or force or not kind:
             raise
-        config = load_config()
+        config, routes, views = load_config(), {}, []
+    nodes = [p for p in views or () if not kept and (p.role, p.mode) == ("NODE", "RUNNING")]
     if not kind:
         _check_known(agent_ids, routes, "; for a new agent, pass its class with --kind")
     kinds = {agent_id: kind or routes[agent_id].kind for agent_id in agent_ids}
     if not (nodes or node_id or force):
-        _warn_of_missing_kinds(set(kinds.values()))
+        if views is not None:
+            _warn_of_missing_kinds(set(kinds.values()), views)
         return _without_nodes(
             f"start {_names(list(kinds))} as soon as a node runs their kind",
-            ([name] for name in kinds),  # in the order of their queue
+            [[name] for name in kinds],  # in the order of their queue
             lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
             options,
         )
@@ -125,13 +130,16 @@ def start(
     return _start_anywhere(config, kinds, nodes, arguments, routes, **options)
 
 
-def _warn_of_missing_kinds(kinds: set[str]) -> None:
+def _processes(config: Config, *, are_needed: bool) -> list[ProcessView] | None:
     try:
-        views = read_processes(fleet_config())
-    except NoTopics:
-        views = []
-    except HeadwaterError:  # a start needs no right to read heartbeats
-        return
+        return read_processes(config)
+    except HeadwaterError:
+        if are_needed:
+            raise
+        return None  # a start that is kept needs no right to read heartbeats
+
+
+def _warn_of_missing_kinds(kinds: set[str], views: list[ProcessView]) -> None:
     served = {
         kind for each in views if each.is_live and each.process for kind in each.process.kinds
     }
@@ -203,7 +211,7 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
 
 def _is_known_kind(client: Client, kind: str) -> bool:
     return any(client.agents(kind=kind, limit=1)) or any(
-        node.process and kind in node.process.kinds for node in read_nodes(client.config).values()
+        node.process and kind in node.process.kinds for node in read_processes(client.config)
     )
 
 
@@ -248,7 +256,7 @@ def _send_to_owners(
     if asleep and not (unplaced or options["dry_run"]):
         from headwater.fleet.following import place_sleepers
 
-        live = [node.process for node in read_nodes(config).values() if node.is_live]
+        live = [each.process for each in read_processes(config) if each.is_live]
         if lacking := {r.kind for r in asleep}.difference(*(each.kinds for each in live if each)):
             raise HeadwaterError(
                 f"no running node has the class {min(lacking)!r}; nothing was done"
@@ -278,7 +286,7 @@ def _queued(config: Config, routes: Mapping[str, Route]) -> dict[str, Route]:
 
 def _without_nodes(
     what: str,
-    groups: Iterable[list[str]],
+    groups: list[list[str]],
     call: Callable[[Client, str], object],
     options: Mapping[str, Any],
 ) -> Exit:
@@ -301,7 +309,7 @@ def _without_nodes(
         return CommandResult(agent_id=agent_id, node_id="", ok=not error, error=error)
 
     threads = ElasticThreads(32, "headwater-call")
-    with headwater.connect(load_config(), follow_index=True) as client:
+    with headwater.connect(load_config(), follow_index=sum(map(len, groups)) > 1) as client:
         results = [
             result
             for group in groups
@@ -310,13 +318,13 @@ def _without_nodes(
     return print_results(results, options["as_json"])
 
 
-def _routes(config: Config, agent_ids: Iterable[str]) -> dict[str, Route]:
+def _routes(config: Config, agent_ids: Sequence[str]) -> dict[str, Route]:
     """The routes of those agents that a node ever ran."""
-    from headwater.fleet.routes import read_routes
+    from headwater.fleet.following import own_directory
     from headwater.life.selecting import route_by_log
 
-    table = read_routes(config)
-    routes = {agent_id: table.get(agent_id) for agent_id in agent_ids}
+    with own_directory(config) as directory:
+        routes = dict(zip(agent_ids, directory.routes(agent_ids), strict=True))
     if missing := [agent_id for agent_id, route in routes.items() if route is None]:
         with reading(config) as recovery:
             routes |= {agent_id: route_by_log(recovery, agent_id) for agent_id in missing}

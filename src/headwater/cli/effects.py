@@ -169,7 +169,9 @@ def _decide(
                 left = len(session.effect.pending())
             detail = {"key": key, "epoch": effect.epoch, "version": effect.version}
             action, component = f"effect.{verb}", f"agent:{agent_id}"
-            record_in_audit(client.config, action, component, what, reason, detail)
+            record_in_audit(
+                client.config, action, component, what, reason, detail, is_connected=True
+            )
     if left == 0:
         _close_reports(agent_id)
     if as_json:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -24,20 +25,29 @@ from headwater.cli.output import (
     say,
     size,
 )
-from headwater.errors import HeadwaterError
-from headwater.fleet.processes import ProcessView, live_by_role, read_nodes, read_processes
+from headwater.clock import wall_ms
+from headwater.errors import AgentNotFound, HeadwaterError
+from headwater.fleet.processes import (
+    ProcessView,
+    live_by_role,
+    process_views,
+    read_nodes,
+    read_processes,
+)
 from headwater.fleet.records import AgentReport, ProcessRole
 from headwater.state.ids import is_built_in
 
 if TYPE_CHECKING:
+    from headwater.config import Config
     from headwater.fleet.records import PeerReport, Route
+    from headwater.recovery import Recovery
 
 
 def complete_node_ids(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     """Ids of running nodes for the shell's completion; none if Kafka does not answer in time."""
     try:
-        nodes = read_nodes(fleet_config(ctx, read_timeout=COMPLETION_TIMEOUT))
-        return [id_ for id_, n in nodes.items() if n.is_live and id_.startswith(incomplete)]
+        live = live_by_role(read_processes(fleet_config(ctx, read_timeout=COMPLETION_TIMEOUT)))
+        return [id_ for id_ in live[ProcessRole.NODE] if id_.startswith(incomplete)]
     except HeadwaterError:
         return []
 
@@ -55,14 +65,17 @@ def nodes(node_ids: tuple[str, ...], of_agents: bool, long: bool, as_json: bool)
     that it cannot connect to, with the number of failed attempts in a row and the time since the
     last answer.
     """
-    processes: list[ProcessView] = []
+    from headwater.threads import together
+
+    is_overview = not (node_ids or of_agents or as_json)
     try:
         config = fleet_config()
-        processes = read_processes(config)
-        found = read_nodes(config, processes)
+        asleep, (processes, found) = together(
+            _count_sleeping if is_overview else int, partial(_read_fleet, config)
+        )
     except NoTopics as error:
         say(str(error))
-        found = {}
+        asleep, processes, found = 0, [], {}
     present = [name for name, node in found.items() if not node.has_left]
     wanted = [found[name] for name in node_ids or present if name in found]
     if as_json:
@@ -79,7 +92,9 @@ def nodes(node_ids: tuple[str, ...], of_agents: bool, long: bool, as_json: bool)
             emit_columns(_LONG if long else _SHORT, map(_node_cells, wanted), _NUMBERS)
         if not node_ids:
             _print_others(processes, any_node=bool(wanted))
-            _print_sleeping()
+        if asleep:
+            echo()
+            echo(f"{counted(asleep, 'agent')} asleep: waiting without a node")
     if missing := [name for name in node_ids if name not in found]:
         say(f"no such node: {', '.join(missing)}")
         return Exit.NOT_FOUND
@@ -105,15 +120,19 @@ def _print_others(processes: list[ProcessView], *, any_node: bool) -> None:
     emit_table(["ROLE", "LIVE", "PROCESSES"], rows, "LIVE")
 
 
-def _print_sleeping() -> None:
+def _read_fleet(config: Config) -> tuple[list[ProcessView], dict[str, ProcessView]]:
+    processes = read_processes(config)
+    return processes, read_nodes(config, processes)
+
+
+def _count_sleeping() -> int:
     """Nodes are worth listing also while the index cannot be read."""
     from headwater.life.selecting import AgentFinder
     from headwater.log.lists import LifeStage
 
     with suppress(HeadwaterError), reading(load_config(read_timeout=_COUNT_TIMEOUT)) as recovery:
-        if count := AgentFinder.of(recovery).counts(listed_only=True)[LifeStage.ASLEEP]:
-            echo()
-            echo(f"{counted(count, 'agent')} asleep: waiting without a node")
+        return AgentFinder.of(recovery).counts(listed_only=True)[LifeStage.ASLEEP]
+    return 0
 
 
 _COUNT_TIMEOUT = timedelta(seconds=3)
@@ -204,17 +223,34 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     """
     from headwater.fleet.routes import follow_routes
 
-    config = fleet_config()
-    with connected(config) as client:
-        route = client.locate(agent_id)
+    with connected() as client:
+        try:
+            route = client.locate(agent_id)
+        except AgentNotFound:
+            fleet_config()  # its error says more, if no node has ever run
+            raise
         if not follow:
-            _print_location(route, read_nodes(config), as_json)
+            _print_location(route, _nodes_for(client._recovery, route), as_json)
             return
         _print_change(route, as_json)
-        for each in follow_routes(config, follow=True, timeout=None):
+        for each in follow_routes(client.config, follow=True, timeout=None):
             if each.agent_id == agent_id and each != route:
                 route = each
                 _print_change(route, as_json)
+
+
+def _nodes_for(recovery: Recovery, route: Route) -> dict[str, ProcessView]:
+    """At least a route's node. Only for a pending one are all heartbeats read."""
+    from headwater.agent.lease import heartbeat_partition
+    from headwater.fleet.recent_heartbeats import RecentHeartbeats
+
+    views = read_processes(recovery.config) if route.pending else []
+    if route.node_id:
+        now_ms = wall_ms()
+        recent = RecentHeartbeats(recovery.scans, heartbeat_partition(route.node_id), is_brief=True)
+        recent.live()
+        views = process_views(recent.table, now_ms)
+    return {each.node_id: each for each in views if each.role is ProcessRole.NODE}
 
 
 def _print_change(route: Route, as_json: bool) -> None:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from headwater.clock import wall_ms
 from headwater.config import Config
+from headwater.errors import HeadwaterError
 from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.records import Command, CommandAgent, CommandKind, CommandReply, Route
 from headwater.fleet.sizes import pieces
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.log.causes import ERROR, NODE, PERSON, RECOVERY, Cause
+from headwater.threads import together
 
 EPOCHS = "epochs"
 """The argument with an epoch of each agent, which names the life that a command is for."""
@@ -188,10 +192,22 @@ class CommandClient:
         sender: Sender | None = None,
         via: SharedConsumer | None = None,
     ) -> None:
-        self._feed = Feed(config, "replies", "end", via)  # first: if it fails, nothing is open
         self._sender = sender or Sender(config)
         self._owns_sender = sender is None
         self._issued_by = issued_by
+        replies = partial(Feed, config, "replies", "end", via)
+        if not self._owns_sender:
+            self._feed = replies()
+            return
+        try:
+            self._feed, _ = together(replies, self._warm)
+        except BaseException:
+            self._sender.disconnect()
+            raise
+
+    def _warm(self) -> None:
+        with suppress(HeadwaterError):  # sending reports it, if it lasts
+            self._sender.warm("commands")
 
     def command(
         self,

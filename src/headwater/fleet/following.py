@@ -2,27 +2,44 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing, contextmanager
 
 from msgspec.structs import replace
 
 from headwater.clock import wall_ms
 from headwater.config import Config
+from headwater.errors import RetryableError
 from headwater.fleet.commands import CommandClient, CommandResult, command_results
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Command, CommandAgent, CommandReply, Route
-from headwater.fleet.routes import Routes, RouteTable
+from headwater.fleet.routes import RouteTable
 from headwater.kafka import clients
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.round_trips import round_trips_of
 from headwater.log.causes import COMMANDED, QUEUED, is_cause
 from headwater.threads import pause
 
+log = logging.getLogger("headwater.fleet")
+
 _POLL_S = 0.05
+_REPLY_S, _REPLY_TRIPS = 0.25, 4
+"""A node usually replies so soon, and no route has to be read."""
+
+
+@contextmanager
+def own_directory(config: Config) -> Iterator[AgentDirectory]:
+    """For a process without a client. It connects at its first use."""
+    with (
+        closing(ReaderPool(config, clients.SCANS_TO_THE_END)) as readers,
+        closing(AgentDirectory(config, readers)) as directory,
+    ):
+        yield directory
 
 
 def follow(
@@ -40,14 +57,23 @@ def follow(
     asleep. It returns whether a node will claim any of them.
     """
     pursuit, deadline = CommandPursuit(sent, routes), time.monotonic() + timeout_s
-    with closing(Routes(config)) as table:
-        table.wait()
+    late_s = time.monotonic() + round_trips_of(config).patience_s(_REPLY_S, _REPLY_TRIPS)
+    table = RouteTable()
+    with own_directory(config) as directory:
         while True:
             for reply in control.read(_POLL_S):
                 pursuit.take(reply)
-            table.read(0)
-            if time.monotonic() > deadline:
+            if not (missed := pursuit.missed()) or time.monotonic() > deadline:
                 return pursuit.outcome()
+            if time.monotonic() < late_s and not any(each.answered for each in missed):
+                continue
+            names = [each.agent_id for each in missed if each.agent_id]
+            try:
+                for name, route in zip(names, directory.routes(names), strict=True):
+                    table.take(name, route)
+            except RetryableError as error:
+                log.info("the routes are not read now: %s", error)
+                continue
             if pursuit.is_over(table) and not ((left := pursuit.unrouted(table)) and wake(left)):
                 return pursuit.outcome()
             control.send(*pursuit.redirect(table))
@@ -58,9 +84,7 @@ def place_sleepers(config: Config, asleep: Sequence[Route], timeout_s: float) ->
     routes of those that were claimed in time.
     """
     deadline, placed = time.monotonic() + timeout_s, dict[str, Route]()
-    with ExitStack() as stack:
-        readers = stack.enter_context(closing(ReaderPool(config, clients.SCANS_TO_THE_END)))
-        directory = stack.enter_context(closing(AgentDirectory(config, readers)))
+    with own_directory(config) as directory:
         for route in asleep:
             call_to_node(directory, route)
         while len(placed) < len(asleep) and time.monotonic() < deadline:
@@ -81,6 +105,10 @@ def call_to_node(directory: AgentDirectory, route: Route) -> None:
         directory.derive({name: replace(route, cause=COMMANDED)})
 
 
+def _is_missed(result: CommandResult) -> bool:
+    return not result.answered or bool(result.detail.get("absent"))
+
+
 def _has_left_nodes(route: Route | None) -> bool:
     return route is None or is_cause(route.cause, QUEUED)
 
@@ -98,6 +126,10 @@ class CommandPursuit:
         """Apply a reply to any command."""
         if reply.command_id in self._replies:
             self._replies[reply.command_id].append(reply)
+
+    def missed(self) -> list[CommandResult]:
+        """The results that are not final: the node has not replied, or lacks the agent."""
+        return list(filter(_is_missed, self.outcome()))
 
     def is_over(self, table: RouteTable) -> bool:
         """Whether all nodes have replied, and no agent is on its way to another one."""
@@ -143,8 +175,7 @@ class CommandPursuit:
         """The routes of the agents that should run, and for which the command was not executed."""
         for result in self._results(command):
             route = table.get(result.agent_id or "")
-            missed = not result.answered or result.detail.get("absent")
-            if missed and route is not None and route.needs_node and not _has_left_nodes(route):
+            if _is_missed(result) and route and route.needs_node and not _has_left_nodes(route):
                 yield route
 
     def _has_moved(self, command: Command, route: Route) -> bool:

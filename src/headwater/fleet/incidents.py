@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from headwater.config import Config
@@ -135,9 +136,13 @@ class Incident:
 def read_incidents(config: Config) -> list[Incident]:
     """All incidents in the log, newest first."""
     from headwater.fleet.tables import read_tables  # `--help` does not load Kafka's client
+    from headwater.threads import together
 
-    tables = read_tables(config, dict.fromkeys(INCIDENT_TOPICS, "beginning"))
-    return join_incidents(tables.failures, tables.outcomes, tables.escalations)
+    reads = (partial(read_tables, config, {topic: "beginning"}) for topic in INCIDENT_TOPICS)
+    of = dict(zip(INCIDENT_TOPICS, together(*reads), strict=True))
+    return join_incidents(
+        of["recovery"].failures, of["outcomes"].outcomes, of["escalations"].escalations
+    )
 
 
 def join_incidents(

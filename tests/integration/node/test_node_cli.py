@@ -11,6 +11,7 @@ from click.testing import CliRunner, Result
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
+from headwater.fleet.feed import Feed
 from tests.support.effects import KEY
 from tests.support.faulty_agents import inject
 from tests.support.fleet import PATIENCE_S
@@ -47,6 +48,24 @@ def test_agents_are_started_paused_resumed_and_stopped(fleet: NodeFleet, config:
     # A busy machine may have cost the node its lease meanwhile, and with it another epoch.
     assert results(config, "start", "c-1")["c-1"]["epoch"] > started["c-1"]["epoch"]
     results(config, "stop", "c-1")
+
+
+def test_commands_about_one_agent_follow_neither_routes_nor_heartbeats(
+    fleet: NodeFleet, config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A feed reads all partitions of its topic."""
+    results(config, "start", "single", "--kind", "AsyncAgent")
+    fleet.await_route("single", "n1", "RUNNING")
+    followed, follow = set(), Feed.__init__
+
+    def noting(feed: Feed, own: Config, topic: str, *more: Any, **options: Any) -> None:
+        followed.add(topic)
+        follow(feed, own, topic, *more, **options)
+
+    monkeypatch.setattr(Feed, "__init__", noting)
+    for command in ("locate", "pause", "resume", "stop"):
+        assert headwater_(config, command, "single").exit_code == Exit.OK
+    assert followed == {"replies"}
 
 
 @pytest.mark.long

@@ -92,9 +92,7 @@ def test_waking_a_kind_without_agents_or_nodes_is_an_error(monkeypatch, kind, kn
     )
     monkeypatch.setattr("headwater.connect", lambda *_, **__: nullcontext(client))
     monkeypatch.setattr(control, "load_config", list)
-    monkeypatch.setattr(
-        control, "read_nodes", lambda _: {"n": Fake(process=Fake(kinds=["Unused"]))}
-    )
+    monkeypatch.setattr(control, "read_processes", lambda _: [Fake(process=Fake(kinds=["Unused"]))])
     error = CliRunner().invoke(control.wake, ["--kind", kind, "--yes"]).exception
     assert error is None if known else isinstance(error, AgentNotFound)
 

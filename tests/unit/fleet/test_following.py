@@ -1,7 +1,12 @@
 """Commands follow agents that move."""
 
+from contextlib import nullcontext
+from unittest.mock import Mock
+
 import pytest
 
+from headwater import Config, Unavailable
+from headwater.fleet import following
 from headwater.fleet.following import CommandPursuit
 from headwater.fleet.records import (
     AgentResult,
@@ -55,6 +60,20 @@ def test_a_command_follows_the_agent_of_a_dead_node():
     (again,) = pursuit.redirect(table)
     pursuit.take(reply(again, AgentResult(agent_id="a", ok=True)))
     assert pursuit.is_over(table) and outcome(pursuit) == [("a", "n2", True)]
+
+
+def test_only_absent_agents_are_looked_up_and_again_after_an_outage(monkeypatch):
+    command, table, _ = sent("stays", "moves")
+    replies = [reply(command, AgentResult(agent_id="stays", ok=True), absent("moves"))]
+    control = Mock(
+        read=lambda _: [replies.pop() for _ in list(replies)],
+        send=lambda again: replies.append(reply(again, AgentResult(agent_id="moves", ok=True))),
+    )
+    routes = Mock(side_effect=[Unavailable("no leader"), [route("moves", "n2", 2)]])
+    monkeypatch.setattr(following, "own_directory", lambda _: nullcontext(Mock(routes=routes)))
+    found = following.follow(Config(bootstrap_servers="localhost:1"), control, [command], table, 60)
+    assert [(each.node_id, each.ok) for each in found] == [("n1", True), ("n2", True)]
+    routes.assert_called_with(["moves"])
 
 
 def test_a_migration_does_not_follow_itself():
