@@ -34,7 +34,7 @@ log = logging.getLogger("headwater.kafka")
 _FORMAT_HEADER = "headwater.format"
 # Format 3 parses the format of every record as a number, and so refuses to connect with this text.
 _ENCRYPTED_FORMAT = b"4: these topics are encrypted; upgrade headwater"
-_MEASUREMENTS = 3
+_MEASUREMENTS = 4
 INSPECTION_TIMEOUT = timedelta(seconds=3)
 
 

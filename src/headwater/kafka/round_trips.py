@@ -98,7 +98,8 @@ class RoundTrips:
     @property
     def is_distance_unsure(self) -> bool:
         """Whether it rests on so few and short answers that a busy processor may explain them."""
-        last_s = self._last_s.copy()
+        if not (last_s := self._last_s.copy()):
+            return True
         return self.is_distant and len(last_s) < (_SURE_ANSWERS if min(last_s) < _SURE_S else 2)
 
     def _latency_of(self, broker: int) -> Latency:

@@ -87,6 +87,8 @@ def test_a_few_slow_answers_do_not_make_brokers_distant():
 
 def test_a_short_distance_is_measured_again_and_a_new_client_does_not_hide_it():
     trips, unsure = RoundTrips(), []
+    trips.note_guess(1, 0.02)
+    assert trips.is_distance_unsure
     for _ in range(4):
         trips.note(1, 0.01)
         trips.note_guess(1, 0.002)
