@@ -46,7 +46,7 @@ from .idle import QUIET_S, EventWatch
 from .isolation import IsolatedNodes
 from .lag import Lag
 from .ledger import Ledger
-from .partition import LONG_S, MOST_TURNS, SHORT_S, Bounds, Partition, Timing
+from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitTurns, Partition, Timing
 from .planner import Limits
 from .reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
@@ -62,8 +62,6 @@ _FULL_LOOK_S = 0.002
 _REPORT_S = 30.0
 _LAG_S, _RESTING_LAG_S = 1.0, 3.0
 _POLL_S = 0.2
-_COMMITS_A_TURN = 3
-"""No fewer, because detectors judge the duration of commits only in windows that have five."""
 _OFFSETS_S = 0.5
 _AGAIN_S = 0.5
 """How long to wait before reading a partition again whose leader lacks the next event."""
@@ -72,10 +70,10 @@ _AGAIN_S = 0.5
 _TUNING = clients.SCANS | {
     "queued.max.messages.kbytes": 16 * 1024,
     "fetch.queue.backoff.ms": 50,
-    # Brokers answer for many records at once. The wait delays wakes and takeovers.
-    "fetch.min.bytes": 32 << 10,
-    "fetch.wait.max.ms": 50,
+    "fetch.min.bytes": 128 << 10,
 }
+_FETCHES_A_BEAT, _SHORTEST_FETCH_S, _LONGEST_FETCH_S = 5, 0.05, 0.2
+"""Brokers answer for many records at once. The wait delays wakes and takeovers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -123,8 +121,7 @@ class Compactor:
         if self._timing.commit_s is None and config.max_compactor_lag.total_seconds() < 3 * LONG_S:
             # Its alert lasts until the lag is half of that.
             self._timing = replace(self._timing, commit_s=SHORT_S)
-        lag_turns = int(config.max_compactor_lag.total_seconds() / (3 * LONG_S))
-        self._most_turns = min(MOST_TURNS, lag_turns)
+        self._turns = CommitTurns(min(LONGEST_S, config.max_compactor_lag.total_seconds() / 3))
         self._bounds = bounds
         self._survey = OffsetSurvey(config, soon_s=_OFFSETS_S)
         self._isolated = IsolatedNodes(config)
@@ -200,7 +197,7 @@ class Compactor:
         log.info(
             "compactor %s started: %d partitions, commits within %g ms",
             config.node_id, self._partitions,
-            (self._timing.commit_s or LONG_S * self._most_turns) * 1000,
+            (self._timing.commit_s or self._turns.longest_s) * 1000,
         )  # fmt: skip
 
     def stats(self) -> CompactorStats:
@@ -229,11 +226,13 @@ class Compactor:
         return {n: ledger for n, each in self._live.copy().items() if (ledger := each.ledger)}
 
     def _join(self) -> GroupMember:
+        wait_s = self._config.timing.heartbeat.total_seconds() / _FETCHES_A_BEAT
+        wait_s = min(max(wait_s, _SHORTEST_FETCH_S), _LONGEST_FETCH_S)
         return GroupMember(
             self._config,
             COMPACTOR.group_id(self._config),
             self._topic,
-            _TUNING,
+            _TUNING | {"fetch.wait.max.ms": round(wait_s * 1000)},
             on_assign=self._on_assign,
             on_revoke=self._on_revoke,
             on_lost=self._on_lost,
@@ -336,15 +335,8 @@ class Compactor:
         if self._live and self._is_lag_due(now):
             self._lag_s = now
             self._update_lag()
-            self._pace()
         if self._live and self._report.allow() is not None:
             self._log_progress()
-
-    def _pace(self) -> None:
-        """The more partitions are busy, the less often each commits a short tail."""
-        busy = sum(ledger.has_pending for ledger in self._ledgers().values())
-        for partition in self._live.values():
-            partition.turns = max(1, min(self._most_turns, busy // _COMMITS_A_TURN))
 
     def _switch_consumers(self, now: float) -> None:
         """While there is nothing to read, the watch fetches in place of the group's consumer."""
@@ -433,6 +425,7 @@ class Compactor:
                 self._pool,
                 self._timing,
                 self._bounds or Bounds.shared_by(self._partitions),
+                self._turns,
             )
         log.info("assigned: events%s", [tp.partition for tp in assigned])
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor, Future, wait
@@ -32,9 +33,10 @@ _BUSY_S = 0.1
 _FIRST_COMMIT_S = 0.05
 SHORT_S, LONG_S = 0.25, 2.0
 """The time between commits, unless one is set: short for a long tail, or if it is awaited."""
-MOST_TURNS = 3
-"""A short tail that keeps growing is committed at least at every third of its turns."""
-_GROWING_S = 1.0
+LONGEST_S = 18.0
+"""A short tail waits no longer for its turn, however many partitions have one."""
+_TURN_S = 0.9
+"""No longer, because detectors judge the duration of commits only if 5 s have five of them."""
 _TAIL_EVENTS, _TAIL_BYTES = 500, 256 << 10
 """From here on, a tail is long."""
 _BACKLOG = 1000
@@ -100,6 +102,22 @@ class Bounds:
         )
 
 
+class CommitTurns:
+    """Spaces the commits of one instance's short tails, so that their rate does not grow with the
+    number of busy partitions. For one thread.
+    """
+
+    def __init__(self, longest_s: float = LONGEST_S) -> None:
+        self.longest_s = longest_s
+        self._last = -math.inf
+
+    def reserve(self, earliest: float) -> float:
+        """The next free turn from ``earliest`` on, which is at most `LONG_S` from now."""
+        turn = max(earliest, min(self._last + _TURN_S, earliest + self.longest_s - LONG_S))
+        self._last = max(self._last, turn)
+        return turn
+
+
 class Partition:
     """One partition. Call methods from the polling thread only; ``pool`` does the waiting."""
 
@@ -112,6 +130,7 @@ class Partition:
         pool: Executor,
         timing: Timing,
         bounds: Bounds,
+        turns: CommitTurns | None = None,
     ) -> None:
         self.number = number
         self.phase = Phase.LOADING
@@ -134,9 +153,7 @@ class Partition:
         self._due = 0.0
         self._slot: float | None = None
         """When a short tail is committed; None while nothing is pending."""
-        self.turns = 1
-        """While events keep coming, only one of so many turns is used."""
-        self._events, self._grown = 0, 0.0
+        self._turns, self._turn = turns or CommitTurns(), -math.inf
         self._is_behind = False
         self._reminder = Throttle(_PARKED_REMINDER_S)
         self._load()
@@ -296,13 +313,10 @@ class Partition:
 
     def _next_slot(self, now: float) -> float:
         """Partitions take turns: commits side by side would slow each other down."""
-        return now + LONG_S - (now - LONG_S * self.number / self._partitions) % LONG_S
-
-    def _passes_turn(self, now: float, slot: float) -> bool:
-        """Never for the first commit after a takeover or a pause."""
-        turn = round(slot / LONG_S - self.number / self._partitions) + self.number
-        is_steady = self.counts.commits > 0 and slot + LONG_S <= self._due + self.turns * LONG_S
-        return is_steady and turn % self.turns > 0 and now < self._grown + _GROWING_S
+        if self._turn <= now:  # else it has committed early, and still has its turn
+            phase_s = (now - LONG_S * self.number / self._partitions) % LONG_S
+            self._turn = self._turns.reserve(now + LONG_S - phase_s)
+        return self._turn
 
     def _start_commit(self, now: float) -> None:
         ledger, store = self._ledger, self._store
@@ -314,11 +328,7 @@ class Partition:
         if not (ledger.has_pending or empty):
             return
         if self._slot is None:
-            self._slot, self._events = self._next_slot(now), 0
-        if ledger.pending_events > self._events:
-            self._events, self._grown = ledger.pending_events, now
-        if now >= self._slot and self._passes_turn(now, self._slot):
-            self._slot += LONG_S
+            self._slot = now if empty else self._next_slot(now)
         if now < self._commit_due and ledger.pending_bytes < self._bounds.commit_bytes:
             return
         self._due, self._slot = now + (self._timing.parked_s if empty else self._commit_s), None

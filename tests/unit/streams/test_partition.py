@@ -5,21 +5,26 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
+from itertools import pairwise
 from typing import Any
 
 import pytest
 
+from consumers.detectors.performance_degradation import PerformanceDegradationDetector
 from headwater.errors import Fenced
-from headwater.log.chain import record_digest
+from headwater.fleet.records import Metric
+from headwater.log.chain import partition_of, record_digest
 from headwater.log.skips import Skip, encode_skip
 from headwater.recovery.chains import SnapshotCache
 from headwater.wire import MARKER
 from streams.snapshots.commit import CommitSettings
 from streams.snapshots.ledger import Parked
-from streams.snapshots.partition import Bounds, Partition, Phase, Timing
+from streams.snapshots.partition import Bounds, CommitTurns, Partition, Phase, Timing
 from streams.snapshots.planner import Limits
 from streams.snapshots.strategy import Outweigh
 from tests.support.compaction import Author, MemoryStore, check_store, messages
+
+NAMES = ["a", *map(str, range(1000))]
 
 
 class Now(Executor):
@@ -57,13 +62,17 @@ class Life:
     """A partition, its store, and a log."""
 
     def __init__(
-        self, store: MemoryStore | None = None, commit_s: float | None = 0.25, **bounds: int
+        self,
+        store: MemoryStore | None = None,
+        commit_s: float | None = 0.25,
+        place=(0, 1),
+        turns=None,
+        **bounds: int,
     ) -> None:
         self.store = store or MemoryStore()
         self.pool = Now()
         self.partition = Partition(
-            0,
-            1,
+            *place,
             lambda _: self.store,
             CommitSettings(
                 strategy=Outweigh(),
@@ -74,8 +83,11 @@ class Life:
             self.pool,
             Timing(commit_s=commit_s, retry_s=0.1, fenced_s=3.0),
             Bounds(**bounds) if bounds else Bounds.shared_by(1),
+            turns,
         )
-        self.author = Author("a")
+        self.author = Author(
+            next(n for n in NAMES if partition_of(n.encode(), place[1]) == place[0])
+        )
 
     def write(self, *values: bytes) -> None:
         """Append the author's records to the log."""
@@ -122,13 +134,12 @@ def test_commits_are_an_interval_apart(end: int | None) -> None:
     assert life.partition.idle_s(2.0) <= 0.25
 
 
-def commit_times(commit_s, records, turns=1, seconds=5):
+def commit_times(commit_s, records):
     """When commits begin, in tenths of a second, if ``records`` come in each of them."""
     life, times = Life(commit_s=commit_s), []
     life.partition.tend(0.0)
     life.write(life.author.claim())
-    life.partition.turns = turns
-    for tick in range(1, seconds * 10 + 1):
+    for tick in range(1, 51):
         life.write(*records(life.author))
         life.read()
         before = len(life.store.commits)
@@ -142,13 +153,41 @@ def test_a_short_tail_is_committed_every_two_seconds() -> None:
     assert commit_times(None, lambda author: [author.say("1")]) == [1, 20, 40]
 
 
-def test_a_growing_tail_passes_turns_but_not_after_a_pause_or_its_last_event():
-    ticks = iter(range(1, 1000))
+def shared_commit_times(busy, partitions, seconds, awaited=0):
+    """For each partition of one instance, in tenths of a second; without its first commit."""
+    turns = CommitTurns()
+    lives = [Life(commit_s=None, place=(n, partitions), turns=turns) for n in range(busy)]
+    times = [[] for _ in lives]
+    for tick in range(seconds * 10):
+        for number, life in enumerate(lives):
+            before = len(life.store.commits)
+            if (ledger := life.partition.ledger) and not ledger.has_pending:
+                life.write(b"a dead letter" if number < awaited else life.author.claim())
+                life.read()
+            life.partition.tend(tick / 10 + 0.001)
+            times[number] += [tick] * (len(life.store.commits) - before)
+    return [each[1:] for each in times]
 
-    def records(author):
-        return [] if 125 < next(ticks) < 245 else [author.say("1")]
 
-    assert commit_times(None, records, turns=3, seconds=31) == [1, 60, 120, 140, 260, 300]
+@pytest.mark.parametrize(
+    ("busy", "awaited", "seconds"), [(2, 0, 2), (12, 0, 10.8), (40, 0, 18), (3, 1, 2.7)]
+)
+def test_short_tails_of_an_instance_take_turns(busy, awaited, seconds):
+    times = shared_commit_times(busy, max(busy, 12), 60, awaited)[awaited:]
+    longest = max(b - a for each in times for a, b in pairwise(each))
+    assert longest == pytest.approx(10 * seconds, abs=1)
+
+
+@pytest.mark.parametrize("busy", [3, 5, 12])
+def test_commits_are_frequent_enough_to_detect_a_slow_compactor_in_three_windows(busy):
+    windows = [tick // 50 for times in shared_commit_times(busy, 12, 80) for tick in times]
+    detector = PerformanceDegradationDetector({})
+    for number in range(16):
+        assert not list(detector.findings(0.0))
+        fields = dict.fromkeys(("sum", "min", "max", "p50"), 20 if number < 13 else 900)
+        fields |= {"window_start": 5000 * number, "window_ms": 5000, "count": windows.count(number)}
+        detector.take_metric(Metric(name="commit_ms", component="fleet", complete=True, **fields))
+    assert [each.subject for each in detector.findings(0.0)] == ["commit_ms"]
 
 
 @pytest.mark.parametrize(
