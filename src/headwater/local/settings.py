@@ -94,6 +94,7 @@ def running_properties(brokers: int) -> dict[str, str]:
     quiet = {"log.cleaner.backoff.ms": "5000", "metric.reporters": ""}
     # Three brokers need both to fail over. Each no-op record is synced to the disk.
     alone = {"broker.heartbeat.interval.ms": "500", "metadata.max.idle.interval.ms": "0"}
+    alone["group.consumer.heartbeat.interval.ms"] = "500"  # a third of the session
     return quiet | alone if brokers == 1 else quiet
 
 

@@ -93,6 +93,7 @@ class FleetFollower:
                 self._nodes = feed
                 if not self.heartbeats_read.is_set() and feed.caught_up:
                     self._crashed = self._find_crashed(feed)
+                    feed.detailed = ""  # only the agents of the previous process matter
                     self.heartbeats_read.set()
         finally:
             feed.close()

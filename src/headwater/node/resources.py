@@ -15,6 +15,8 @@ from headwater.fleet.records import Resources
 
 _DISK_STEPS = 100_000
 """Free space is rounded down to one of so many steps: a value that stays compresses well."""
+_SHARE_KEPT_S = 0.1
+"""Each start asks several times, and each answer reads files."""
 _LIMIT_KEPT_S = 2.0
 """Finding the memory limit takes a dozen files."""
 _CGROUP = Path("/sys/fs/cgroup")
@@ -29,6 +31,7 @@ class ResourceMeter:
         self._cgroup = cgroup
         self._cpu_limit = cpu_limit(cgroup)
         self._memory_limit: tuple[int, Path | None, float] = 0, None, -math.inf
+        self._share = 0.0, -math.inf
         self._last_s = suspended_clock()
         self._last_cpu_s = self._cpu_s()
 
@@ -54,9 +57,11 @@ class ResourceMeter:
         )
 
     def memory_used(self) -> float:
-        """The share of its memory limit that is in use."""
-        used_bytes, limit_bytes = self._memory()
-        return used_bytes / max(1, limit_bytes)
+        """The share of its memory limit that is in use, or was a moment ago."""
+        if (now_s := suspended_clock()) >= self._share[1]:
+            used_bytes, limit_bytes = self._memory()
+            self._share = used_bytes / max(1, limit_bytes), now_s + _SHARE_KEPT_S
+        return self._share[0]
 
     def _memory(self) -> tuple[int, int]:
         """The bytes in use, and their limit. That of a control group is for all its processes."""

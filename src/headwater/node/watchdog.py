@@ -35,7 +35,7 @@ _NAMED_WAITS = 3
 _TICK_S, _IDLE_TICK_S = 0.02, 0.25
 _LEAST_PATIENCE_S, _PATIENCE_S = 5.0, 30.0
 _SUSPENDED_S = 0.2
-_CHECK_STARTS_S = 1.0
+_CHECK_STARTS_S = _NEAR_S = 1.0
 _CHECK_EACH_S = 25e-6
 """Deadlines are checked less often on a large node: every 250 ms with 10,000 agents."""
 
@@ -44,8 +44,8 @@ class NodeWatchdog:
     """Checks everything every 20 ms, and then calls ``tick``. ``restart`` ends the process for a
     reason; None without a supervisor.
 
-    While no step runs and ``is_needed`` is false it pauses for longer, but neither past the end of
-    the lease nor past the deadline of a step that begins meanwhile.
+    While no deadline is near and ``is_needed`` is false it pauses for longer, but neither past the
+    end of the lease nor past the deadline of a step that begins meanwhile.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class NodeWatchdog:
         self._tick, self._is_needed = tick, is_needed
         self._max_delay_s = lease.lease_ms / 2000
         self._wake = threading.Event()
-        self._is_stepping = False
+        self._is_deadline_near = False
         deadlines_s = (kind.deadline_s for kind in host.kinds.values())
         self._idle_tick_s = max(_TICK_S, min(_IDLE_TICK_S, lease.lease_ms / 6000, *deadlines_s))
         self.late_s = 0.0
@@ -130,7 +130,7 @@ class NodeWatchdog:
         host, remaining_s = self._host, self._guard.remaining_s
         if remaining_s <= 0:
             return _TICK_S
-        is_busy = self._is_stepping or host.fenced or host.async_steps.loop.is_blocked
+        is_busy = self._is_deadline_near or host.fenced or host.async_steps.loop.is_blocked
         return min(remaining_s, _TICK_S if is_busy or self._is_needed() else self._idle_tick_s)
 
     def _check_suspension(self) -> None:
@@ -163,7 +163,7 @@ class NodeWatchdog:
         check_starts = now_s >= self._checked_starts_s + _CHECK_STARTS_S
         self._checked_starts_s = now_s if check_starts else self._checked_starts_s
         awake = [each for each in list(self._host.slots.values()) if not each.waiting]
-        self._is_stepping = any(slot.stepping for slot in awake)
+        self._is_deadline_near = any(slot.is_overdue(now_s + _NEAR_S) for slot in awake)
         for slot in awake:
             if not slot.is_overdue(now_s) or self._was_just_suspended():
                 if check_starts and slot.missed_start(now_s):

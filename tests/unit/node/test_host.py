@@ -458,7 +458,7 @@ def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, mon
     assert slot.begin_step(run) == 5
 
 
-def test_the_watchdog_pauses_for_longer_only_while_nothing_needs_it(host):
+def test_the_watchdog_pauses_for_longer_only_while_nothing_needs_it(host, monkeypatch):
     guard, needs = SimpleNamespace(remaining_s=2.0), []
     host.async_steps.loop.ignore_suspension(3600)
     watchdog = NodeWatchdog(host, SimpleNamespace(lease_ms=3000), guard, int, lambda: bool(needs))
@@ -472,5 +472,9 @@ def test_the_watchdog_pauses_for_longer_only_while_nothing_needs_it(host):
     slot.start_run(run := AgentRun(FakeSession("a", 1), Worker, None))
     assert slot.begin_step(run) == 0
     watchdog._checked_steps_s, slot.step_started_s = 0.0, float("inf")
+    watchdog._check_steps()
+    assert watchdog._pause_s() == 0.1
+    monkeypatch.setattr("headwater.node.watchdog.suspended_clock", lambda: slot.kind.deadline_s)
+    watchdog._checked_steps_s, slot.step_started_s = 0.0, 0.5
     watchdog._check_steps()
     assert watchdog._pause_s() == 0.02
