@@ -11,7 +11,7 @@ from functools import partial
 from hashlib import sha256
 from inspect import unwrap as undecorated
 from pathlib import PurePath
-from types import FunctionType, SimpleNamespace
+from types import FunctionType, NoneType, SimpleNamespace
 from typing import Any
 
 from headwater.errors import ChangeRejected, HeadwaterError
@@ -22,6 +22,7 @@ from headwater.state.views import unwrap
 
 _LARGEST_BYTES = 16 << 20
 _DEEPEST = 4
+_IMMUTABLE = str, bytes, int, float, bool, NoneType
 # Also from the application's classes, and from a dict that another thread changes.
 _NOT_DATA = (HeadwaterError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
@@ -38,15 +39,15 @@ class CallInputs:
         self, call: partial[Any], state: Callable[[], StateView], idempotent: bool
     ) -> None:
         self._call, self._state, self._idempotent = call, state, idempotent
-        self._before = self._digests()
-
-    def _digests(self) -> dict[str, bytes]:
-        inputs = _all_inputs(self._call, _DEEPEST)
-        return {name: found for name, value in inputs if (found := _digest(value))}
+        self._given = list(_all_inputs(call, _DEEPEST))
+        self._before = _digests(self._given)
 
     def changed(self) -> tuple[str, ...]:
         """After the call: the values that it has changed. They are its outputs, such as a log."""
-        after = self._digests()
+        inputs = list(_all_inputs(self._call, _DEEPEST))
+        if all(type(v) in _IMMUTABLE for _, v in inputs) and _ids(inputs) == _ids(self._given):
+            return ()
+        after = _digests(inputs)
         names = self._before.keys() | after.keys()
         return tuple(sorted(name for name in names if after.get(name) != self._before.get(name)))
 
@@ -57,6 +58,14 @@ class CallInputs:
         if has_agent or (self._idempotent and not inputs):
             inputs["the state"] = _state_digest(self._state())
         return sha256(canonical(inputs)).digest()[:16]
+
+
+def _digests(inputs: list[tuple[str, Any]]) -> dict[str, bytes]:
+    return {name: found for name, value in inputs if (found := _digest(value))}
+
+
+def _ids(inputs: list[tuple[str, Any]]) -> list[tuple[str, int]]:
+    return [(name, id(value)) for name, value in inputs]
 
 
 def digest_of(*values: Any, mask: Callable[[bytes], bytes] = bytes) -> str:

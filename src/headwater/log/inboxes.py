@@ -134,7 +134,8 @@ def inbox_id(agent_id: str, partitions: int) -> str:
     key = agent_id.encode()
     digest, partition = _digest(agent_id), partition_of(key, partitions)
     names = (f"{INBOX_PREFIX}{digest}:{number}" for number in count())
-    return next(name for name in names if partition_of(name.encode(), partitions) == partition)
+    uncached = partition_of.__wrapped__  # these names would displace the agents in its cache
+    return next(name for name in names if uncached(name.encode(), partitions) == partition)
 
 
 def is_inbox(name: str | bytes) -> bool:

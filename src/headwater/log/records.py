@@ -14,7 +14,7 @@ from headwater.state.ids import MAX_AGENT_ID_BYTES as MAX_AGENT_ID_BYTES
 from headwater.state.ids import IdLike as IdLike
 from headwater.state.ids import as_id as as_id
 from headwater.state.ids import check_agent_id as check_agent_id
-from headwater.wire import Record, codec
+from headwater.wire import codec
 
 FOLD_VERSION = 3
 """Version of the rules by which records become state. Every record names its own."""
@@ -181,7 +181,20 @@ def encode_long(value: int) -> bytes:
 _known_long = lru_cache(4096)(encode_long)
 _LAST = [bytes((i,)) for i in range(0x80)]
 _CONTINUED = [bytes((i | 0x80,)) for i in range(0x80)]
-_HAS_PREV = b"\x02"
+_NULL, _SOME = b"\x00", b"\x02"
+_KINDS = {kind.value: encode_long(number) for number, kind in enumerate(Kind)}
+_NONCE_BYTES = 16
+
+
+def _text(value: str) -> bytes:
+    encoded = value.encode()
+    return _known_long(len(encoded)) + encoded
+
+
+def _nonce(value: bytes) -> bytes:
+    if len(value) != _NONCE_BYTES:
+        raise ValueError(f"a nonce has {_NONCE_BYTES} bytes, not {len(value)}")
+    return value
 
 
 class Encoder:
@@ -190,7 +203,7 @@ class Encoder:
     Avro is concatenative, so the bytes are equal to fastavro's, which a test verifies.
     """
 
-    __slots__ = ("_prefixes", "_session")
+    __slots__ = ("_agent", "_prefixes", "_session")
 
     def __init__(
         self,
@@ -204,31 +217,24 @@ class Encoder:
         incarnation: bytes,
         lease_ms: int,
     ) -> None:
-        self._session: Record = {
-            "agent_id": agent_id,
-            "fold": FOLD_VERSION,
-            "epoch": epoch,
-            "nonce": nonce,
-            "session_id": session_id,
-            "request_id": request_id,
-            "node_id": node_id,
-            "incarnation": incarnation,
-            "lease_ms": lease_ms,
-        }
+        self._agent = codec("StateChange").header + _text(agent_id) + _known_long(FOLD_VERSION)
+        self._session = b"".join(
+            (
+                _known_long(epoch),
+                _NULL if nonce is None else _SOME + _nonce(nonce),
+                _text(session_id),
+                _NULL if request_id is None else _SOME + _text(request_id),
+                _text(node_id),
+                _nonce(incarnation),
+                _known_long(lease_ms),
+            )
+        )
         self._prefixes: dict[str, bytes] = {}
 
     def claim(self, created_at: int) -> bytes:
         """A claim of the session's epoch and nonce."""
-        return codec("StateChange").encode(
-            {
-                **self._session,
-                "kind": "CLAIM",
-                "prev": None,
-                "sequence": 0,
-                "patch": b"",
-                "created_at": created_at,
-            }
-        )
+        empty = _NULL * 3  # prev, sequence and patch
+        return self._agent + _KINDS["CLAIM"] + self._session + empty + _known_long(created_at)
 
     def record(self, kind: str, prev: bytes, sequence: int, patch: bytes, created_at: int) -> bytes:
         """A record that extends chain hash ``prev``."""
@@ -245,11 +251,5 @@ class Encoder:
         )
 
     def _prefix(self, kind: str) -> bytes:
-        # All fields from `prev` on vary. So encode a record with an empty tail, and cut it where
-        # the 32 bytes of `prev` begin.
-        tail = {"prev": bytes(32), "sequence": 0, "patch": b"", "created_at": 0}
-        whole = codec("StateChange").encode({**self._session, "kind": kind, **tail})
-        prefix = whole[: -(32 + 3)]
-        assert prefix.endswith(_HAS_PREV)
-        self._prefixes[kind] = prefix
+        prefix = self._prefixes[kind] = self._agent + _KINDS[kind] + self._session + _SOME
         return prefix

@@ -255,7 +255,7 @@ def _is_simple(value: Any, level: int) -> bool:
     for item in items:
         kind = type(item)
         if kind is dict or kind is list:
-            if not _is_simple(item, level):
+            if (item or level >= MAX_DEPTH) and not _is_simple(item, level):
                 return False
         elif kind not in SCALARS:
             return False

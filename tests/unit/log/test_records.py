@@ -38,7 +38,9 @@ def record(**fields: object) -> dict[str, object]:
 
 
 @given(
-    kind=st.sampled_from(["CHANGE", "RELEASE", "DELETE", "RESTORE", "CHECKPOINT"]),
+    kind=st.sampled_from(
+        ["CHANGE", "RELEASE", "DELETE", "RESTORE", "CHECKPOINT", "BARRIER", "PART"]
+    ),
     prev=st.binary(min_size=32, max_size=32),
     sequence=st.integers(0, 2**62),
     patch=st.binary(max_size=300),
@@ -68,6 +70,8 @@ def test_the_quick_encoder_writes_what_fastavro_writes(
         created_at=created_at,
     )
     assert quick == codec("StateChange").encode(whole)
+    claim = whole | {"kind": "CLAIM", "prev": None, "sequence": 0, "patch": b""}
+    assert Encoder(**session).claim(created_at) == codec("StateChange").encode(claim)
 
 
 def test_a_claim_is_parsed_as_written() -> None:
