@@ -30,6 +30,7 @@ import headwater
 from consumers.retention import Retention
 from headwater.clock import wall_ms
 from headwater.process.services import SERVICES
+from streams.snapshots import compactor
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.broker.client import Client
 from tests.simulation.broker.consumer import Consumer
@@ -242,6 +243,7 @@ count_calls(Client, "send", count_request)
 count_calls(Log, "append", count_written)
 count_calls(Consumer, "fetched", count_read)
 Consumer.is_contended = lambda *_: True  # or the simulator would leave out empty fetches
+compactor.LONGEST_S = compactor.LONG_S  # or the commits of one case would count for the next
 seed = int(sys.argv[1]) if sys.argv[1:] else 1
 random.seed(seed)
 sim = kernel.start(kernel.Simulation(seed))
