@@ -233,10 +233,7 @@ class StateAuditor:
     def _verify_changed(self, partitions: frozenset[int]) -> None:
         turns = self._cursors.next_turns(partitions)[:_SHARED_TURNS]
         small = list(takewhile(self._passed.is_small, turns))
-        with prefetching() as prefetch:
-            if left := set(changed := self._cursors.changed_from(small)):
-                with suppress(HeadwaterError):  # or one partition could hold up all others
-                    left -= fetch_changes(prefetch, self._recovery, self._survey, changed)
+        with self._prefetching(self._cursors.changed_from(small)) as left:
             for _ in list(takewhile(lambda each: each not in left, small)) or turns[:1]:
                 self._turns.append(self._round_of_changes(partitions))
 
@@ -273,13 +270,12 @@ class StateAuditor:
             self._passed.of(number).clear()
         reported = self.scope.agents_with(FailureType.STATE_CORRUPTION, snapshots=False)
         here = {each for each in reported if self._recovery.partition_of(each) == number}
-        portion, sweep = self._cursors.portion, self._cursors.sweeps[number]
+        sweep = self._cursors.sweeps[number]
         try:
+            ids = sorted({*ids, *here})
             try:
-                if sweep.is_full and portion.end:
-                    self.derived.check(portion, self.scope, is_last=sweep.is_over)
+                self._round_of_sweep(sweep, ids)
             finally:
-                self._round(number, ids := sorted({*ids, *here}))
                 self._compare_copies(number, ids or self._remembered(number), verifier)
         except Exception:
             self._cursors.repeat()
@@ -289,6 +285,25 @@ class StateAuditor:
         # A successor has to find an unconfirmed problem again.
         if number in self._held_back and not self.derived.is_confirming(number):
             self._sweeps = self._sweeps | {number: self._held_back.pop(number)}
+
+    def _round_of_sweep(self, sweep: SweepPosition, ids: list[str]) -> None:
+        portion = self._cursors.portion
+        is_newest = ids and sweep.is_over and self._passed.is_small(portion.number)
+        with self._prefetching({portion.number: portion.start} if is_newest else {}):
+            try:
+                if sweep.is_full and portion.end:
+                    self.derived.check(portion, self.scope, is_last=sweep.is_over)
+            finally:
+                self._round(portion.number, ids)
+
+    @contextmanager
+    def _prefetching(self, cursors: dict[int, int]) -> Iterator[set[int]]:
+        """See :func:`fetch_changes`. Yields the partitions that were left out."""
+        with prefetching() as prefetch:
+            if left := set(cursors):
+                with suppress(HeadwaterError):  # or one partition could hold up all others
+                    left -= fetch_changes(prefetch, self._recovery, self._survey, cursors)
+            yield left
 
     def _resume(self, new: frozenset[int]) -> None:
         self._sweeps = dict.fromkeys(new, SweepPosition(covered_at=wall_ms())) | self._sweeps

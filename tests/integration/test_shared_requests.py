@@ -189,10 +189,11 @@ def test_the_audit_reads_no_small_partition_alone(stage, audit, monkeypatch):
     assert (reads, audit._suspects, audit.copies.verify_next.call_count) == ([], {}, 3)
 
     monkeypatch.setattr(index_cursors, "_FULL_MS", 0)
-    audit.derived.check = Mock()
+    audit.derived.check = Mock(wraps=audit.derived.check)
     for _ in range(3):
         audit._sweep(audit.copies)
     audit.derived.check.assert_called_once()
+    assert len(reads) == 2  # the range and the records of its portion
 
 
 def test_shared_rounds_find_damage_and_leave_much_work_to_its_turn(stage, audit, monkeypatch):
