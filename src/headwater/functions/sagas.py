@@ -105,7 +105,7 @@ class TurnSagas:
         ):
             finished = self._replay.journal.finished_call
             due = (each for each in self.owed.values() if finished(each.name) is None)
-            if lacks_permit() and (undo := next(due, None)):
+            if self.owed and lacks_permit() and (undo := next(due, None)):
                 await self._calls.await_permit(undo)
             async with self._proceeding:
                 self.last, owed, self.owed = [], self.owed, {}
