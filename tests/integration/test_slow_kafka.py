@@ -14,6 +14,7 @@ from headwater.fleet.formats import FormatGate
 from headwater.kafka import clients
 from headwater.kafka.access import OPERATOR
 from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.topics import connect_fleet
 from headwater.local import LocalKafka
 from tests.support.at_once import at_once
@@ -94,6 +95,13 @@ def test_a_claimer_is_positioned_by_one_request_on_a_kept_connection(relay, conf
     HeartbeatReader(config, suspended_clock, readers).close()
     traffic = relay.take_traffic()
     assert (traffic.by_kind()["ListOffsets"], traffic.connections.total()) == (1, 0)
+
+
+def test_a_distant_lease_looks_its_topics_up_before_the_first_claim(config):
+    with headwater.connect(config) as hw:
+        round_trips_of(config).is_distant = True
+        hw.lease.start()
+        assert hw.lease._claims_search.known.leader(config.topic("events"), 0) is not None
 
 
 def test_a_repeated_check_of_formats_searches_for_no_offsets(config, readers, monkeypatch):

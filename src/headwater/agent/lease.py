@@ -21,6 +21,7 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
@@ -35,10 +36,11 @@ from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.leaders import LeaderSearch
 from headwater.kafka.quotas import Throttling, quota_clause
+from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.topics import HEARTBEATS
 from headwater.log.chain import partition_of
 from headwater.text import Throttle, error_text
-from headwater.threads import check_cancelled
+from headwater.threads import check_cancelled, together
 from headwater.wire import codec
 from headwater.wire.added import added_headers
 
@@ -386,6 +388,9 @@ class Lease(Heartbeats):
 
         Returns its generation; raises :class:`Unavailable` if none was acknowledged in time.
         """
+        if self._thread is None and round_trips_of(self.config).is_distant:
+            # A producer that has connected meanwhile would look its topic up only a second later.
+            together(partial(self._search.ask, self._topic), self.doubt_leaders)
         self.begin()
         deadline = self.clock.now() + self.config.send_timeout.total_seconds()
         while not self.clock.holds(self.clock.term.generation):
