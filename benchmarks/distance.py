@@ -60,6 +60,8 @@ _PROCESSES = 6
 """Each takes one sample at a time, and mostly waits."""
 _CALLS_OF_A_CONNECTION = 5
 _START_S = 600
+_FOLLOWERS_S = 3
+"""A distant node is ready before all of its followers have connected."""
 
 
 class TripSample(NamedTuple):
@@ -223,6 +225,7 @@ def _moves(
     nodes = {name: fleet.start(name, *_node(kind)) for name, kind in kinds.items()}
     for name, node in nodes.items():
         fleet.wait_until(name, partial(is_ready, node))
+    time.sleep(_FOLLOWERS_S * bool(nodes))
     for turn in range(sampling.WAKES * (WAKE in rows)):
         times = sampling.wake_times(near, name_of(fleet.size - 1 - turn))
         yield relay.between(WAKE, WARM if turn else FIRST, *times)
