@@ -452,7 +452,7 @@ class Scanner:
             return cause
         if found is None:
             return KafkaError(KafkaError._TIMED_OUT)
-        known.answered(leader, (time.monotonic() - began_s) / requests)
+        known.answered(leader, time.monotonic() - began_s, requests)
         return found
 
     def _know_leaders(self, topic: str) -> None:

@@ -168,3 +168,15 @@ def test_two_requests_take_one_round_trip_or_two(broker, both_s, usual_s):
     for _ in range(200):
         trips.note(1, both_s, requests=2)
     assert trips.slowest() == (1, pytest.approx(usual_s))
+
+
+def test_the_two_requests_for_a_range_share_the_round_trip_to_a_distant_broker(broker):
+    def both(_, timeout):
+        broker._request("offsets", timeout)
+        return 0, 7
+
+    broker.delay_s, broker.get_watermark_offsets = 0.06, both
+    reading = reader.Reader(config := Config(bootstrap_servers="none:1"), {})
+    for _ in range(20):
+        assert reading.range("events", 0) == (0, 7)
+    assert round_trips.round_trips_of(config).slowest() == (1, pytest.approx(0.06))
