@@ -39,7 +39,7 @@ def config(headwater_kafka):
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(directory, "_RECENT", RECENT)
         stack.enter_context(node_in_process(config, "n1"))
         hw = stack.enter_context(headwater.connect(config))
-        for name in ("waits", "halted", "returned", "cancelled"):
+        for name in ("waits", "halted", "returned", "cancelled", "resumed"):
             hw.start(name, kind=Echo, labels={"user": name})
             eventually(lambda name=name: hw.status(name) == "waiting", 30, "it waits")
         for name in ("done", "deleted", "erased", "reused", "replaced"):
@@ -152,6 +152,18 @@ def test_records_are_removed_without_being_read(hw, other):
         hw.delete("never")
     routes, labels = other._directory.recorded()
     assert "deleted" not in routes and labels.keys() & {"deleted", "done", "waits"} == {"waits"}
+
+
+def test_acts_on_existing_agents_go_by_the_log(hw, other):
+    assert hw.labels("resumed") == {"user": "resumed"}
+    assert not hw.start("resumed", kind=Echo)
+    assert other.locate("resumed").node_id == "n1"
+    hw.stop("resumed")
+    assert other.locate("resumed").status is RouteStatus.STOPPED
+    hw.start("resumed", kind=Echo)
+    assert other.locate("resumed").status is RouteStatus.RUNNING
+    hw.delete("erased", erase=True)
+    assert other._directory.route("erased") is None
 
 
 def test_a_successor_gets_back_what_tombstones_removed(hw, other, monkeypatch):

@@ -14,6 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from headwater.agent.causality import Headers
 from headwater.agent.claim import CLAIM_TRIPS, same_session
 from headwater.agent.context import Context
@@ -48,7 +50,8 @@ from headwater.fleet.routes import LABELS
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.children import Children, ParentVersion
 from headwater.life.confirming import confirmed
-from headwater.life.selecting import resting
+from headwater.life.locating import stands_in
+from headwater.life.selecting import resting, route_of_life
 from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxRequest
@@ -172,8 +175,19 @@ class AgentLives:
         )
 
     def _route(self, agent_id: str) -> Route | None:
-        context = self._context()
-        return context.directory.route(agent_id) or resting(context.recovery, agent_id)
+        recovery, directory = self._context().recovery, self._context().directory
+        if (recent := directory.recent_route(agent_id)).is_certain:
+            return recent.route or resting(recovery, agent_id)
+        head, life = noted_agent(recovery, agent_id)
+        if recent.holds_for(head):
+            return recent.route
+        route = route_of_life(head, life)
+        if route is not None and route.needs_node and head.owned:
+            route = replace(route, node_id=head.node_id)
+        # Only the topic tells whether an agent that waits for a node has its route.
+        if stands_in(recovery, agent_id, life) and not (route and route.pending):
+            return route
+        return directory.route(agent_id) or resting(recovery, agent_id)
 
     def _is_child(self, parent: str, document: Document) -> bool:
         """Of the parent's present life: that of a deleted one can be restored by itself."""
@@ -450,10 +464,17 @@ class AgentLives:
 
     def _stop_owned(self, session: Session, reason: str) -> None:
         directory, agent_id = self._context().directory, session.agent_id
-        route, start = directory.route(agent_id), start_of(session._document)
+        recovery, start = self._context().recovery, start_of(session._document)
+        route, is_certain = directory.recent_route(agent_id)
+        if not (is_certain or (route is not None and route.epoch >= session.epoch - 1)):
+            head, life = noted_agent(recovery, agent_id)
+            if not stands_in(recovery, agent_id, life):
+                route = directory.route(agent_id)
+            else:  # the route of a finished agent may still ask for a node
+                route = None if life.outcome else route_of_life(head, life)
         if not self.is_routed(session.recovered, route):
             route = None  # it is late, or the topic was lost
-        named = route or start or noted_life(self._context().recovery, agent_id)
+        named = route or start or noted_life(recovery, agent_id)
         if not named.kind or (route is not None and not route.needs_node):
             return
         if outcome_of(session._document) is None:
@@ -473,7 +494,7 @@ class AgentLives:
             seen = found.version if seen is None else seen
             left_s = min(deadline_s - context.monotonic(), patience_s(context.config, found))
             try:
-                return own(context, same_session(found), "steal", left_s, seen)
+                return own(context, same_session(found), "steal", left_s, seen, found)
             except AgentOwned:
                 if context.monotonic() >= deadline_s:
                     raise

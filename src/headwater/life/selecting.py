@@ -19,6 +19,7 @@ from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
 from headwater.kafka.overlap import across_partitions, begun_together
+from headwater.life.locating import labels_of
 from headwater.log.fold import Head, genesis
 from headwater.log.lists import (
     EXISTING,
@@ -39,7 +40,6 @@ from headwater.recovery.bulk import (
     look_many,
     next_life,
     noted_agent,
-    noted_life,
 )
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in
@@ -112,7 +112,7 @@ class AgentFinder:
 
     def labels(self, agent_id: str) -> dict[str, str]:
         """An agent's labels."""
-        return self._directory.labels(agent_id) or dict(noted_life(self._recovery, agent_id).labels)
+        return labels_of(self._recovery, self._directory, agent_id)
 
     def route(self, agent_id: str) -> Route | None:
         """An agent's route, also if it has finished or sleeps."""

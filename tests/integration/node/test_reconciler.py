@@ -18,6 +18,7 @@ from headwater.fleet.deriving import (
     labels_record,
     route_without_node,
 )
+from headwater.fleet.directory import RecentRoute
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes import LABELS
@@ -198,7 +199,7 @@ def test_a_start_does_not_take_its_kind_from_the_late_route_of_an_ids_first_life
     hw.start("rekinded", kind="Unhosted")
     hw.stop("rekinded")
     late = route_without_node("rekinded", "Former", RouteStatus.RUNNING, 0, "")
-    monkeypatch.setattr(hw._directory, "route", lambda *_: late)
+    monkeypatch.setattr(hw._directory, "recent_route", lambda *_: RecentRoute(late))
     assert not hw.start("rekinded", kind="Unhosted")
     life = noted_life(hw._recovery, "rekinded")
     assert (life.kind, life.status) == ("Unhosted", "RUNNING")
