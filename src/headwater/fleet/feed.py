@@ -10,15 +10,12 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from functools import partial
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
 from confluent_kafka import (
-    OFFSET_BEGINNING,
-    OFFSET_END,
     KafkaError,
-    KafkaException,
     Message,
     TopicPartition,
 )
@@ -34,6 +31,7 @@ from headwater.kafka.identity import TopicWatch
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.reader import Reader, ReaderPool
+from headwater.kafka.scanner import SpanStart
 from headwater.kafka.shared_consumer import SharedConsumer, TopicQueue
 from headwater.kafka.topics import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.kafka.writer import Headers
@@ -54,9 +52,8 @@ _STEP_S = 0.01
 _DERIVED = "routes"
 """May be deleted and created again while it is read: the compactor fills it again."""
 _LOOK_UP_S, _LOOK_UP_EVERY_S = 0.1, 1.0
-_ASK_ALL_S = 0.35
 
-FeedStart = Literal["beginning", "end"] | int
+FeedStart = SpanStart
 
 
 def partitions_of(topic: str) -> int:
@@ -76,41 +73,7 @@ def ends_of(readers: ReaderPool, topic: str) -> dict[int, int]:
 
 def spans_of(readers: ReaderPool, topic: str, start: FeedStart) -> dict[int, tuple[int, int]]:
     """For each partition the offset of ``start``, and the end. Two requests to each leader."""
-    with readers.lend() as reader:
-        return _spans(reader, readers.topic(topic).name, range(partitions_of(topic)), start)
-
-
-def _spans(
-    reader: Reader, topic: str, numbers: range, start: FeedStart
-) -> dict[int, tuple[int, int]]:
-    """Partitions without an answer are asked singly, which searches for their leaders."""
-    told = reader.told_ends(topic, numbers)
-    ends = {p: told[p] if p in told else reader.end(topic, p) for p in numbers}
-    if start == "end":
-        return {p: (end, end) for p, end in ends.items()}
-    # After the ends: a record that is written in between must not be skipped.
-    at = OFFSET_BEGINNING if start == "beginning" else max(0, start + 1)
-    told, spans = _told_offsets(reader, topic, numbers, at), {}
-    for p, end in ends.items():
-        first = told.get(p)
-        if start == "beginning":  # a logical start can take librdkafka half a second
-            first = reader.range(topic, p)[0] if first in (None, OFFSET_END) else first
-        elif first is None:
-            first = reader.first_after(topic, p, start)
-        spans[p] = end if first is None or first == OFFSET_END else first, end
-    return spans
-
-
-def _told_offsets(reader: Reader, topic: str, numbers: range, at: int) -> dict[int, int]:
-    """As `Reader.told_ends`, for a time. A partition without an answer may keep what was asked."""
-    asked = [TopicPartition(topic, number, at) for number in numbers]
-    with suppress(KafkaException):
-        patience_s = reader._search.known.patience_s(_ASK_ALL_S)
-        found = reader._consumer.offsets_for_times(asked, timeout=patience_s)
-        return {
-            e.partition: e.offset for e in found if not e.error and at != e.offset >= OFFSET_END
-        }
-    return {}
+    return readers.topic(topic).spans(range(partitions_of(topic)), start)
 
 
 class Encodable(Protocol):
@@ -160,7 +123,7 @@ class Feed:
             spans = {p: (end, end) for p, end in start.items()}
         else:
             with closing(Reader(config, clients.POINT_READS)) as reader:
-                spans = _spans(reader, self._topic, range(partitions_of(topic)), start)
+                spans = reader.spans(self._topic, range(partitions_of(topic)), start)
         self.positions = {p: first for p, (first, _) in spans.items()}
         self._ends: dict[int, float] = {p: end for p, (_, end) in spans.items()}
         self._consumer: AssignedConsumer | None = None

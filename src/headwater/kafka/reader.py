@@ -30,6 +30,7 @@ from headwater.kafka.scanner import (
     OUT_OF_RANGE,
     LogEndsEarlier,
     Scanner,
+    SpanStart,
     read_batch,
     runs,
 )
@@ -302,6 +303,11 @@ class Topic:
             return end
         with self._pool.lend() as reader:
             return reader.end(self.name, partition)
+
+    def spans(self, partitions: Collection[int], start: SpanStart) -> dict[int, tuple[int, int]]:
+        """See :meth:`Reader.spans`."""
+        with self._pool.lend() as reader:
+            return reader.spans(self.name, partitions, start)
 
     def first_after(self, partition: int, time_ms: int) -> int | None:
         """See :meth:`Reader.first_after`."""

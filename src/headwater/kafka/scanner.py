@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import count, groupby
-from typing import TypeVar, cast
+from typing import Literal, TypeVar, cast
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -35,6 +35,9 @@ from headwater.threads import pause
 log = logging.getLogger("headwater.reader")
 
 T = TypeVar("T")
+
+SpanStart = Literal["beginning", "end"] | int
+"""A number is a time, in milliseconds since 1970."""
 
 BATCH = 2000
 _LOOK_S = 0.05
@@ -372,6 +375,26 @@ class Scanner:
         """:meth:`told_ends` for the earliest offsets."""
         return self._told(topic, partitions, OFFSET_BEGINNING)
 
+    def spans(
+        self, topic: str, partitions: Collection[int], start: SpanStart
+    ) -> dict[int, tuple[int, int]]:
+        """For each partition the offset of ``start``, and the end: two requests to each leader.
+        Partitions without an answer are asked singly, which searches for their leaders.
+        """
+        told = self.told_ends(topic, partitions)
+        ends = {p: told[p] if p in told else self.end(topic, p) for p in partitions}
+        if start == "end":
+            return {p: (end, end) for p, end in ends.items()}
+        # After the ends: a record that is written in between must not be skipped.
+        if start == "beginning":
+            told = self.told_firsts(topic, partitions)
+            return {p: (told[p] if p in told else self.range(topic, p)[0], ends[p]) for p in ends}
+        told, spans = self._told(topic, partitions, max(0, start + 1)), {}
+        for p, end in ends.items():
+            first = told[p] if p in told else self.first_after(topic, p, start)
+            spans[p] = end if first is None or first == OFFSET_END else first, end
+        return spans
+
     def connect(self, topics: Sequence[str], partitions: int) -> None:
         """Look topics up, and connect to the leaders of the first, so that no read waits for it."""
         for topic in topics:
@@ -383,6 +406,7 @@ class Scanner:
             self.told_firsts(topics[0], range(partitions))
 
     def _told(self, topic: str, partitions: Collection[int], which: int) -> dict[int, int]:
+        """For a time that no record has, the offset is `OFFSET_END`."""
         asked = [TopicPartition(topic, number, which) for number in partitions]
         self._know_leaders(topic)
         try:
@@ -391,7 +415,9 @@ class Scanner:
         except KafkaException:
             self._look_for_leaders(topic, 0, self._timeout_s)  # answered behind a slow request
             return {}
-        return {e.partition: e.offset for e in found if not e.error and e.offset >= 0}
+        least = 0 if which < 0 else OFFSET_END
+        # A partition without an answer may keep what was asked.
+        return {e.partition: e.offset for e in found if not e.error and which != e.offset >= least}
 
     def replicas(self, topic: str, partition: int) -> int | None:
         """How many brokers have a copy of a partition; None if no broker says."""
