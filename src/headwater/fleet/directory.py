@@ -44,7 +44,7 @@ _STALE_S = 3600.0
 """A copy that is older is read from the beginning: brokers remove tombstones after a day."""
 _IDENTITY_S = 5.0
 _RECENT = 1000
-"""A call about one agent reads so many records of a partition. What older ones say is in the log."""
+"""A call about one agent reads so many records of a partition. The log has what older ones say."""
 _LINGER_MS = 100
 """Until the caller has handed over all of its records, and waits for them."""
 
