@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count
 from typing import Any
 
 from benchmarks.distance_agents import TOPIC, Expense
@@ -17,6 +18,8 @@ EXEMPT = {
     "predict_fleet": "reads the whole index, so the number of agents decides",
 }
 """The client's public methods that have no row."""
+_FIRST_OLD = 10
+"""The simulator wakes the agents before it."""
 
 Preparation = Callable[[Client, str], Any]
 """Makes the agent with an id, on another connection than the measured one."""
@@ -29,6 +32,13 @@ def _nothing(hw: Client, name: str) -> None:
 def waiting(hw: Client, name: str) -> None:
     """A hosted agent that waits on its node."""
     hw.start(name, kind=Expense)
+
+
+def _old(hw: Client, name: str) -> str:
+    """An agent of the same partition that only the index's pages lead to."""
+    partition_of = hw._recovery.partition_of
+    olds = map(name_of, count(_FIRST_OLD))
+    return next(each for each in olds if partition_of(each) == partition_of(name))
 
 
 def _finished(hw: Client, name: str) -> None:
@@ -116,6 +126,9 @@ CALLS = {
     "delete": MeasuredCall(_finished, Client.delete),
     "agents": _listing(lambda hw: list(hw.agents(waiting_for=TOPIC, limit=10))),
     "agents_by_label": _listing(lambda hw: list(hw.agents(labels=labels_of(0)))),
+    "get_old": MeasuredCall(_old, lambda hw, _, old: hw.get(old)),
+    "status_old": MeasuredCall(_old, lambda hw, _, old: hw.status(old)),
+    "result_old": MeasuredCall(_old, lambda hw, _, old: _time_out(hw, old)),
     "get_strong": MeasuredCall(waiting, lambda hw, name: hw.get(name, level="strong", timeout=60)),
     "result_timeout": MeasuredCall(waiting, _time_out),
     "inbox": MeasuredCall(waiting, Client.inbox),

@@ -27,7 +27,7 @@ def stage(headwater_kafka, monkeypatch):
     monkeypatch.setattr(round_trips, "_clusters", {})
     monkeypatch.setattr(round_trips, "_DISTANT_S", 0)
     monkeypatch.setattr(overlap, "_GATHER_S", 30)
-    monkeypatch.setattr("headwater.client.connection._OPEN_S", 30)
+    monkeypatch.setattr("headwater.recovery.log_reader._OPEN_S", 30)
     monkeypatch.setitem(OffsetSurvey.__init__.__kwdefaults__, "soon_s", 30)
     with closing(Stage(fresh_config(headwater_kafka, partitions=3))) as made:
         with compacting(made.config):

@@ -159,8 +159,7 @@ def reading(config: Config | None = None, *, follow_index: bool = False) -> Iter
         partitions = check_topics(config)
     recovery = Recovery(config, partitions, follow_index)
     try:
-        if recovery.is_distant:
-            recovery.connect()
+        recovery.connect()
         yield recovery
     finally:
         recovery.close()

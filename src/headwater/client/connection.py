@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Unpack
 
 from headwater.client import Client
@@ -13,10 +11,7 @@ from headwater.client.green import check_real_threads
 from headwater.client.migrations import Migrations
 from headwater.config import Config, Settings
 from headwater.errors import ConfigError
-from headwater.kafka.round_trips import round_trips_of
-from headwater.threads import ElasticThreads, call_within, in_thread, together
-
-_OPEN_S, _OPEN_TRIPS = 0.25, 8
+from headwater.threads import in_thread
 
 
 class Connection:
@@ -46,8 +41,7 @@ class Connection:
             types=self._types,
         )
         try:
-            if client._recovery.is_distant:
-                _open_clients(client)
+            client._recovery.connect(client._publisher.connect, client._directory.open)
         except BaseException:
             client.close()
             raise
@@ -76,18 +70,6 @@ class Connection:
     async def __aexit__(self, *_: object) -> None:
         if self._client is not None:
             await AsyncClient(self._client).close()
-
-
-def _open_clients(client: Client) -> None:
-    """Connect readers and producers side by side; calls would do it in turn. A broker that
-    does not answer delays this only briefly, and errors are left to the calls that meet them.
-    """
-    threads = ElasticThreads(1, "headwater-connect")
-    parts = client._recovery.connect, client._publisher.connect, client._directory.open
-    with suppress(RuntimeError):  # the program is ending, and starts no thread
-        patience_s = round_trips_of(client.config).patience_s(_OPEN_S, _OPEN_TRIPS)
-        call_within(patience_s, partial(threads.submit, together, *parts))
-        threads.retire()
 
 
 def connect(

@@ -23,6 +23,7 @@ from headwater.kafka.outcomes import TransactionOutcomes
 from headwater.kafka.overlap import overlap
 from headwater.kafka.positions import PositionCheck
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.survey import OffsetSurvey
 from headwater.log.chain import partition_of
 from headwater.log.lives import NO_LIFE, LifeEntry
@@ -35,11 +36,12 @@ from headwater.recovery.index import (
     read_index,
 )
 from headwater.recovery.pages import IndexLists
-from headwater.threads import ElasticThreads, together
+from headwater.threads import ElasticThreads, call_within, together
 
 T = TypeVar("T")
 
 _YOUNG_RECORDS = 64
+_OPEN_S, _OPEN_TRIPS = 0.25, 8
 _DISTANT_POINTS = {"fetch.message.max.bytes": 64 << 10}
 """A fetch for several partitions brings only one batch that exceeds this."""
 
@@ -119,14 +121,21 @@ class LogReader:
         """Whether reads should overlap; see :mod:`headwater.kafka.overlap`."""
         return self.points.is_distant
 
-    def connect(self) -> None:
-        """Open the clients that reading an agent takes, side by side."""
-        together(
+    def connect(self, *others: Callable[[], object]) -> None:
+        """If Kafka is distant, open the readers and ``others`` side by side. A broker that does not
+        answer delays this only briefly, and errors are left to the calls that meet them.
+        """
+        if not self.is_distant:
+            return
+        parts = (
             partial(self.points.connect, 3, ("snapshots", "index", "events"), self.partitions),
             partial(self.scans.connect, 2, ("index", "routes", "heartbeats"), self.partitions),
             partial(self.undecided.connect, 2, ("events", "snapshots"), self.partitions),
             partial(self.guard.check, now=True),
         )
+        patience_s = round_trips_of(self.config).patience_s(_OPEN_S, _OPEN_TRIPS)
+        with suppress(RuntimeError):  # the program is ending, and starts no thread
+            call_within(patience_s, partial(self._renewing.submit, together, *parts, *others))
 
     def with_events_end(
         self, partition: int, read: Callable[[], T], *, is_glance: bool = False
