@@ -315,7 +315,9 @@ class Partition:
         """Partitions take turns: commits side by side would slow each other down."""
         if self._turn <= now:  # else it has committed early, and still has its turn
             phase_s = (now - LONG_S * self.number / self._partitions) % LONG_S
-            self._turn = self._turns.reserve(now + LONG_S - phase_s)
+            self._turn = now + LONG_S - phase_s
+            if self.counts.commits:  # the first commit after a takeover has waited long enough
+                self._turn = self._turns.reserve(self._turn)
         return self._turn
 
     def _start_commit(self, now: float) -> None:

@@ -87,15 +87,20 @@ def hw(config):
     assert counts["routes"] <= 5 * RECENT
 
 
-@pytest.fixture(params=[False, True], ids=["near", "distant"])
-def either_distance(request, monkeypatch):
-    monkeypatch.setattr("headwater.kafka.reader.ReaderPool.is_distant", request.param)
-
-
-def test_statuses_come_from_the_log(hw, either_distance):
-    for name, status in (STATUSES | {"done": "done", "returned": "pending"}).items():
+def test_statuses_come_from_the_log(either_distance, hw):
+    for name, status in (STATUSES | {"done": "done"}).items():
         assert hw.status(name) == status
-        assert name in hw.agents(status=status)
+        assert list(hw._life.statuses.having([status], [name])) == [name]
+
+
+def test_the_status_of_an_agent_that_was_given_back_comes_from_its_route(config):
+    for is_right in (
+        lambda hw: hw.status("returned") == "pending",
+        lambda hw: "returned" in hw.agents(status="pending"),
+    ):
+        with headwater.connect(config) as hw:
+            assert is_right(hw)
+            assert hw._directory.recent_route("returned").is_certain
 
 
 @pytest.mark.parametrize("name", [*STATUSES, "returned"])

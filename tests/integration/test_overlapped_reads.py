@@ -12,6 +12,7 @@ from headwater.kafka import clients, overlap, positions, round_trips
 from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
 from headwater.kafka.reader import Reader
 from headwater.kafka.survey import OffsetSurvey
+from headwater.log.chain import partition_of
 from headwater.recovery import Recovery
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
@@ -50,20 +51,21 @@ def test_a_listing_fetches_no_partition_alone(stage, monkeypatch):
         }
 
 
-def test_a_silent_partition_fails_only_its_own_agents(stage, monkeypatch):
-    scan_many = Reader.scan_many
+def test_a_silent_partition_holds_up_no_other(stage):
+    """The first read can end only after the second."""
+    silent = partition_of(b"a", 3)
+    end = stage.end(silent)
 
-    def without_one(reader, topic, spans):
-        yield from scan_many(reader, topic, {p: span for p, span in spans.items() if p != 1})
-        if 1 in spans:
-            raise headwater.Unavailable("no answer")
+    def read_and_write():
+        found = list(events.scan((silent + 1) % 3, 0, 1))
+        stage.say("a", "2")
+        return found
 
-    with headwater.connect(stage.config) as hw:
-        monkeypatch.setattr(Reader, "scan_many", without_one)
-        failed = {each.agent_id for each in hw.recover_many(NAMES) if hasattr(each, "error")}
-        assert failed == {name for name in NAMES if hw._recovery.partition_of(name) == 1} != set()
-        with pytest.raises(headwater.Unavailable):
-            hw.agents(limit=50)
+    with headwater.connect(stage.config, read_timeout="1h") as hw:
+        events = hw._recovery.undecided.topic("events")
+        reads = partial(list, events.scan(silent, end, end + 1)), read_and_write
+        found = overlap.across_partitions(True, *reads)
+    assert [[each.offset() for each in part] for part in found] == [[end], [0]]
 
 
 def test_an_error_of_one_partition_fails_no_other_in_a_shared_fetch(stage):

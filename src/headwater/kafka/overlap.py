@@ -23,6 +23,8 @@ U = TypeVar("U")
 _MOST_PARTITIONS = 32
 _GATHER_S = 0.05
 """How long reads wait for a call that does something else, such as waiting for a lock."""
+STRAGGLING_S = 1.0
+"""How long they wait for another partition's leader."""
 
 
 @dataclass(eq=False)
@@ -87,7 +89,7 @@ class Lockstep:
     def _gather(self, own: _SharedRead) -> None:
         self._unsent.append(own)
         while own in self._unsent and self._running:
-            if not (self._changed.wait(_GATHER_S) or self._sending):
+            if not self._changed.wait(_GATHER_S + STRAGGLING_S * bool(self._sending)):
                 break
         if own in self._unsent:
             self._running += sum(len(each.asked) for each in self._unsent)

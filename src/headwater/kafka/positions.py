@@ -117,7 +117,7 @@ class PositionCheck:
         self.guard = points.guard
         self._noted: dict[int, _NotedPosition] = {}
         self._used_s: dict[int, float] = {}
-        self._renewal = Renewal(_VALID_S)
+        self._renewal, self._is_closed = Renewal(_VALID_S), False
 
     def __call__(self, partition: int) -> None:
         """Raises :class:`TopicsReplaced`, and :class:`Unavailable` while another broker may have
@@ -147,10 +147,15 @@ class PositionCheck:
     def _renew(self, partitions: list[int]) -> None:
         if len(partitions) == 1:
             self._check(*partitions)
-        self.together(partitions)
+        try:
+            self.together(partitions)
+        finally:
+            if self._is_closed and self._survey is not None:  # it has connected again
+                self._survey.close()
 
     def close(self) -> None:
         """Stop renewing, and close the survey."""
+        self._is_closed = True
         self._renewal.close()
         if self._survey is not None:
             self._survey.close()

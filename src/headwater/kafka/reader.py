@@ -21,7 +21,7 @@ from headwater.errors import HeadwaterError, Unavailable
 from headwater.kafka.clients import consumer, flush_log, stranded_check
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.overlap import current_lockstep
+from headwater.kafka.overlap import STRAGGLING_S, current_lockstep
 from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.scanner import (
     BATCH,
@@ -385,10 +385,7 @@ class Topic:
     def _shared(self, partition: int, start: int, until: int) -> list[Message] | None:
         if (lockstep := current_lockstep()) is None or until - start > _SHARED_OFFSETS:
             return None
-        found = lockstep.share(Topic._whole_spans, self, partition, (start, until))
-        if isinstance(found, str):
-            raise Unavailable(found)
-        return found
+        return lockstep.share(Topic._whole_spans, self, partition, (start, until))
 
     def _told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
         with self._pool.lend() as reader:
@@ -398,14 +395,18 @@ class Topic:
         with self._pool.lend() as reader:
             return reader.told_ends(self.name, partitions)
 
-    def _whole_spans(self, spans: Mapping[int, tuple[int, int]]) -> dict[int, list[Message] | str]:
-        """For each partition its records, or why it has not answered. Any other error of one
-        partition is left to the read that this then makes alone.
+    def _whole_spans(self, spans: Mapping[int, tuple[int, int]]) -> dict[int, list[Message]]:
+        """A partition that is silent or has an error is left to its own read, so that it holds up
+        no other. If all are silent, each gets that error.
         """
         read: dict[int, list[Message]] = {partition: [] for partition in spans}
-        whole, size_bytes = dict[int, list[Message] | str](), 0
+        whole, size_bytes = dict[int, list[Message]](), 0
+        patience_s = self._pool._trips.patience_s(STRAGGLING_S, trips=2)
         try:
-            with self._pool.lend() as reader, closing(reader.scan_many(self.name, spans)) as parts:
+            with (
+                self._pool.lend() as reader,
+                closing(reader.scan_many(self.name, spans, patience_s)) as parts,
+            ):
                 for partition, batch, is_whole in parts:
                     read[partition] += batch
                     if is_whole:
@@ -413,6 +414,6 @@ class Topic:
                     if (size_bytes := size_bytes + sum(map(len, batch))) > _SHARED_BYTES:
                         break
         except HeadwaterError as error:
-            if type(error) is Unavailable:
-                return {partition: whole.get(partition, str(error)) for partition in spans}
+            if type(error) is Unavailable and not whole:
+                raise
         return whole

@@ -30,7 +30,7 @@ from headwater.kafka.offsets import offset_of, watermarks
 from headwater.kafka.quotas import quota_clause
 from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
 from headwater.kafka.stranded import StrandedCheck
-from headwater.threads import pause
+from headwater.threads import check_cancelled, pause
 
 log = logging.getLogger("headwater.reader")
 
@@ -141,12 +141,17 @@ class Scanner:
                 yield batch
 
     def scan_many(
-        self, topic: str, spans: Mapping[int, tuple[int, int | None]]
+        self,
+        topic: str,
+        spans: Mapping[int, tuple[int, int | None]],
+        straggling_s: float = math.inf,
     ) -> Generator[tuple[int, list[Message], bool], None, None]:
         """Batches of several partitions that are read side by side, as they come: the partition,
         records, and whether that was all of it. ``spans`` has for each partition the offset to
         begin at and the one to end before; None for the end of what its leader gives: after a
         failover that can be less than another leader gave. Raises what :meth:`scan` does.
+
+        Once a partition is complete, it ends early if the others are silent for ``straggling_s``.
         """
         where = f"reading {topic}{sorted(spans)}"
         self._know_leaders(topic)
@@ -157,7 +162,7 @@ class Scanner:
                 yield partition, [], True
         stops = {p: stop for p, (_, stop) in left.items()}
         with self._assigned(topic, {p: start for p, (start, _) in left.items()}, where):
-            yield from self._read(topic, stops, False, where)
+            yield from self._read(topic, stops, False, where, BATCH, straggling_s)
 
     @contextmanager
     def _assigned(self, topic: str, starts: Mapping[int, int], where: str) -> Iterator[None]:
@@ -179,6 +184,7 @@ class Scanner:
         whole: bool,
         where: str,
         most: int = BATCH,
+        straggling_s: float = math.inf,
     ) -> Iterator[tuple[int, list[Message], bool]]:
         """Batches of up to ``most`` records up to where each partition stops, None for its end;
         ``whole``: and what came along with the last.
@@ -186,7 +192,7 @@ class Scanner:
         left = dict(stops)
         began = heard = time.monotonic()
         check_keys = getattr(self._consumer, "check_keys", None)  # with encryption
-        while left:
+        while left and (len(left) == len(stops) or time.monotonic() - heard <= straggling_s):
             if check_keys is not None:
                 check_keys(topic, left)
             batches, ends = self._next(topic, where, most)
@@ -398,6 +404,7 @@ class Scanner:
     def connect(self, topics: Sequence[str], partitions: int) -> None:
         """Look topics up, and connect to the leaders of the first, so that no read waits for it."""
         for topic in topics:
+            check_cancelled()
             if not self._look_for_leaders(topic, 0, self._timeout_s):
                 if self._search.known.leader(topic, 0) is None:
                     return

@@ -119,7 +119,7 @@ class StatusReader:
         if not (holds := recent.holds_for(found.head)) or _may_rest(found.head, route):
             head, life = noted_agent(recovery, name)
             is_in_order = head == found.head
-            if not holds and stands_in(recovery, name, life):
+            if not holds and stands_in(recovery, name, life) and not _was_given_back(head, life):
                 route = route_of_life(head, life)
             elif not holds:
                 route, is_in_order = self._directory.route(name), False
@@ -248,7 +248,11 @@ class StatusReader:
         elif is_imported:
             recent = self._recorded([head for head, _ in unfinished], self._directory.recent_route)
             for head, life in unfinished if recent else ():
-                if not recent[head.agent_id].holds_for(head):
+                if recent[head.agent_id].holds_for(head):
+                    continue
+                if _was_given_back(head, life):
+                    by_log[head.agent_id] = self._directory.route(head.agent_id, _ROUTE_AGE_S)
+                else:
                     by_log[head.agent_id] = route_of_life(head, life)
             routes = {name: each.route for name, each in recent.items()} | by_log
         else:
@@ -299,6 +303,12 @@ class StatusReader:
 
 def _may_rest(head: Head, route: Route | None) -> bool:
     return route is None or (route.needs_node and not head.owned)
+
+
+def _was_given_back(head: Head, life: LifeEntry) -> bool:
+    """Only its route says whether such an agent waits in a queue, or for a newer node."""
+    route = None if head.owned or head.epoch <= life.born_epoch else route_of_life(head, life)
+    return route is not None and route.pending
 
 
 def _has_reported(owner: NodeProcess, agent_id: str) -> bool:

@@ -337,7 +337,7 @@ class PolledIndex:
         """
         if first != self._first or not self._end <= end <= self._begun + _LONGEST_TAIL:
             return False
-        if age_s < _REUSE_S or end == self._end:
+        if age_s < _REUSE_S:
             for batch in index_records(self._topic, self._partition, self._end, end):
                 tail.take(batch)
             return True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -127,15 +128,17 @@ class LogReader:
         """
         if not self.is_distant:
             return
-        parts = (
+        connect = partial(
+            together,
             partial(self.points.connect, 3, ("snapshots", "index", "events"), self.partitions),
             partial(self.scans.connect, 2, ("index", "routes", "heartbeats"), self.partitions),
             partial(self.undecided.connect, 2, ("events", "snapshots"), self.partitions),
             partial(self.guard.check, now=True),
+            *others,
         )
         patience_s = round_trips_of(self.config).patience_s(_OPEN_S, _OPEN_TRIPS)
         with suppress(RuntimeError):  # the program is ending, and starts no thread
-            call_within(patience_s, partial(self._renewing.submit, together, *parts, *others))
+            call_within(patience_s, lambda: self._renewing.submit(copy_context().run, connect))
 
     def with_events_end(
         self, partition: int, read: Callable[[], T], *, is_glance: bool = False
