@@ -103,6 +103,14 @@ module_loggers = pytest.fixture(
 )
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _near_on_a_busy_machine():
+    """Or the load would decide how many clients and records a test counts."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("headwater.kafka.round_trips._DISTANT_S", 0.03)
+        yield
+
+
 @pytest.fixture(params=["near", "distant"])
 def either_distance(request, monkeypatch):
     """Reads are made in turn, or overlap, however fast the broker answers."""

@@ -196,7 +196,7 @@ def _round_trip(config: Config) -> Iterator[CheckResult]:
     if (slowest := round_trips_of(config).slowest()) is None:
         return
     broker, ms = slowest.broker, round(slowest.seconds * 1000)
-    message, details = f"{ms} ms to the slowest broker, {broker}", {"broker": broker, "ms": ms}
+    message, details = f"{ms} ms to the slowest broker (id {broker})", {"broker": broker, "ms": ms}
     if ms < SLOW_BROKER_MS:
         yield _ok("round trip", message, **details)
     else:

@@ -303,8 +303,9 @@ class PolledIndex:
 
     def lists(self) -> tuple[IndexLists, int] | None:
         """The lists, and the position that they are of; None unless they are complete."""
+        asked_s = suspended_clock()
         with self._lock:
-            tail = self._read()
+            tail = (self._read_s > asked_s and self._tail) or self._read()
             if tail is None or (lists := tail.lists()) is None:
                 return None
             pointer = tail.index.pointer
@@ -314,7 +315,7 @@ class PolledIndex:
         tail, self._tail, now_s = self._tail, None, suspended_clock()
         first, end = self._topic.range(self._partition)
         if tail is None or not self._continue(tail, first, end, now_s - self._read_s):
-            is_small = end - first <= _SMALL
+            is_small = end - first <= _SMALL and self._points.is_distant
             start = first if is_small else find_tail(self._topic, self._partition, first, end)
             if start is None:
                 return None

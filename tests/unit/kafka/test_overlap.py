@@ -90,7 +90,7 @@ def test_a_short_distance_is_measured_again_and_a_new_client_does_not_hide_it():
     trips.note_guess(1, 0.02)
     assert trips.is_distance_unsure
     for _ in range(4):
-        trips.note(1, 0.01)
+        trips.note(1, 0.035)
         trips.note_guess(1, 0.002)
         unsure.append(trips.is_distance_unsure)
     assert (trips.is_distant, unsure) == (True, [True] * 3 + [False])
