@@ -47,9 +47,9 @@ if TYPE_CHECKING:
     from headwater.recovery.partition_states import PartitionState
 
 _ANSWER_TIMEOUT = timedelta(seconds=5)
-_PROGRESS_S = (2.0, 3.0, 5.0)
-"""The pauses before looks at whether a compactor with a lag has made progress: during a backlog,
-its commits are up to 5 s apart.
+_PROGRESS_S = (2.0, 3.0, 3.0, 4.0, 5.0, 6.0)
+"""The pauses before looks at whether a compactor with a lag has made progress: a short tail waits
+up to 18 s for its commit.
 """
 _HANDLING_MS = 30_000
 """How long a failure may wait for a strategy."""

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from consumers.detectors.performance_degradation import PerformanceDegradationDetector
+from headwater.cli import doctor
 from headwater.errors import Fenced
 from headwater.fleet.records import Metric
 from headwater.log.chain import partition_of, record_digest
@@ -176,6 +177,7 @@ def test_short_tails_of_an_instance_take_turns(busy, awaited, seconds):
     times = shared_commit_times(busy, max(busy, 12), 60, awaited)[awaited:]
     longest = max(b - a for each in times for a, b in pairwise(each))
     assert longest == pytest.approx(10 * seconds, abs=1)
+    assert seconds < sum(doctor._PROGRESS_S), "doctor would report that it makes no progress"
 
 
 @pytest.mark.parametrize("busy", [3, 5, 12])
