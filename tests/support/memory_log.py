@@ -334,6 +334,9 @@ class MemoryLog:
 
     recover = look
 
+    def check_position(self, partition):
+        """It loses no records."""
+
     def glance(self, *_: object) -> None:
         """There is no index."""
 
