@@ -11,15 +11,16 @@ import pytest
 BUDGETS = """
                   | records | kB written | requests | kB read | services' requests | services' kB
 idle minute       |   600.0 |       55.7 |   1530.0 |    55.7 |             3776.0 |        178.9
-life              |    26.3 |       25.1 |     15.7 |    32.9 |               22.6 |         68.5
-life, three nodes |    26.5 |       25.1 |     29.5 |    44.8 |               23.7 |         96.2
-intake record     |    19.3 |       10.6 |     16.3 |    11.3 |               22.7 |         58.8
-takeover          |     9.5 |        2.5 |     41.5 |    58.3 |               37.7 |        192.7
+life              |    26.3 |       25.1 |     15.7 |    32.9 |               15.3 |         45.5
+life, three nodes |    26.5 |       25.1 |     29.5 |    44.8 |               20.0 |        156.0
+intake record     |    19.3 |       10.6 |     16.3 |    11.3 |               16.8 |         26.8
+takeover          |     9.5 |        2.5 |     39.1 |    57.0 |               28.9 |        192.7
 cancellation      |     inf |        inf |      4.3 |     inf |                inf |          inf
-expiry            |     inf |        inf |      6.9 |    60.8 |                inf |          inf
+expiry            |     inf |        inf |      7.5 |    67.6 |                inf |          inf
 """
 """Counts as last measured. `requests` and `kB read` are those of nodes and clients. `inf` is for
-counts that mostly depend on what the audit and the compactor happen to do at that time."""
+counts that mostly depend on what the audit and the compactor happen to do at that time. The
+audit reads all small partitions at once, which falls into "three nodes" or "takeover"."""
 MOST_REQUESTS_OF_EXPIRY = 15
 MARGINS = {"records": 1.03, "kB written": 1.05, "services' kB": 1.35}
 OTHER_MARGIN = 1.15
