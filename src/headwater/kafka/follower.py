@@ -62,6 +62,8 @@ _CROWD, _CROWDED_S, _PAUSE_S = 4, 0.2, 0.025
 """After a batch with `_CROWD` keys, fetches are `_PAUSE_S` apart for `_CROWDED_S`."""
 _STREAM_RECORDS, _STREAM_KEYS, _STREAM_S = 16, 8, 0.4
 """The same after so many records without a subscriber, of so many keys, in so short a time."""
+_PACED_S = 4.0
+"""So long after a stream, single records still pay for the back-off of `_PACED`."""
 
 _BUFFER_BYTES = 16 << 20
 _RECENT_BYTES, _RECENT_S = 4 << 20, 60.0
@@ -423,7 +425,7 @@ class Follower:
     def _next_tuning(self, now_s: float) -> dict[str, Any]:
         """Each change costs a new client."""
         tuning, calm_s = self._tuning, now_s - self._crowded_until_s
-        if tuning is _RELAXED or (tuning is _PACED and calm_s < _QUIET_S):
+        if tuning is _RELAXED or (tuning is _PACED and calm_s < _PACED_S):
             return tuning
         if calm_s < 0:
             return _PACED if self._is_stream(now_s) else _PROMPT

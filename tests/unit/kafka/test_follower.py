@@ -187,7 +187,7 @@ def test_a_fast_stream_of_many_other_agents_is_paced_while_it_lasts(
         made._pause()
     made.subscribe(1, b"another partition", 0)
     assert (made._tuning is follower._PACED, len(waits)) == (is_paced, is_paced)
-    now_s += 11
+    now_s += 5
     made._gauge([Record(b"0", b"", 0)])
     made._pause()
     assert (made._tuning, len(waits)) == (follower._PROMPT, is_paced)
