@@ -106,3 +106,10 @@ def test_calls_renew_the_positions_and_a_loss_is_noticed_as_soon(stage, monkeypa
         call_at(24)
         with pytest.raises(TopicsReplaced):
             call_at(28.1)
+
+
+def test_a_renewal_does_not_connect_again_after_the_close(stage):
+    with headwater.connect(stage.config) as hw:
+        check = hw._recovery.check_position
+        assert check.together([0, 1]) == {0, 1}
+    assert (check.together([0, 1]), check._survey.admin._client) == (set(), None)

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from confluent_kafka import Message
 
@@ -34,6 +34,8 @@ from headwater.kafka.survey import OffsetSurvey
 from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
 from headwater.renewing import Renewal
 from headwater.wire import codec
+
+T = TypeVar("T")
 
 ANCHOR_HEADER = "headwater.anchor"
 
@@ -147,11 +149,7 @@ class PositionCheck:
     def _renew(self, partitions: list[int]) -> None:
         if len(partitions) == 1:
             self._check(*partitions)
-        try:
-            self.together(partitions)
-        finally:
-            if self._is_closed and self._survey is not None:  # it has connected again
-                self._survey.close()
+        self.together(partitions)
 
     def close(self) -> None:
         """Stop renewing, and close the survey."""
@@ -180,15 +178,17 @@ class PositionCheck:
         return passed
 
     def _passing(self, survey: OffsetSurvey, partitions: Collection[int]) -> set[int]:
-        ends = survey.ends("index", partitions)
+        wanted = self._unless_closed
+        ends = survey.ends("index", wanted(partitions))
         spans = {p: (max(0, end - _FIRST_LOOK), end) for p, end in ends.items()}
         positions: dict[int, Message] = {}
         passed = {p for p, (start, _) in spans.items() if not start}
-        for p, batch, _ in self._points.topic("index").scan_many(spans):
+        for p, batch, _ in self._points.topic("index").scan_many(wanted(spans)):
             positions.update((p, each) for each in batch if each.key() == POSITION_KEY)
         passed -= positions.keys()
-        events, firsts = survey.upper_ends("events", positions), survey.firsts("events", positions)
-        snapshots, anchors = survey.upper_ends("snapshots", positions), dict[int, Anchor]()
+        events = survey.upper_ends("events", wanted(positions))
+        firsts = survey.firsts("events", wanted(positions))
+        snapshots, anchors = survey.upper_ends("snapshots", wanted(positions)), dict[int, Anchor]()
         for p in sorted(events.keys() & firsts.keys() & snapshots.keys()):
             anchor = anchor_in(positions[p])
             reached = max(next_offset_in(positions[p]), anchor.offset + 1)
@@ -199,10 +199,15 @@ class PositionCheck:
             else:
                 anchors[p] = anchor
         spans = {p: (each.offset, each.offset + 1) for p, each in anchors.items()}
-        for p, batch, _ in self._points.topic("events").scan_many(spans):
+        for p, batch, _ in self._points.topic("events").scan_many(wanted(spans)):
             if [each.timestamp()[1] for each in batch] == [anchors[p].timestamp]:
                 passed.add(p)
         return passed
+
+    def _unless_closed(self, asked: T) -> T:
+        if self._is_closed:
+            raise Unavailable("this connection was closed")
+        return asked
 
     def _check(self, partition: int) -> None:
         checked, read_s = self.guard.positions_checked_s, suspended_clock()

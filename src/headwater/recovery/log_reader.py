@@ -113,9 +113,9 @@ class LogReader:
         if self._index is not None:
             self._index.close()
         self.follower.close()
+        self.check_position.close()
         for pool in self._pools:
             pool.close()
-        self.check_position.close()
 
     @property
     def is_distant(self) -> bool:
