@@ -443,6 +443,8 @@ def test_the_actions_for_a_degradation_follow_from_its_cause(
         result = detector.ended(slow)
         assert result.status is RecoveryStatus.SUCCEEDED, result
         assert "OVERLOADED_NODE" in result.message
+        # The recovery ends once this command is stored, without waiting for a reply.
+        eventually(lambda: len(a.obeyed) > 2, 20, "the limit is removed")
         assert commands_to(a) == ["MIGRATE", "THROTTLE", "THROTTLE"]
         assert [c.arguments.get("rate") for c in a.obeyed[1:]] == [5.0, 0.0]
         assert len(a.obeyed[0].agents) == 2
