@@ -535,7 +535,8 @@ class Ledger:
             return
         self._watching |= self._schedule.override(agent.key, own).looks_at_changes
         self.index.put(POLICY_KEY, agent.key, own)
-        self._pending.is_awaited = True
+        # Retention reads it from the index, which has nothing of a new agent yet.
+        self._pending.is_awaited |= agent.head.sequence > 0
         if agent.head.exists:
             self._set_dirty(agent)  # the next harvest schedules it again
 

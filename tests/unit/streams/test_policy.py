@@ -333,3 +333,12 @@ def test_an_own_policy_applies_from_before_the_first_change_until_the_deletion()
     rig.say(a, a.raw("DELETE"), a.claim(), a.say("a new agent"))
     assert [version for _, version in rig.checkpoints] == [1, 2, 3]
     assert not rig.store.index[b"!policy\0a"]
+
+
+def test_only_the_policy_of_an_existing_agent_hastens_a_commit():
+    rig, a = PolicyRig(CheckpointPolicy(enabled=False)), Author("a")
+    rig.pass_ms = lambda _: None  # which would commit
+    rig.say(a, own_policy(a, enabled=False), a.claim(), a.say("1"))
+    assert not rig.ledger.is_awaited
+    rig.say(a, own_policy(a, interval="1m"))
+    assert rig.ledger.is_awaited
