@@ -67,7 +67,7 @@ _FOLLOWERS_S = 3
 class TripSample(NamedTuple):
     """``trips`` is a duration. ``chain`` is the largest number of requests within it of which each
     was sent after the answer to the one before; a busy machine lengthens it only by the requests
-    that go on in the background.
+    that continue in the background.
     """
 
     row: str

@@ -84,6 +84,8 @@ _ONLY_SLOW = _FULL | {"warm": 300, "lives": 0, "idle_windows": 0}
 _SETTLE_S, _RAMP_S = 2, 6
 _LATER_S = 15
 """Commits, the audit and the backup follow a life within so long."""
+_AUDITED_PER_S = 20
+"""The audit keeps to its share of a core, so it falls behind more lives than these."""
 _IDLE_KINDS = ("Produce", "Fetch", "ListOffsets", "Metadata", "ApiVersions")
 """Without the heartbeats of consumer groups, whose interval the broker sets."""
 
@@ -158,7 +160,8 @@ def _run_rounds(
 def _round(name: str, python: str, number: int, sizes: Mapping[str, Any]) -> dict[str, Any]:
     """The figures of an engine, and of its lean form if it has one."""
     params = {**sizes, "lean_first": number % 2 == 0}
-    if (number > 1 and sizes["lives"]) or name == "temporal":
+    is_compared = sizes["tree"] and name in ("headwater", _AGAINST)
+    if (number > 1 and sizes["lives"] and not is_compared) or name == "temporal":
         params["slow_lives"] = 0
     found = run_side("benchmarks.lives:measure", name=name, app_python=python, **params)
     lean = found.pop(LEAN, None)
@@ -230,6 +233,7 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
             for form in forms[:: -1 if params.get("lean_first") else 1]:
                 found[form] |= _single_and_load(engine, form, params, limit_s)
         if count := params.get("slow_lives"):
+            _let_audit_finish(params if isinstance(engine, HeadwaterEngine) else {})
             found[forms[-1]] |= _slow_calls(engine, forms[-1], count, params["window_s"])
     return found.pop("load") | {"ready_s": ready_s} | found
 
@@ -267,7 +271,7 @@ def count_requests(params: dict[str, Any]) -> dict[str, Any]:
         if count := params["lives"]:
             count_load("requests_per_life", "load", count, params["at_once"], params["limit_s"])
         if count := params["slow_lives"]:
-            time.sleep(_LATER_S)
+            _let_audit_finish(params)
             load = SLOW_MODEL, count, count, PATIENCE_S, _RAMP_S
             count_load("slow_model_requests_per_life", *load)
             later, settled = (_window(relay, s).requests.total() for s in (_LATER_S, window_s))
@@ -304,8 +308,12 @@ def _single_and_load(
     return load | {key: value for key, value in single.items() if key.endswith("_ms")}
 
 
+def _let_audit_finish(params: Mapping[str, Any]) -> None:
+    """Otherwise the work that earlier lives have left would count for the slow ones."""
+    time.sleep(_LATER_S + (params.get("warm", 0) + params.get("lives", 0)) / _AUDITED_PER_S)
+
+
 def _slow_calls(engine: Engine, form: str, count: int, idle_s: float) -> dict[str, float]:
-    time.sleep(_LATER_S)  # or the work that earlier lives have left would count
     began_s = time.monotonic()
     load = _load(engine, f"{SLOW_MODEL}-{form}", count, count, PATIENCE_S, _RAMP_S)
     took_s = time.monotonic() - began_s
