@@ -38,6 +38,8 @@ log = logging.getLogger("headwater.backup")
 # Each partition is read only as far as it has grown.
 _TUNING = clients.SCANS | {"queued.max.messages.kbytes": 16 * 1024}
 _COPIED = (POSITION_KEY, POLICY_KEY, LIFE_KEY)
+_POSITION_OFFSETS = 4
+"""A read of the index continues at its last position, which was among so many last offsets."""
 
 
 class _SourceLog(LogReader):
@@ -54,6 +56,7 @@ class Source:
         self._readers.kept = 1  # or each pass would connect anew
         self._log = _SourceLog(config, partitions)
         self._survey = OffsetSurvey(config)
+        self._read_ends: dict[int, int] = {}
         self.check_position = PositionCheck(self._readers, self._log.undecided, self._survey)
 
     def end(self, topic: int, partition: int) -> int:
@@ -166,7 +169,11 @@ class Source:
         wanted, topic = dict(self._log.by_partition(agent_ids)), self._readers.topic("index")
         firsts = self._survey.firsts("index", wanted)
         ranges = {p: (firsts[p], end) for p, end in self._survey.ends("index", firsts).items()}
-        tails = {p: (max(first, end - USUAL_TAIL), end) for p, (first, end) in ranges.items()}
+        tails = {
+            p: (max(first, end - USUAL_TAIL, self._read_ends.get(p, 0) - _POSITION_OFFSETS), end)
+            for p, (first, end) in ranges.items()
+        }
+        self._read_ends |= {p: end for p, (_, end) in ranges.items()}
         with prefetching() as prefetch:
             prefetch.fix_ranges(topic, ranges)
             prefetch.fetch(topic, tails)

@@ -7,9 +7,12 @@ from unittest.mock import Mock
 import pytest
 
 import headwater
+from headwater.consumers.backup.source import Source
 from headwater.errors import TopicsReplaced, Unprovable
 from headwater.kafka import clients, overlap, positions, round_trips
+from headwater.kafka.layout import layout_reader
 from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
+from headwater.kafka.prefetch import Prefetch
 from headwater.kafka.reader import Reader
 from headwater.kafka.survey import OffsetSurvey
 from headwater.log.chain import partition_of
@@ -113,3 +116,24 @@ def test_a_renewal_does_not_connect_again_after_the_close(stage):
         check = hw._recovery.check_position
         assert check.together([0, 1]) == {0, 1}
     assert (check.together([0, 1]), check._survey.admin._client) == (set(), None)
+
+
+def test_a_failed_measurement_of_the_distance_fails_no_read(stage, monkeypatch):
+    monkeypatch.setattr(round_trips.RoundTrips, "is_distance_unsure", True)
+    with layout_reader(stage.config) as read:
+        assert read()
+        monkeypatch.setattr(Reader, "end", end := Mock(side_effect=headwater.Unavailable("slow")))
+    end.assert_called_once()
+
+
+def test_the_backup_fetches_the_tail_of_the_index_only_once(stage, monkeypatch):
+    fetch, sizes = Prefetch.fetch, []
+
+    def counted(self, topic, spans):
+        sizes.append(max(end - start for start, end in spans.values()))
+        fetch(self, topic, spans)
+
+    monkeypatch.setattr(Prefetch, "fetch", counted)
+    with closing(Source(stage.config, 3)) as source:
+        assert source.lives(NAMES) == source.lives(NAMES)
+    assert sizes[0] > 4 >= sizes[1]

@@ -9,12 +9,10 @@ from typing import Any
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.fleet.commands import CommandClient, epochs_of
+from headwater.fleet.following import own_directory
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import CommandKind, NodeMode, Route
-from headwater.fleet.routes import read_routes
 from headwater.fleet.tables import TopicTables
-from headwater.kafka import clients
-from headwater.kafka.topics import partition_counts
 from headwater.recovery.layers import SourceUnanswered
 
 _HISTORY_MS = 120_000
@@ -76,7 +74,8 @@ class NodeCopies:
 @contextmanager
 def node_copies(config: Config, agent_id: str, timeout_s: float) -> Iterator[NodeCopies | None]:
     """The copies of an agent; None if no node has ever run it."""
-    route = _route_of(config, agent_id)
+    with own_directory(config) as directory:
+        route = directory.route(agent_id)
     if route is None:
         yield None
         return
@@ -86,9 +85,3 @@ def node_copies(config: Config, agent_id: str, timeout_s: float) -> Iterator[Nod
         tables.catch_up()
         commands = stack.enter_context(closing(CommandClient(config, f"repair:{config.node_id}")))
         yield NodeCopies(route, tables, commands, timeout_s)
-
-
-def _route_of(config: Config, agent_id: str) -> Route | None:
-    if config.topic("routes") not in partition_counts(clients.admin(config), config):
-        return None
-    return read_routes(config).get(agent_id)

@@ -225,7 +225,7 @@ class AgentDirectory:
             return dict(copy.routes.labels.get(agent_id, ())) or (None if copy.has_gap else {})
 
     def possible_keys(self, agent_id: str) -> list[str]:
-        """The keys of an agent's three records, without those that are known not to exist."""
+        """The keys of an agent's three records, unless a record is known not to exist."""
         keys = LABELS + agent_id, SET_ASIDE + agent_id, agent_id
         numbers = sorted({partition_for(_TOPIC, key) for key in keys})
         self._has_topic()  # or the reads would wait for it in turn

@@ -14,11 +14,7 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Protocol
 
-from confluent_kafka import (
-    KafkaError,
-    Message,
-    TopicPartition,
-)
+from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable, UndecodableRecord, UnsupportedFormat

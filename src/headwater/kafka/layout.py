@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import timedelta
 
 from confluent_kafka import Message
@@ -129,12 +129,13 @@ def read_layout(config: Config) -> list[Message]:
 
 @contextmanager
 def layout_reader(config: Config) -> Iterator[Callable[[], list[Message]]]:
-    """:func:`read_layout` by a client that begins to connect now, and measures the distance."""
+    """:func:`read_layout` by a client that is created now. It measures the distance at the end."""
     with closing(Reader(config, clients.POINT_READS)) as reader:
         yield lambda: list(_records(reader, config.topic("layout"), 0))
-        for _ in range(_MEASUREMENTS):
-            if round_trips_of(config).is_distance_unsure:
-                reader.end(config.topic("layout"), 0)
+        with suppress(HeadwaterError):  # later requests measure it, too
+            for _ in range(_MEASUREMENTS):
+                if round_trips_of(config).is_distance_unsure:
+                    reader.end(config.topic("layout"), 0)
 
 
 def topics_created_at(readers: ReaderPool) -> int:
