@@ -124,6 +124,8 @@ class Ledger:
         self.parked: Parked | None = None
         self.gap: int | None = None
         self.committed_offset = position.next_offset
+        self.awaited_offset = 0
+        """The reconciler reads the lists once they are committed up to here."""
         self.is_complete = self._was_complete = committed.is_complete
         """As `RootPointer` says. The reconciler sets it."""
         self.index = RecentIndex(committed.records, committed.older)
@@ -184,6 +186,8 @@ class Ledger:
         """Whether something takes effect only with the next commit: a checkpoint, a deletion, a
         due time, a dead letter, complete lists, or the position of a parked partition.
         """
+        if self.committed_offset < self.awaited_offset:
+            return True
         pending = self._pending
         is_completed = self.is_complete != self._was_complete or self.waits.needs_commit
         return bool(pending.is_awaited or pending.dead_letters or is_completed or self.parked)

@@ -150,7 +150,7 @@ class Partition:
         self._loading: Future[tuple[SnapshotStore, Committed]] | None = None
         self._commit: Future[Counts] | None = None
         self._commit_s = SHORT_S if timing.commit_s is None else timing.commit_s
-        self._due = 0.0
+        self._due = self._began = 0.0
         self._slot: float | None = None
         """When a short tail is committed; None while nothing is pending."""
         self._turns, self._turn = turns or CommitTurns(), -math.inf
@@ -246,8 +246,10 @@ class Partition:
             try:
                 if self._ledger is not None and self._ledger.parked is None:
                     self._ledger.remind(wall_ms(), self._writing.isolated)
-                if self._commit is None or self._end_commit(now):
+                if self._commit is None:
                     self._start_commit(now)
+                elif self._end_commit(now):
+                    self._start_commit(now, max(now, self._began + LONG_S))
             except HeadwaterError as error:
                 self._wait(time.monotonic(), error)
         return False
@@ -311,16 +313,18 @@ class Partition:
             return False
         return ledger.pending_events < _TAIL_EVENTS and ledger.pending_bytes < _TAIL_BYTES
 
-    def _next_slot(self, now: float) -> float:
-        """Partitions take turns: commits side by side would slow each other down."""
+    def _next_slot(self, now: float, earliest: float | None) -> float:
+        """Partitions take turns: commits side by side would slow each other down. One that stays
+        busy asks for its ``earliest``, or slow commits would become too rare for the detector.
+        """
         if self._turn <= now:  # else it has committed early, and still has its turn
             phase_s = (now - LONG_S * self.number / self._partitions) % LONG_S
-            self._turn = now + LONG_S - phase_s
+            self._turn = now + LONG_S - phase_s if earliest is None else earliest
             if self.counts.commits:  # the first commit after a takeover has waited long enough
                 self._turn = self._turns.reserve(self._turn)
         return self._turn
 
-    def _start_commit(self, now: float) -> None:
+    def _start_commit(self, now: float, earliest: float | None = None) -> None:
         ledger, store = self._ledger, self._store
         if ledger is None or store is None:
             return
@@ -330,11 +334,11 @@ class Partition:
         if not (ledger.has_pending or empty):
             return
         if self._slot is None:
-            self._slot = now if empty else self._next_slot(now)
+            self._slot = now if empty else self._next_slot(now, earliest)
         if now < self._commit_due and ledger.pending_bytes < self._bounds.commit_bytes:
             return
         self._due, self._slot = now + (self._timing.parked_s if empty else self._commit_s), None
-        self._committing = ledger.harvest(wall_ms())
+        self._committing, self._began = ledger.harvest(wall_ms()), now
         commit = Commit(self.number, store, self._writing, self._committing)
         self._commit = self._pool.submit(commit.run)
 

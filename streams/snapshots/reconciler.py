@@ -279,6 +279,8 @@ class Reconciler:
                     for key in ledger.listed(prefix):
                         self._suspect(key.decode(errors="replace"), number, now_s)
                 del self._unlisted[number]
+            elif ledger:
+                ledger.awaited_offset = position
 
     def _partition_of(self, agent_id: str) -> int:
         return partition_of(agent_id.encode(), self._partitions)

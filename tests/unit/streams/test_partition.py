@@ -7,11 +7,13 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from itertools import pairwise
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from consumers.detectors.performance_degradation import PerformanceDegradationDetector
 from headwater.cli import doctor
+from headwater.config import Config
 from headwater.errors import Fenced
 from headwater.fleet.records import Metric
 from headwater.log.chain import partition_of, record_digest
@@ -22,6 +24,7 @@ from streams.snapshots.commit import CommitSettings
 from streams.snapshots.ledger import Parked
 from streams.snapshots.partition import Bounds, CommitTurns, Partition, Phase, Timing
 from streams.snapshots.planner import Limits
+from streams.snapshots.reconciler import Reconciler
 from streams.snapshots.strategy import Outweigh
 from tests.support.compaction import Author, MemoryStore, check_store, messages
 
@@ -151,7 +154,7 @@ def commit_times(commit_s, records):
 
 def test_a_short_tail_is_committed_every_two_seconds() -> None:
     """But soon after a takeover."""
-    assert commit_times(None, lambda author: [author.say("1")]) == [1, 20, 40]
+    assert commit_times(None, lambda author: [author.say("1")]) == [1, 21, 41]
 
 
 def shared_commit_times(busy, partitions, seconds, awaited=0):
@@ -178,6 +181,42 @@ def test_short_tails_of_an_instance_take_turns(busy, awaited, seconds):
     longest = max(b - a for each in times for a, b in pairwise(each))
     assert longest == pytest.approx(10 * seconds, abs=1)
     assert seconds < sum(doctor._PROGRESS_S), "doctor would report that it makes no progress"
+
+
+@pytest.mark.parametrize(("numbers", "took"), [((0, 1), 15), ((0, 4, 8), 18), ((0, 4, 8), 25)])
+def test_commits_that_take_long_still_come_once_a_second(numbers, took):
+    turns, began = CommitTurns(), {}
+    lives = [Life(commit_s=None, place=(n, 12), turns=turns) for n in numbers]
+    for tick in range(640):
+        for life in lives:
+            if tick == began.get(life, -99) + took:
+                life.pool.release()
+                del began[life]
+            life.pool.held = True
+            if (ledger := life.partition.ledger) and not ledger.has_pending:
+                life.write(life.author.claim())
+                life.read()
+            life.partition.tend(tick * 0.1001)
+            if life.pool._waiting:
+                began.setdefault(life, tick)
+    assert sum(len(life.store.commits) for life in lives) >= 60
+
+
+def test_lists_that_the_reconciler_waits_for_are_committed_soon():
+    life = Life(commit_s=None)
+    for now in 0.0, 0.1, 0.2:
+        life.partition.tend(now)
+        life.write(life.author.claim())
+        life.read()
+    reconciler = Reconciler(
+        Config(bootstrap_servers="none.invalid:9092", node_id="n"), 1, dict, lambda *_: {}
+    )
+    reconciler._topic = Mock(identity=lambda: None)
+    reconciler._ledgers = {0: (ledger := life.partition.ledger)}
+    reconciler._read_routes(0.2)
+    for now in 0.4, 0.5:
+        life.partition.tend(now)
+    assert (ledger.committed_offset, ledger.is_awaited) == (3, False)
 
 
 @pytest.mark.parametrize("busy", [3, 5, 12])
