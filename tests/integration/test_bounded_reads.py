@@ -134,6 +134,31 @@ def test_all_routes_are_read_until_a_compactor_has_imported_them(config, headwat
         assert hw.status("a") == "stopped"
 
 
+def test_an_agent_that_only_an_old_route_has_resumed_can_be_stopped(config, other):
+    other.start("former", kind="Unhosted")
+    other.stop("former")
+    with other.agent("former") as agent:
+        route = route_without_node("former", "Unhosted", RouteStatus.RUNNING, agent.epoch, "")
+    other._directory.derive({"former": route})
+    bury_routes(other)
+    with headwater.connect(config) as hw:
+        assert hw.status("former") == "pending"
+    with headwater.connect(config) as hw:
+        hw.stop("former")
+    assert other.locate("former").status is RouteStatus.STOPPED
+
+
+def test_a_queue_counts_though_its_node_beats_rarely(headwater_kafka, monkeypatch):
+    with headwater.connect(fresh_config(headwater_kafka, partitions=1)) as hw:
+        hw.start("a", kind="Job")
+        at, kinds = wall_ms() - 9000, [KindReport(kind="Job", queued=1)]
+        beat = fleetlings.beat("n", sent_at=at, lease_ms=60_000, kinds=kinds, agents_complete=True)
+        with closing(Sender(hw.config)) as sender:
+            sender.settle(sender.send("heartbeats", "n", beat, at=at, headers=FORMAT_HEADERS))
+        monkeypatch.setattr(hw._life.statuses, "places", lambda _: ["an entry"])
+        assert hw.status("a") == "waiting"
+
+
 def test_a_route_is_never_newer_than_the_state(hw, other, monkeypatch):
     monkeypatch.setattr("headwater.kafka.reader.ReaderPool.is_distant", True)
     other.start("racing", kind=Echo)

@@ -50,7 +50,7 @@ from headwater.fleet.routes import LABELS
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.children import Children, ParentVersion
 from headwater.life.confirming import confirmed
-from headwater.life.locating import stands_in
+from headwater.life.locating import may_have_resumed, stands_in
 from headwater.life.selecting import resting, route_of_life
 from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
@@ -185,7 +185,8 @@ class AgentLives:
         if route is not None and route.needs_node and head.owned:
             route = replace(route, node_id=head.node_id)
         # Only the topic tells whether an agent that waits for a node has its route.
-        if stands_in(recovery, agent_id, life) and not (route and route.pending):
+        needs_topic = (route and route.pending) or may_have_resumed(head, life)
+        if stands_in(recovery, agent_id, life) and not needs_topic:
             return route
         return directory.route(agent_id) or resting(recovery, agent_id)
 

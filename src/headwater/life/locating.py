@@ -7,6 +7,8 @@ of older records into the log, so for an agent without a recent record, its life
 from __future__ import annotations
 
 from headwater.fleet.directory import AgentDirectory
+from headwater.fleet.records import RouteStatus
+from headwater.log.fold import Head
 from headwater.log.lives import LifeEntry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import noted_life
@@ -18,6 +20,12 @@ def stands_in(recovery: Recovery, agent_id: str, life: LifeEntry) -> bool:
     """
     index = recovery.known_index(recovery.partition_of(agent_id), (), 0, lives=False)
     return bool(index and index.pointer and index.pointer.is_complete and not life.damage)
+
+
+def may_have_resumed(head: Head, life: LifeEntry) -> bool:
+    """Whether a halted agent was claimed since. Format 3 resumes one only in ``routes``."""
+    is_halted = life.status in (RouteStatus.STOPPED, RouteStatus.QUARANTINED)
+    return is_halted and not life.outcome and head.epoch > life.epoch
 
 
 def labels_of(recovery: Recovery, directory: AgentDirectory, agent_id: str) -> dict[str, str]:

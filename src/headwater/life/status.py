@@ -27,7 +27,7 @@ from headwater.fleet.status import (
     situation_of,
 )
 from headwater.kafka.overlap import across_partitions, overlap
-from headwater.life.locating import stands_in
+from headwater.life.locating import may_have_resumed, stands_in
 from headwater.life.selecting import (
     FIRST_BATCH,
     AgentFinder,
@@ -119,7 +119,7 @@ class StatusReader:
         if not (holds := recent.holds_for(found.head)) or _may_rest(found.head, route):
             head, life = noted_agent(recovery, name)
             is_in_order = head == found.head
-            if not holds and stands_in(recovery, name, life) and not _was_given_back(head, life):
+            if not holds and stands_in(recovery, name, life) and not _needs_route(head, life):
                 route = route_of_life(head, life)
             elif not holds:
                 route, is_in_order = self._directory.route(name), False
@@ -166,18 +166,26 @@ class StatusReader:
         """
         if route is None or found not in (Situation.PENDING, Situation.DOWN):
             return found
-        processes = self._running_kind(route.kind, live)
+        processes = self._running_kind(route.kind, live, places)
         waits = is_queued(route, processes, lambda r: _lacks_place(r.agent_id, places(r.kind)))
         if waits and is_by_log and found is Situation.DOWN:
             route = self._directory.route(route.agent_id, _ROUTE_AGE_S)
             waits = route is not None and route.pending
         return Situation.QUEUED if waits else found
 
-    def _running_kind(self, kind: str, live: _Live) -> Iterator[NodeProcess]:
-        """Enough live processes to tell whether a kind has a queue. One partition usually does."""
+    def _running_kind(
+        self, kind: str, live: _Live, places: Callable[[str], list[QueueEntry]]
+    ) -> Iterator[NodeProcess]:
+        """Enough live processes to tell whether a kind has a queue."""
         history_s = max(_HISTORIES_S[0], self._recovery.config.timing.lease.total_seconds())
+        yield from (found := list(self._heard_within(min(history_s, HISTORY_S), kind, live)))
+        if not any(kind in each.kinds for each in found) and places(kind):
+            yield from self._heard_within(HISTORY_S, kind, live)  # its nodes may beat rarely
+
+    def _heard_within(self, history_s: float, kind: str, live: _Live) -> Iterator[NodeProcess]:
+        """One partition of the heartbeats is usually enough."""
         numbers = sorted(range(len(self._copies)), key=lambda n: not self._copies[n].has_kind(kind))
-        first, *others = (partial(live, number, min(history_s, HISTORY_S)) for number in numbers)
+        first, *others = (partial(live, number, history_s) for number in numbers)
         yield from (found := first().values())
         if all(each.kinds[kind].queued == 0 for each in found if kind in each.kinds):
             for processes in across_partitions(self._recovery.is_distant, *others):
@@ -250,7 +258,7 @@ class StatusReader:
             for head, life in unfinished if recent else ():
                 if recent[head.agent_id].holds_for(head):
                     continue
-                if _was_given_back(head, life):
+                if _needs_route(head, life):
                     by_log[head.agent_id] = self._directory.route(head.agent_id, _ROUTE_AGE_S)
                 else:
                     by_log[head.agent_id] = route_of_life(head, life)
@@ -305,10 +313,10 @@ def _may_rest(head: Head, route: Route | None) -> bool:
     return route is None or (route.needs_node and not head.owned)
 
 
-def _was_given_back(head: Head, life: LifeEntry) -> bool:
-    """Only its route says whether such an agent waits in a queue, or for a newer node."""
+def _needs_route(head: Head, life: LifeEntry) -> bool:
+    """Only the route of an agent that was given back says what it waits for."""
     route = None if head.owned or head.epoch <= life.born_epoch else route_of_life(head, life)
-    return route is not None and route.pending
+    return (route is not None and route.pending) or may_have_resumed(head, life)
 
 
 def _has_reported(owner: NodeProcess, agent_id: str) -> bool:
