@@ -137,3 +137,12 @@ def test_the_backup_fetches_the_tail_of_the_index_only_once(stage, monkeypatch):
     with closing(Source(stage.config, 3)) as source:
         assert source.lives(NAMES) == source.lives(NAMES)
     assert sizes[0] > 4 >= sizes[1]
+
+
+def test_a_replaced_leaders_end_does_not_hide_events_that_were_read(stage, monkeypatch):
+    end = stage.end(partition_of(b"a", 3))
+    stage.say("a", "2")
+    with closing(Recovery(stage.config, 3, follow_index=True)) as recovery:
+        assert [recovery.recover("a").version for _ in range(3)] == [2] * 3
+        monkeypatch.setattr(recovery, "events_end", lambda _: end)
+        assert recovery.recover("a").version == 2

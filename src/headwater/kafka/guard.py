@@ -12,7 +12,6 @@ import os
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import wait
-from functools import partial
 from typing import NoReturn
 from weakref import WeakSet
 
@@ -81,21 +80,30 @@ class TopicGuard:
 
     def check(self, *, now: bool = False) -> None:
         """Raise :class:`TopicsReplaced` if a topic is another one; ``now``: by a new request."""
-        self._check_within(0.0 if now else _VALID_S)
-
-    def renew_soon(self) -> None:
-        """Compare in the background, if :meth:`check` would soon have to."""
-        renew = partial(self._check_within, _VALID_S / 2)
-        self._renewal.start_if_due(suspended_clock() - self._asked_s, renew)
-
-    def _check_within(self, age_s: float) -> None:
-        since_s = max(suspended_clock() - age_s, self._doubted_s)
+        since_s = max(suspended_clock() - (0.0 if now else _VALID_S), self._doubted_s)
         if self.failure is None and self._asked_s <= since_s and any(self.ids.values()):
             with self._lock:
                 if self._asked_s <= since_s:
                     self._compare()
         if self.failure is not None:
             raise TopicsReplaced(self.failure)
+
+    def renew_soon(self) -> None:
+        """Compare in the background, if :meth:`check` would soon have to."""
+        self._renewal.start_if_due(suspended_clock() - self._asked_s, self._renew)
+
+    def _renew(self) -> None:
+        """Only an answer extends the last check, and none settles a doubt that came meanwhile."""
+        with self._lock:
+            asked_s = suspended_clock()
+            is_due = self._asked is None and asked_s - self._asked_s >= _VALID_S / 2
+            if not (is_due and self._users and any(self.ids.values())):
+                return
+            asked = ask_ids(self._admin.client, self._config, self.ids)
+        if not wait(asked.values(), _DOUBTING_S).not_done:
+            with self._lock:
+                self._take(asked)
+                self._asked_s = max(self._asked_s, asked_s)
 
     def topic_id(self, name: str) -> str | None:
         """As :func:`topic_id`, over the connection that stays between checks."""
@@ -187,7 +195,8 @@ class TopicGuard:
         self._admin.close()
 
     def _take(self, asked: AskedIds) -> None:
-        self._asked = None
+        if asked is self._asked:
+            self._asked = None
         if replaced := differing(self.ids, told_ids(asked)):
             advice = advice_for(name.removeprefix(self._config.prefix) for name in replaced)
             self.failure = self.failure or (

@@ -21,6 +21,8 @@ _RISE, _FALL = 1 / 4, 1 / 8
 _PEAK_FALL = 1 / 16
 _MARGIN = 2.0
 _DISTANT_S, _DISTANT_ANSWERS = 0.004, 8
+_BUSY_TIMES = 5
+"""After a recent fast answer, the wait for Python's lock may explain so many times as long."""
 _SURE_S, _SURE_ANSWERS = 0.04, 4
 
 
@@ -69,6 +71,7 @@ class RoundTrips:
         self._last_s: deque[float] = deque(maxlen=_DISTANT_ANSWERS)
         self.is_distant = False
         """Whether even the fastest of the last answers took some milliseconds."""
+        self._near_until_s = -math.inf
         self._measured: set[int] = set()
         """The brokers whose estimate is more than a guess."""
 
@@ -84,7 +87,10 @@ class RoundTrips:
         known.note(min(max(seconds / requests, known.usual_s), seconds))
         self._measured.add(broker)
         self._last_s.append(seconds)
-        self.is_distant = min(self._last_s.copy()) >= _DISTANT_S
+        if seconds < _DISTANT_S:
+            self._near_until_s = known.noted_s + _RECENT_S
+        least_s = _DISTANT_S * (_BUSY_TIMES if known.noted_s < self._near_until_s else 1)
+        self.is_distant = min(self._last_s.copy()) >= least_s
 
     def note_guess(self, broker: int, seconds: float) -> None:
         """A round trip may take ``seconds``. That lengthens waits, but is never reported."""

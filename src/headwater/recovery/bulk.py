@@ -52,7 +52,6 @@ from headwater.log.snapshots import (
     snapshot_key,
 )
 from headwater.recovery.index import IndexPartition
-from headwater.recovery.log_reader import tail_end
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.ids import is_built_in
 from headwater.state.model import new_document
@@ -102,7 +101,8 @@ def lives_in_tail(
     recovery: Recovery, partition: int, position: int, end: int | None
 ) -> Iterator[tuple[IndexEntry, LifeEntry]]:
     """:func:`agent_lives` for the ids that have events from the compactor's ``position`` on."""
-    tails = _by_key(recovery.read_tail(partition, None, position, tail_end(end, position))[0])
+    until = recovery.tail_end(partition, position, end)
+    tails = _by_key(recovery.read_tail(partition, None, position, until)[0])
     if not (keys := {key for key in tails if key and not (key.startswith(b"!") or is_inbox(key))}):
         return
     if (index := recovery.known_index(partition, keys, position, lives=True)) is None:
@@ -482,7 +482,8 @@ def _indexed(
             and (got := recovery.recent_tail(partition, wanted, index.next_offset))
         ):
             return index, _by_key(got[0]), got[1]
-        return index, *_tails(recovery, partition, index, wanted, tail_end(end, index.next_offset))
+        until = recovery.tail_end(partition, index.next_offset, end)
+        return index, *_tails(recovery, partition, index, wanted, until)
     except Unprovable:  # events were deleted since, see Recovery.from_index
         newer = recovery.current_index(partition)
         if newer.next_offset <= index.next_offset:

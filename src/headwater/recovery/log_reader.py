@@ -63,13 +63,6 @@ class RecentEvents(NamedTuple):
     """As of the entry, if it was asked for."""
 
 
-def tail_end(end: int | None, position: int) -> int | None:
-    """Up to where to read a tail, given :meth:`LogReader.with_events_end`. An end below the
-    position is asked for again: the compactor has passed it since, or the log has lost records.
-    """
-    return None if end is None or end < position else end
-
-
 class LogReader:
     """The follower and the pools of readers for the topics of one cluster. Thread-safe."""
 
@@ -79,7 +72,8 @@ class LogReader:
         self.config = config
         self.partitions = partitions
         self.points = self.pool_type(config, clients.POINT_READS)
-        if self.points.is_distant:
+        self._has_large_points = self.points.is_distant
+        if self._has_large_points:
             self.points.tune(_DISTANT_POINTS)
         self.near = self.pool_type(config, clients.NEAR_READS)
         self.scans = self.pool_type(config, clients.SCANS_TO_THE_END)

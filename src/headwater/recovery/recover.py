@@ -56,7 +56,7 @@ from headwater.recovery.layers import (
     SourceUnanswered,
     find_proof,
 )
-from headwater.recovery.log_reader import LogReader, tail_end
+from headwater.recovery.log_reader import LogReader
 from headwater.recovery.log_reader import OnProgress as OnProgress
 from headwater.recovery.tails import TailCache, after
 from headwater.state.life import Failed as Failed
@@ -234,7 +234,7 @@ class Recovery(LogReader):
         """The values of snapshots records by offset, without those that do not exist."""
         self.check_position(partition)
         groups = list(runs(offsets, NEAR))
-        if self.is_distant:  # its point reads are larger, and so may bring several groups
+        if self.is_distant and self._has_large_points:  # one read may bring several groups
             size = -(-len(groups) // _SIDE_BY_SIDE) or 1
             parts = (list(chain(*groups[at : at + size])) for at in range(0, len(groups), size))
             pick = partial(self.points.topic("snapshots").pick_values, partition)
@@ -303,7 +303,7 @@ class Recovery(LogReader):
         lookup = partial(self.lookup, partition, agent_id.encode())
 
         def read(entry: IndexEntry | None, start: int) -> Recovered:
-            stop = tail_end(end, start) if until is None else until
+            stop = self.tail_end(partition, start, end) if until is None else until
             return self._look(agent_id, entry, start, stop, layers)
 
         with span("recovery", agent_id=agent_id):
@@ -550,6 +550,12 @@ class Recovery(LogReader):
         reads.records += records
         reads.size_bytes += sum(len(m.value() or b"") for m in own)
         return own, end
+
+    def tail_end(self, partition: int, start: int, end: int | None) -> int | None:
+        """Up to where to read a tail, given :meth:`with_events_end`. An end below what is known is
+        asked for again: the log has grown since or lost records, or its leader was replaced.
+        """
+        return None if end is None or end < self._tails.known_until(partition, start) else end
 
     def read_tail(
         self,

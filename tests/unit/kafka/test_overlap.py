@@ -1,12 +1,17 @@
 """Calls side by side, reads in lockstep, and renewals."""
 
 import threading
+from concurrent.futures import Future
+from contextlib import nullcontext
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 
 from headwater import Unavailable, renewing
-from headwater.kafka import overlap
+from headwater.config import Config
+from headwater.errors import TopicsReplaced
+from headwater.kafka import guard, overlap, round_trips
 from headwater.kafka.overlap import across_partitions, current_lockstep
 from headwater.kafka.round_trips import RoundTrips
 from headwater.threads import current_caller, together
@@ -79,10 +84,52 @@ def test_a_failed_request_is_not_repeated_for_each_partition(monkeypatch):
 
 def test_a_few_slow_answers_do_not_make_brokers_distant():
     trips, judged = RoundTrips(), []
-    for seconds in [0.001, *[0.06] * 8, 0.001]:
+    for seconds in [0.001, *[0.2] * 8, 0.001]:
         trips.note(1, seconds)
         judged.append(trips.is_distant)
     assert judged == [False] * 8 + [True, False]
+
+
+def test_a_busy_process_that_has_had_a_fast_answer_stays_near(monkeypatch):
+    trips, judged = RoundTrips(), []
+    for now_s, seconds in (0, 0.001), (30, 0.01), (61, 0.01):
+        monkeypatch.setattr(round_trips, "time", Mock(monotonic=Mock(return_value=now_s)))
+        monkeypatch.setattr(round_trips, "_DISTANT_S", 0.004)
+        for _ in range(8):
+            trips.note(1, seconds)
+        judged.append(trips.is_distant)
+    assert judged == [False, False, True]
+
+
+@pytest.mark.parametrize("renewal", ["answered", "unanswered", "failed", "doubted"])
+def test_only_an_answer_that_is_not_doubted_renews_the_ids_of_topics(monkeypatch, renewal):
+    clock, answers = Mock(return_value=0.0), [Future(), Future()]
+    answers[1].set_result("another")
+    if renewal == "failed":
+        answers[0].set_exception(Unavailable("down"))
+    elif renewal != "unanswered":
+        answers[0].set_result("id")
+
+    def ask_ids(*_):
+        if renewal == "doubted":
+            checked.doubt()
+        return {"events": answers.pop(0)}
+
+    monkeypatch.setattr(guard, "suspended_clock", clock)
+    monkeypatch.setattr(guard, "ask_ids", ask_ids)
+    monkeypatch.setattr(guard, "_DOUBTING_S", 0)
+    checked = guard.TopicGuard(
+        Config(bootstrap_servers="none.invalid:9092", node_id="n"), {"events": "id"}
+    )
+    checked._admin = Mock()
+    checked.attach(clock)
+    clock.return_value = 1.0
+    checked.renew_soon()
+    checked._renewal.close(30)
+    clock.return_value = 2.1
+    with nullcontext() if renewal == "answered" else pytest.raises(TopicsReplaced):
+        checked.check()
+    assert len(answers) == (renewal == "answered")
 
 
 def test_a_short_distance_is_measured_again_and_a_new_client_does_not_hide_it():
