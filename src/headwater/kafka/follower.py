@@ -53,17 +53,11 @@ _PROMPT = _QUIET | {
     "queued.min.messages": 8,
     "fetch.queue.backoff.ms": 4,
 }
-# For records that come one by one. Not always, since the back-off then follows each fetch.
-_PACED = _PROMPT | {"queued.min.messages": 1}
 _RELAXED = _QUIET | {"fetch.min.bytes": 1 << 20, "fetch.wait.max.ms": 1000}
 _QUIET_S = 10.0
 """After so long without a record or a new partition, brokers hold each fetch for longer."""
 _CROWD, _CROWDED_S, _PAUSE_S = 4, 0.2, 0.025
 """After a batch with `_CROWD` keys, fetches are `_PAUSE_S` apart for `_CROWDED_S`."""
-_STREAM_RECORDS, _STREAM_KEYS, _STREAM_S = 16, 8, 0.4
-"""The same after so many records without a subscriber, of so many keys, in so short a time."""
-_PACED_S = 4.0
-"""So long after a stream, single records still pay for the back-off of `_PACED`."""
 
 _BUFFER_BYTES = 16 << 20
 _RECENT_BYTES, _RECENT_S = 4 << 20, 60.0
@@ -263,8 +257,6 @@ class Follower:
         self._tuning = _RELAXED
         self._has_news = self._doubts_leaders = False
         self._sweep_s = self._aged_s = self._active_s = self._crowded_until_s = -inf
-        self._unwanted: deque[tuple[bytes, float]] = deque(maxlen=_STREAM_RECORDS)
-        """Key and time of the last records without a subscriber that came in small batches."""
         self._awaited = threading.Event()
         self._loops = LoopThreads()
 
@@ -287,8 +279,7 @@ class Follower:
             self._has_news = True
             followed = self._partitions.get(partition)
             if not relaxed and (self._tuning is _RELAXED or not (followed and followed.is_prompt)):
-                self._tuning = _PACED if self._tuning is _PACED else _PROMPT
-                self._active_s = time.monotonic()
+                self._tuning, self._active_s = _PROMPT, time.monotonic()
             if followed is None:
                 followed = _FollowedPartition(partition, start, time.monotonic())
                 followed.recent_since = start
@@ -416,30 +407,12 @@ class Follower:
         now_s = time.monotonic()
         with self.lock:
             is_crowded = now_s < self._crowded_until_s
-            self._tuning = self._next_tuning(now_s)
+            if self._tuning is not _RELAXED and (is_crowded or now_s > self._active_s + _QUIET_S):
+                self._tuning = _PROMPT if is_crowded else _QUIET
             if not is_crowded or any(each.waiting for each in self._partitions.values()):
                 return
             self._awaited.clear()
         self._awaited.wait(_PAUSE_S)
-
-    def _next_tuning(self, now_s: float) -> dict[str, Any]:
-        """Each change costs a new client."""
-        tuning, calm_s = self._tuning, now_s - self._crowded_until_s
-        if tuning is _RELAXED or (tuning is _PACED and calm_s < _PACED_S):
-            return tuning
-        if calm_s < 0:
-            return _PACED if self._is_stream(now_s) else _PROMPT
-        if now_s > self._active_s + _QUIET_S:
-            return _QUIET
-        return _PROMPT if tuning is _PACED else tuning
-
-    def _is_stream(self, now_s: float) -> bool:
-        """Whether many other agents keep it fetching. A distant broker paces it by itself."""
-        unwanted = self._unwanted
-        if len(unwanted) < _STREAM_RECORDS or unwanted[0][1] < now_s - _STREAM_S:
-            return False
-        slowest = self._round_trips.slowest()
-        return len(dict(unwanted)) >= _STREAM_KEYS and not (slowest and slowest.seconds > _PAUSE_S)
 
     def _is_needed(self) -> bool:
         with self.lock:
@@ -493,15 +466,8 @@ class Follower:
         if keys := {each.key() for each in messages} - {None}:
             self._active_s = time.monotonic()
         if len(messages) >= BATCH or sum(map(len, messages)) >= _BEHIND_BYTES:
-            # A pause would let it fall behind.
-            self._crowded_until_s = min(self._crowded_until_s, self._active_s)
-            return
-        if len(keys) < _CROWD:
-            for key, number in {each.key(): each.partition() for each in messages}.items():
-                partition = self._partitions.get(number or 0)
-                if key and partition and key not in partition.buffers:
-                    self._unwanted.append((key, self._active_s))
-        if len(keys) >= _CROWD or self._is_stream(self._active_s):
+            self._crowded_until_s = -inf  # a pause would let it fall behind
+        elif len(keys) >= _CROWD:
             self._crowded_until_s = self._active_s + _CROWDED_S
 
     def _assign(self, consumer: Consumer) -> None:

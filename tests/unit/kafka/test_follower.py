@@ -3,7 +3,6 @@
 import random
 import threading
 import time
-from types import SimpleNamespace
 
 import pytest
 
@@ -159,38 +158,6 @@ def test_only_a_crowd_of_small_records_without_a_waiter_is_paced(
     made._gauge([Record(b"%d" % (n % keys), bytes(size_bytes), n) for n in range(10)])
     made._pause()
     assert len(waits) == pauses
-
-
-@pytest.mark.parametrize(
-    ("keys", "gap_s", "is_wanted", "trip_s", "is_paced"),
-    [
-        (8, 0.01, False, 0.001, True),
-        (7, 0.01, False, 0.001, False),
-        (8, 0.03, False, 0.001, False),
-        (8, 0.01, True, 0.001, False),
-        (8, 0.01, False, 0.06, False),
-    ],
-)
-def test_a_fast_stream_of_many_other_agents_is_paced_while_it_lasts(
-    process, monkeypatch, keys, gap_s, is_wanted, trip_s, is_paced
-):
-    now_s, names = 0.0, [b"%d" % (n % keys) for n in range(16)]
-    monkeypatch.setattr(follower, "time", SimpleNamespace(monotonic=lambda: now_s))
-    made, waits = follower.Follower(process.log.config), []
-    made._awaited.wait, made._loops.on_demand = waits.append, lambda *_: None
-    made._round_trips = SimpleNamespace(slowest=lambda: SimpleNamespace(seconds=trip_s))
-    for name in [b"own", *names * is_wanted]:
-        made.subscribe(0, name, 0)
-    for name in names:
-        now_s += gap_s
-        made._gauge([Record(name, b"", 0)])
-        made._pause()
-    made.subscribe(1, b"another partition", 0)
-    assert (made._tuning is follower._PACED, len(waits)) == (is_paced, is_paced)
-    now_s += 5
-    made._gauge([Record(b"0", b"", 0)])
-    made._pause()
-    assert (made._tuning, len(waits)) == (follower._PROMPT, is_paced)
 
 
 def test_a_quiet_follower_has_its_fetches_held_until_a_partition_is_added(process, monkeypatch):
