@@ -218,6 +218,8 @@ class HeadwaterEngine(Engine):
         if self.has_services and "Not running" in self._log("server"):
             raise RuntimeError(f"headwater up left out a service: {install_hint('all')}")
         self._environment["HEADWATER_BOOTSTRAP_SERVERS"] = self.settings["kafka"] = found[1]
+        if not self.has_services:  # without snapshots, each read would take the whole log
+            self._spawn("compactor", headwater_command("compact"))
 
     def start_worker(self, name: str = "worker") -> None:
         """Without waiting for it: a start is durable before any node runs."""

@@ -233,7 +233,7 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
             for form in forms[:: -1 if params.get("lean_first") else 1]:
                 found[form] |= _single_and_load(engine, form, params, limit_s)
         if count := params.get("slow_lives"):
-            _let_audit_finish(params if isinstance(engine, HeadwaterEngine) else {})
+            _let_work_finish(engine, params)
             found[forms[-1]] |= _slow_calls(engine, forms[-1], count, params["window_s"])
     return found.pop("load") | {"ready_s": ready_s} | found
 
@@ -271,7 +271,7 @@ def count_requests(params: dict[str, Any]) -> dict[str, Any]:
         if count := params["lives"]:
             count_load("requests_per_life", "load", count, params["at_once"], params["limit_s"])
         if count := params["slow_lives"]:
-            _let_audit_finish(params)
+            _let_work_finish(engine, params)
             load = SLOW_MODEL, count, count, PATIENCE_S, _RAMP_S
             count_load("slow_model_requests_per_life", *load)
             later, settled = (_window(relay, s).requests.total() for s in (_LATER_S, window_s))
@@ -308,9 +308,13 @@ def _single_and_load(
     return load | {key: value for key, value in single.items() if key.endswith("_ms")}
 
 
-def _let_audit_finish(params: Mapping[str, Any]) -> None:
+def _let_work_finish(engine: Engine, params: Mapping[str, Any]) -> None:
     """Otherwise the work that earlier lives have left would count for the slow ones."""
-    time.sleep(_LATER_S + (params.get("warm", 0) + params.get("lives", 0)) / _AUDITED_PER_S)
+    if isinstance(engine, HeadwaterEngine) and engine.has_services and params["lives"]:
+        time.sleep(params["lives"] / _AUDITED_PER_S)
+        # Meanwhile, node and client have stopped following the events.
+        engine.ask("lives", "warm-again", params["warm"], 10, PATIENCE_S)
+    time.sleep(_LATER_S)
 
 
 def _slow_calls(engine: Engine, form: str, count: int, idle_s: float) -> dict[str, float]:
