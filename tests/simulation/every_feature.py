@@ -20,6 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 from msgspec import msgpack
 from opentelemetry import trace
@@ -226,6 +227,10 @@ class EveryFeature(World):
         self.sim.sleep(40)
 
     def _expiry(self, config):
+        def outlasting_a_heartbeat(*arguments, run=Retention._run, **options):
+            self.sim.sleep(3)
+            return run(*arguments, **options)
+
         with headwater.connect(config) as hw:
             self.sim.process("compactor", lambda: Compactor(config).run(threading.Event()))
             hw.start("expired", kind=Order)
@@ -233,8 +238,9 @@ class EveryFeature(World):
             hw.cancel("expired")
             self.sim.sleep(15)
             quiet = config.with_(metrics_listen="off")
-            self.sim.process("retention", lambda: run_retention(quiet, stop=threading.Event()))
-            self.sim.sleep(5)
+            with patch.object(Retention, "_run", outlasting_a_heartbeat):
+                self.sim.process("retention", lambda: run_retention(quiet, stop=threading.Event()))
+                self.sim.sleep(8)
         self._kill("compactor", "retention")
 
     def _maintenance(self, config):

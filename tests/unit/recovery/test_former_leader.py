@@ -30,6 +30,9 @@ class Log(LogReader):
     def events_range(self, partition):
         return 10, 20
 
+    def tail_end(self, partition, start, end):
+        return end
+
     def read_tail(self, partition, wanted, start, until=None):
         if start < 10:
             raise Unprovable("deleted")
