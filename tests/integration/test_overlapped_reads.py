@@ -111,11 +111,13 @@ def test_calls_renew_the_positions_and_a_loss_is_noticed_as_soon(stage, monkeypa
             call_at(28.1)
 
 
-def test_a_renewal_does_not_connect_again_after_the_close(stage):
+def test_a_renewal_needs_no_admin_client_and_ends_with_its_connection(stage, monkeypatch):
     with headwater.connect(stage.config) as hw:
         check = hw._recovery.check_position
+        monkeypatch.setattr(OffsetSurvey, "_ask", Mock(side_effect=AssertionError))
         assert check.together([0, 1]) == {0, 1}
-    assert (check.together([0, 1]), check._survey.admin._client) == (set(), None)
+    monkeypatch.setattr(clients, "consumer", Mock(side_effect=AssertionError))
+    assert check.together([0, 1]) == set()
 
 
 def test_a_failed_measurement_of_the_distance_fails_no_read(stage, monkeypatch):

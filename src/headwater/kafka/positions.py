@@ -106,6 +106,30 @@ class _NotedPosition(NamedTuple):
     """The guard's ``positions_checked_s`` at that time, which a doubt replaces."""
 
 
+class ReaderSurvey(NamedTuple):
+    """An :class:`OffsetSurvey` through a process's readers. A new admin client repeats its requests
+    for metadata while it waits, which floods a broker that is slow already.
+    """
+
+    committed: ReaderPool
+    undecided: ReaderPool
+
+    def firsts(self, name: str, partitions: Collection[int]) -> dict[int, int]:
+        """The earliest offsets."""
+        return self.undecided.topic(name).told_firsts(partitions) if partitions else {}
+
+    def ends(self, name: str, partitions: Collection[int]) -> dict[int, int]:
+        """The last stable offsets."""
+        return self.committed.topic(name).told_ends(partitions) if partitions else {}
+
+    def upper_ends(self, name: str, partitions: Collection[int]) -> dict[int, int]:
+        """The end offsets, which include the records of open transactions."""
+        return self.undecided.topic(name).told_ends(partitions) if partitions else {}
+
+
+_Survey = OffsetSurvey | ReaderSurvey
+
+
 class PositionCheck:
     """Compares a partition's position with its logs: at its first use in a process, after a doubt,
     and every few seconds while it is used. ``points`` reads committed records, ``undecided`` all.
@@ -113,7 +137,7 @@ class PositionCheck:
     """
 
     def __init__(
-        self, points: ReaderPool, undecided: ReaderPool, survey: OffsetSurvey | None = None
+        self, points: ReaderPool, undecided: ReaderPool, survey: _Survey | None = None
     ) -> None:
         self._points, self._undecided, self._survey = points, undecided, survey
         self.guard = points.guard
@@ -152,11 +176,9 @@ class PositionCheck:
         self.together(partitions)
 
     def close(self) -> None:
-        """Stop renewing, and close the survey."""
+        """Stop renewing."""
         self._is_closed = True
         self._renewal.close()
-        if self._survey is not None:
-            self._survey.close()
 
     def afresh(self, partitions: Iterable[int]) -> None:
         """Check ids and positions by new requests, before something that cannot be undone."""
@@ -177,7 +199,7 @@ class PositionCheck:
         checked.update(dict.fromkeys(passed, now_s))
         return passed
 
-    def _passing(self, survey: OffsetSurvey, partitions: Collection[int]) -> set[int]:
+    def _passing(self, survey: _Survey, partitions: Collection[int]) -> set[int]:
         wanted = self._unless_closed
         ends = survey.ends("index", wanted(partitions))
         spans = {p: (max(0, end - _FIRST_LOOK), end) for p, end in ends.items()}

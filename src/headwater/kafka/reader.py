@@ -287,7 +287,7 @@ class Topic:
     def range(self, partition: int) -> tuple[int, int]:
         """See :meth:`Reader.range`."""
         if lockstep := current_lockstep():
-            asks = Topic._told_firsts, Topic._told_ends
+            asks = Topic.told_firsts, Topic.told_ends
             first, end = lockstep.run(
                 [partial(lockstep.share, a, self, partition, 0) for a in asks]
             )
@@ -299,7 +299,7 @@ class Topic:
     def end(self, partition: int) -> int:
         """See :meth:`Reader.end`."""
         lockstep = current_lockstep()
-        if lockstep and (end := lockstep.share(Topic._told_ends, self, partition, 0)) is not None:
+        if lockstep and (end := lockstep.share(Topic.told_ends, self, partition, 0)) is not None:
             return end
         with self._pool.lend() as reader:
             return reader.end(self.name, partition)
@@ -387,11 +387,13 @@ class Topic:
             return None
         return lockstep.share(Topic._whole_spans, self, partition, (start, until))
 
-    def _told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
+    def told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
+        """See :meth:`Scanner.told_firsts`."""
         with self._pool.lend() as reader:
             return reader.told_firsts(self.name, partitions)
 
-    def _told_ends(self, partitions: Collection[int]) -> dict[int, int]:
+    def told_ends(self, partitions: Collection[int]) -> dict[int, int]:
+        """See :meth:`Scanner.told_ends`."""
         with self._pool.lend() as reader:
             return reader.told_ends(self.name, partitions)
 

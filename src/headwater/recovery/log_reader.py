@@ -22,10 +22,9 @@ from headwater.kafka.follower import Follower
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import TransactionOutcomes
 from headwater.kafka.overlap import overlap
-from headwater.kafka.positions import PositionCheck
+from headwater.kafka.positions import PositionCheck, ReaderSurvey
 from headwater.kafka.reader import ReaderPool
 from headwater.kafka.round_trips import round_trips_of
-from headwater.kafka.survey import OffsetSurvey
 from headwater.log.chain import partition_of
 from headwater.log.lives import NO_LIFE, LifeEntry
 from headwater.log.snapshots import POSITION_KEY, IndexEntry
@@ -80,7 +79,8 @@ class LogReader:
         self.undecided = self.pool_type(config, clients.UNDECIDED)
         self._pools = self.points, self.near, self.scans, self.undecided
         self.guard = self.points.guard
-        self.check_position = PositionCheck(self.points, self.undecided, OffsetSurvey(config))
+        survey = ReaderSurvey(self.points, self.undecided)
+        self.check_position = PositionCheck(self.points, self.undecided, survey)
         self.follower = Follower(config)
         self.transactions = TransactionOutcomes(
             config.topic("events"),
