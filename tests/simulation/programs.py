@@ -19,6 +19,7 @@ import headwater
 import headwater.node.agent_slot
 import headwater.node.node
 import headwater.node.reclaim
+from consumers.strategies.admission import RecoveryLimits
 from headwater.errors import (
     AgentExists,
     AgentNotFound,
@@ -306,6 +307,7 @@ class NodeStage:
         self.world.start_nodes([*map(self._observed, kinds), Desk])
         self.hw = PersistentClient(self.world)
         self._feed = None
+        self._alerts_checked = 0
         if self.has_desk:
             self.hw.start(DESK, kind=Desk)
         self.sim.sleep(1.5)  # faults begin after a second or more
@@ -353,11 +355,14 @@ class NodeStage:
 
     def check_alert(self, agent_id, keys):
         """An open alert names the agent and these effects. The operator then looks them up."""
-        deadline_s = self.sim.now + PATIENCE_S
+        limit, self._alerts_checked = RecoveryLimits().component, self._alerts_checked + 1
+        queued_s = max(0, self._alerts_checked - limit.burst) * limit.every_s
+        deadline_s = self.sim.now + PATIENCE_S + queued_s
         while not any(all(repr(key) in each for key in keys) for each in self._alerts(agent_id)):
             if self.sim.now > deadline_s:
                 self._describe_reports(agent_id)
                 raise BrokenPromise(f"{agent_id} has stopped for {keys}, and no alert names them")
+        self.active_s = self.sim.now
         self.alerted += keys
         self._note_decision(agent_id, headwater.current_agent().effect.pending())
 
