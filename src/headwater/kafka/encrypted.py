@@ -9,9 +9,10 @@ from __future__ import annotations
 import logging
 import math
 import time
+import weakref
 from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.cimpl import Consumer, Producer
@@ -96,8 +97,17 @@ class EncryptingProducer(Producer):
             plain, place = _as_bytes(value), record_place(name, partition, _as_bytes(key))
             value = self.keys.sealer().seal(plain, place, hidden)
             if report is not None:
-                report = partial(_report, report, plain)
+                report = _with_plain_value(report, plain)
         super().produce(topic, value, key, partition, report, None, timestamp, headers)
+
+
+def _with_plain_value(callback: Callable[..., object], plain: bytes) -> Callable[..., object]:
+    """No frame refers to ``callback``, so no traceback keeps it. By its end, the producer above
+    learns that a signal's exception has taken the place of a report.
+    """
+    report: Any = partial(_report, weakref.proxy(callback), plain)
+    report.kept = callback
+    return cast("Callable[..., object]", report)
 
 
 def _report(

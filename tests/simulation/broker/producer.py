@@ -427,6 +427,8 @@ class Producer(Client):
                 sent.on_delivery(error, message)
             except Exception as problem:  # noqa: BLE001 - the others are called, too
                 raised = raised or problem
+            finally:  # the real client has no frame by which a traceback could keep it
+                sent.on_delivery = None
         if raised is not None:
             raise raised
 
