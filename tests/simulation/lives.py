@@ -166,7 +166,12 @@ class LivesWorld(World):
         excused = disaster.rewound.intersection(unfinished)
         for name in sorted(unfinished, reverse=True):  # a parent waits for its children
             if not any(f"{each}/".startswith(f"{name}/") for each in excused):
-                yield f"{name} does not finish: {hw.locate(name)}; {agents[name]}"
+                try:
+                    route = hw.locate(name)
+                except AgentNotFound:  # the compactor has completed its deletion meanwhile
+                    route = None
+                    assert not hw._recovery.look(name).head.exists, f"{name} has no route"
+                yield f"{name} does not finish: {route}; {agents[name]}"
         if not disaster.is_partial:
             yield from (*_impossible(agents), *_incomplete(agents))
         for name in agents.keys() - disaster.rewound if not disaster.is_uncertain else ():
