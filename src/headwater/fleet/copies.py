@@ -13,6 +13,8 @@ from headwater.fleet.following import own_directory
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import CommandKind, NodeMode, Route
 from headwater.fleet.tables import TopicTables
+from headwater.kafka import clients
+from headwater.kafka.topics import partition_counts
 from headwater.recovery.layers import SourceUnanswered
 
 _HISTORY_MS = 120_000
@@ -74,8 +76,7 @@ class NodeCopies:
 @contextmanager
 def node_copies(config: Config, agent_id: str, timeout_s: float) -> Iterator[NodeCopies | None]:
     """The copies of an agent; None if no node has ever run it."""
-    with own_directory(config) as directory:
-        route = directory.route(agent_id)
+    route = _route_of(config, agent_id)
     if route is None:
         yield None
         return
@@ -85,3 +86,10 @@ def node_copies(config: Config, agent_id: str, timeout_s: float) -> Iterator[Nod
         tables.catch_up()
         commands = stack.enter_context(closing(CommandClient(config, f"repair:{config.node_id}")))
         yield NodeCopies(route, tables, commands, timeout_s)
+
+
+def _route_of(config: Config, agent_id: str) -> Route | None:
+    if config.topic("routes") not in partition_counts(clients.admin(config), config):
+        return None
+    with own_directory(config) as directory:
+        return directory.route(agent_id)
