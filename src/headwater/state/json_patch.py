@@ -44,14 +44,15 @@ def _converted(op: Op) -> Iterator[dict[str, Any]]:
 
 
 def _operation(name: str, path: str, value: Any) -> dict[str, Any]:
-    return {"op": name, "path": path, "value": _value(value)}
+    return {"op": name, "path": path, "value": json_value(value)}
 
 
-def _value(stored: Any) -> Any:
+def json_value(stored: Any) -> Any:
+    """A stored value as a patch has it."""
     if type(stored) is dict:
-        return {_key(key): _value(each) for key, each in stored.items()}
+        return {_key(key): json_value(each) for key, each in stored.items()}
     if type(stored) is list:
-        return [_value(each) for each in stored]
+        return [json_value(each) for each in stored]
     return to_tagged(NO_TYPES.load(stored))
 
 

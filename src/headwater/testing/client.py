@@ -206,6 +206,10 @@ class _SteppedCall:
     fleet: Surroundings
     call: AgentCall
 
+    @property
+    def message_id(self) -> int:
+        return self.call.message_id
+
     def wait(self) -> Any:
         def has_ended() -> bool:
             reader.read_soon()

@@ -1,0 +1,51 @@
+"""Agents over HTTP. Only :func:`app` needs the extra ``web``, so nodes can import declarations."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from headwater.errors import ConfigError
+from headwater.text import install_hint
+from headwater.web.declarations import (
+    Authorize,
+    Caller,
+    Exposed,
+    WebAction,
+    WebLimits,
+    bearer,
+    owner_of,
+)
+
+if TYPE_CHECKING:
+    from fastapi import FastAPI
+
+    from headwater import AsyncClient, Client
+
+__all__ = ["Caller", "Exposed", "WebAction", "WebLimits", "app", "bearer", "owner_of"]
+
+
+def app(
+    connection: Callable[[], AsyncClient | Client],
+    kinds: Iterable[Exposed],
+    *,
+    authorize: Authorize,
+    limits: WebLimits | None = None,
+) -> FastAPI:
+    """An ASGI app with the routes of these ``kinds``. Any number of workers can run it.
+
+    ``connection`` returns the worker's open connection, since a mounted app has no lifespan.
+    ``authorize(request, action)``, plain or async, runs before a request's body is read. It returns
+    a :class:`Caller`; anything else gives 401. It may raise an ``HTTPException``, such as a 403.
+    """
+    if not (find_spec("fastapi") and find_spec("sse_starlette")):
+        raise ConfigError(f"serving agents over HTTP needs an extra: {install_hint('web')}")
+    if not callable(connection):
+        raise ConfigError("connection must be a function, as in app(lambda: api.state.hw, ...)")
+    if not callable(authorize):
+        raise ConfigError("authorize must be a function of (request, action), or bearer(token)")
+    from headwater.web.gate import RequestGate
+    from headwater.web.routes import build_app
+
+    return build_app(kinds, RequestGate(connection, authorize, limits or WebLimits()))

@@ -1,0 +1,304 @@
+"""The agents of one kind as one caller reaches them. Routes use the connection only here."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Collection
+from contextlib import aclosing, suppress
+from functools import partial
+from hashlib import sha256
+from itertools import islice
+from typing import Any, TypeVar, cast
+
+from headwater import AsyncClient, Update
+from headwater.client.hosting import lifecycle_of
+from headwater.errors import (
+    AgentExists,
+    AgentFailed,
+    AgentNotFound,
+    AgentOwned,
+    AuthenticationFailed,
+    CallFailed,
+    ConfigError,
+    HeadwaterError,
+    ReplyExpired,
+    ResultTimeout,
+    Unavailable,
+)
+from headwater.fleet.status import LifeStatus, as_statuses, stages_of
+from headwater.functions.journal import QUESTIONS
+from headwater.kafka.round_trips import round_trips_of
+from headwater.life.confirming import confirmed
+from headwater.life.outcomes import stored_outcome
+from headwater.life.selecting import Selection, glanced_life
+from headwater.log.lives import LifeEntry
+from headwater.log.waits import INTERRUPT
+from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_agent, noted_life
+from headwater.state.ids import check_not_own
+from headwater.state.json_patch import json_value
+from headwater.state.life import outcome_of, start_of
+from headwater.state.replies import UNDONE
+from headwater.state.runtime import runtime_of
+from headwater.state.types import Types
+from headwater.text import Content
+from headwater.threads import in_thread, task_within
+from headwater.web.bodies import ValidBody
+from headwater.web.declarations import Caller, Exposed, WebLimits
+from headwater.web.responses import (
+    RequestRefused,
+    WebAgent,
+    WebAgentPage,
+    WebOutcome,
+    WebReply,
+    as_json,
+    invalid,
+)
+
+log = logging.getLogger("headwater.web")
+
+T = TypeVar("T")
+
+_TRIPS = 30
+"""What the longest request takes on a new connection."""
+_OWNER_S = 2.0
+"""If an owner keeps its agent for longer, the compactor completes the cancellation."""
+NO_VERSION = 2**53 - 1
+"""A watch cannot resume after it, and so begins with the whole state."""
+
+
+class CallerAgents:
+    """Its methods take the ids in URLs. Each raises `Unavailable` if Kafka takes too long, and may
+    then be repeated.
+    """
+
+    def __init__(self, hw: AsyncClient, exposed: Exposed, caller: Caller, limits: WebLimits):
+        hw.client._check()
+        self._hw, self._life = hw, lifecycle_of(hw.client)
+        self._exposed, self._caller, self.limits = exposed, caller, limits
+        self._prefix = "" if caller.all_agents else exposed.agent_id(caller.id, "")
+        least_s = limits._seconds("timeout")
+        timeout_s = min(round_trips_of(hw.config).patience_s(least_s, _TRIPS), 3 * least_s)
+        self._deadline_s = asyncio.get_running_loop().time() + timeout_s
+
+    async def start(self, url_id: str, task: Any) -> bool:
+        """Whether it has created the agent. ``hw.start`` alone would resume a stopped one."""
+        agent_id, labels = self._agent_id(url_id), self._caller.labels
+        if self._caller.all_agents and labels:  # a conflict would reveal an agent without them
+            detail = "a caller with all_agents and labels cannot start agents"
+            raise RequestRefused(403, "Forbidden", detail)
+        if not (await self._in_time(in_thread(self._newest, agent_id))).head.exists:
+            starting = self._hw.start(agent_id, kind=self._exposed.kind, task=task, labels=labels)
+            if await self._in_time(starting):
+                return True
+        try:
+            await self._find(url_id)
+        except AgentNotFound:
+            raise AgentExists(agent_id) from None
+        return False
+
+    async def read(self, url_id: str) -> WebAgent:
+        """The status is read first, so that "done" comes with the final state."""
+        status = await self._in_time(self._hw.status(self._agent_id(url_id)))
+        found = await self._find(url_id)
+        state = self._exposed.shown.state(found.agent.document)
+        return WebAgent(id=url_id, status=status, version=found.version, state=state)
+
+    async def page(
+        self, status: Collection[LifeStatus], waits: Collection[str], after: str, limit: int
+    ) -> WebAgentPage:
+        """Leaves out ids with a slash, which no route could reach."""
+        statuses, reader, prefix = as_statuses(status), self._life.statuses, self._prefix
+        selection = Selection(
+            prefix=prefix,
+            kinds=self._exposed.kind_names,
+            labels=self._caller.labels,
+            stages=stages_of(statuses),
+            waits=frozenset(waits),
+        )
+
+        def read() -> list[str]:
+            ids = (e for e in reader.finder.sorted(selection, prefix + after) if "/" not in e)
+            found = islice(reader.having(statuses, ids) if statuses else ids, limit + 1)
+            return [each.removeprefix(prefix) for each in found]
+
+        ids = await self._in_time(in_thread(read))
+        return WebAgentPage(ids=ids[:limit], next=ids[limit - 1] if ids[limit:] else None)
+
+    async def send(self, url_id: str, topic: str, key: str, body: ValidBody) -> int:
+        """A repetition gets its message's id even if that message has finished the agent."""
+        found, key = await self._find(url_id), self._key(topic, key)
+        name, document = found.agent_id, found.agent.document
+        ended = partial(stored_outcome, self._life, name, document, found.next_offset)
+        has_finished = outcome_of(document) and await self._in_time(in_thread(ended))
+        if has_finished and not await self._has_key(name, key):
+            raise _finished()
+        return await self._in_time(self._hw.send(name, body.payload, topic=topic, key=key))
+
+    async def call(
+        self, url_id: str, topic: str, key: str, body: ValidBody, wait_s: float
+    ) -> WebReply:
+        """Raises `ResultTimeout` after the wait."""
+        name, key = (await self._find(url_id)).agent_id, self._key(topic, key)
+        calling = self._hw.call(name, body.payload, topic=topic, key=key, timeout=wait_s)
+        return self._reply(await self._in_time(calling, wait_s))
+
+    async def answer(
+        self, url_id: str, topic: str, question: str, body: ValidBody, wait_s: float
+    ) -> WebReply:
+        """A call whose key includes the answer. So a "no" never gets the reply to a "yes", and a
+        refused answer can be corrected.
+        """
+        found = await self._find(url_id, asking=(topic, question))
+        name, key = found.agent_id, self._key(topic, question, body.digest)
+        undone = runtime_of(found.agent.document).get(UNDONE, ())
+        while _asks(found, topic, question) or await self._has_key(name, key):
+            call = self._hw.client._call(name, body.payload, question, key, wait_s)
+            try:
+                reply = await self._in_time(call.wait_async(), wait_s)
+                if str(call.message_id) not in undone:
+                    return self._reply(reply)
+            except (AgentFailed, CallFailed, ReplyExpired):
+                if str(call.message_id) not in undone:
+                    raise
+            key = self._key(key)  # a restore has undone that answer, and asked again
+        detail = "the question was answered before, or is not being asked on this topic"
+        raise RequestRefused(409, "QuestionClosed", detail)
+
+    async def result(self, url_id: str, wait_s: float) -> WebOutcome:
+        """Raises `ResultTimeout` after the wait."""
+        name = (await self._find(url_id)).agent_id
+        try:
+            value = await self._in_time(self._hw.result(name, timeout=wait_s), wait_s)
+        except AgentFailed as error:
+            status = await self._in_time(self._hw.status(name), wait_s)
+            if status not in ("failed", "cancelled", "paused", "quarantined"):
+                raise ResultTimeout("it was resumed meanwhile") from None
+            return self._outcome(status, None, error.reason)
+        return self._outcome("done", value, None)
+
+    async def cancel(self, url_id: str, reason: str) -> None:
+        """Returns once the cancellation is in the log."""
+        name = (await self._find(url_id)).agent_id
+        try:
+            cancelling = self._hw.cancel(name, reason=reason, timeout=_OWNER_S)
+            if not await self._in_time(cancelling, _OWNER_S):
+                raise _finished()
+        except (AgentOwned, AuthenticationFailed):  # the role `caller` cannot command a node
+            life = await self._in_time(in_thread(noted_life, self._life.recovery, name), _OWNER_S)
+            if life.cancel is None and not life.is_cancelled:
+                raise
+
+    async def events(self, url_id: str, after: int) -> AsyncIterator[dict[str, str]]:
+        """Server-sent events for the shown changes after a version."""
+        return self._events((await self._find(url_id)).agent_id, after)
+
+    async def _events(self, name: str, after: int) -> AsyncIterator[dict[str, str]]:
+        now_s = asyncio.get_running_loop().time
+        ends_s = now_s() + self.limits._seconds("stream_time")
+        try:
+            watch = self._hw.watch(name, after=after, until_finished=True)
+            async with aclosing(cast("AsyncGenerator[Update]", watch)) as updates:
+                with suppress(TimeoutError, StopAsyncIteration):
+                    while now_s() < ends_s:
+                        async with asyncio.timeout_at(ends_s):
+                            update = await anext(updates)
+                        for event in self._events_of(update):
+                            yield event
+        except HeadwaterError as error:  # the client reconnects, and gets a status
+            log.warning("the stream of agent %s has ended: %s", name, Content(str(error)))
+
+    def _events_of(self, update: Update) -> list[dict[str, str]]:
+        events, patch = [], list(self._exposed.shown.patch(update.patch))
+        if patch or update.restarted:
+            marks = {"reset": update.reset, "restarted": update.restarted}
+            data = as_json({"version": update.version, "patch": patch, **marks})
+            events.append({"id": str(update.version), "data": data})
+        if (ended := update.outcome) is not None:
+            outcome = self._outcome(ended.status, ended.value, ended.error)
+            events.append({"event": "end", "data": as_json(outcome)})
+        return events
+
+    async def _in_time(self, work: Awaitable[T], wait_s: float = 0.0) -> T:
+        left_s = self._deadline_s + wait_s - asyncio.get_running_loop().time()
+        if (ended := await task_within(left_s, work)) is None:
+            raise Unavailable("Kafka did not answer in time")
+        return ended.result()
+
+    def _agent_id(self, url_id: str) -> str:
+        try:
+            return check_not_own(self._prefix + url_id)
+        except ConfigError:
+            raise invalid([{"loc": ("path", "id"), "msg": "too long, or reserved"}]) from None
+
+    async def _find(self, url_id: str, asking: tuple[str, str] | None = None) -> Recovered:
+        """An agent that the caller may reach. Any other one is `AgentNotFound`."""
+
+        def find() -> Recovered:
+            found = self._newest(self._agent_id(url_id), asking)
+            if not (found.head.exists and self._may_reach(found)):
+                raise AgentNotFound(found.agent_id)
+            return found
+
+        return await self._in_time(in_thread(find))
+
+    def _newest(self, agent_id: str, asking: tuple[str, str] | None = None) -> Recovered:
+        """One request for an agent in use. Any state that could cause a refusal is confirmed."""
+
+        def refuses(found: Recovered) -> bool:
+            is_closed = asking is not None and not _asks(found, *asking)
+            return is_closed or not found.head.exists or bool(outcome_of(found.agent.document))
+
+        context = self._life.context
+        return confirmed(context, agent_id, partial(context.replica.newest, agent_id), refuses)
+
+    def _may_reach(self, found: Recovered) -> bool:
+        start, labels = start_of(found.agent.document), self._caller.labels
+        if (start or self._entry(found)).kind not in self._exposed.kind_names:
+            return False
+        return not labels or labels.items() <= self._entry(found).labels.items()
+
+    def _entry(self, found: Recovered) -> LifeEntry:
+        recovery, name = self._life.recovery, found.agent_id
+        return (glanced_life(recovery, name, found.next_offset) or noted_agent(recovery, name))[1]
+
+    def _key(self, *parts: str) -> str:
+        """Callers who share an agent must not get each other's replies."""
+        return "web:" + sha256(json.dumps([self._caller.id, *parts]).encode()).hexdigest()[:32]
+
+    async def _has_key(self, agent_id: str, key: str) -> bool:
+        return await self._in_time(in_thread(self._life.context.inboxes.has_key, agent_id, key))
+
+    def _reply(self, value: Any) -> WebReply:
+        """Without the questions that the caller can neither answer nor read."""
+        match reply := _tagged(value):
+            case {"__interrupt__": [*asked]} if not self._exposed.shown.includes("data", QUESTIONS):
+                reply["__interrupt__"] = [e for e in asked if _topic(e) in self._exposed.answers]
+        return WebReply(reply=reply)
+
+    def _outcome(self, status: str, value: Any, error: str | None) -> WebOutcome:
+        if error is not None and not (error and self._exposed.reasons):
+            error = f"the agent's status is {status}"
+        return WebOutcome(status=status, value=_tagged(value), error=error)
+
+
+def _tagged(value: Any) -> Any:
+    return json_value(Types.any().store(value)[0])
+
+
+def _topic(question: Any) -> str:
+    """A hosted graph's questions name none."""
+    return str(question.get("topic", INTERRUPT)) if isinstance(question, dict) else ""
+
+
+def _asks(found: Recovered, topic: str, question: str) -> bool:
+    asked = found.agent.document["data"].get(QUESTIONS)
+    return isinstance(asked, list) and any(
+        _topic(each) == topic and each.get("id") == question for each in asked
+    )
+
+
+def _finished() -> RequestRefused:
+    return RequestRefused(409, "AgentFinished", "the agent has finished")

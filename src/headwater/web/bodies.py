@@ -1,0 +1,94 @@
+"""The body of a request: read within limits, validated, and converted for the agent."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+import msgspec
+from fastapi import Request
+from pydantic import PydanticUserError, TypeAdapter, ValidationError
+from starlette.requests import ClientDisconnect
+
+from headwater.errors import ConfigError, UnsupportedValue
+from headwater.state.objects import classes_in
+from headwater.state.types import Stored, Types
+from headwater.web.declarations import Exposed, WebLimits
+from headwater.web.responses import RequestRefused, invalid
+
+
+class ValidBody(NamedTuple):
+    """A body's stored form, and the JSON that it came as."""
+
+    stored: Any
+    given: Any
+
+    @property
+    def payload(self) -> Stored:
+        """For a connection, which need not have named its classes."""
+        return Stored(self.stored)
+
+    @property
+    def digest(self) -> str:
+        """The same for each repetition, even if a field's default is random."""
+        return sha256(msgspec.json.encode(self.given, order="sorted")).hexdigest()
+
+
+class BodyType:
+    """The declared type of a route's body. One that ``is_optional`` may be empty."""
+
+    def __init__(self, exposed: Exposed, annotation: Any, *, is_optional: bool = False) -> None:
+        self.is_optional, self._types = is_optional, Types(getattr(exposed.kind, "types", ()))
+        self._keeps_objects = all(map(self._types.accepts, classes_in(annotation)))
+        what = f"{exposed.name}: {annotation!r} cannot be the type of a body"
+        try:
+            self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
+            schema = self.adapter.json_schema()
+        except PydanticUserError as error:
+            raise ConfigError(f"{what}: {error}") from error
+        if '"format": "password"' in json.dumps(schema):
+            raise ConfigError(f"{what}: a secret field would be stored as asterisks; use str")
+
+    async def read(self, request: Request, limits: WebLimits) -> ValidBody:
+        """Raises `RequestRefused`. Tags such as ``$object`` stay plain keys."""
+        text = await _read_json(request, limits) or b"null" * self.is_optional
+        try:
+            given = msgspec.json.decode(text)  # Pydantic would accept NaN
+        except (ValueError, RecursionError) as error:
+            raise invalid([{"loc": (), "msg": f"not valid JSON ({error})"}], "body") from None
+        try:
+            return ValidBody(self._stored(self.adapter.validate_json(text, strict=True)), given)
+        except ValidationError as error:
+            raise invalid(error.errors(), "body") from None
+        except UnsupportedValue as error:
+            raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}], "body") from None
+
+    def _stored(self, value: Any) -> Any:
+        if not self._keeps_objects:
+            value = self.adapter.dump_python(value, mode="json", by_alias=True, round_trip=True)
+        return self._types.store(value)[0]
+
+
+async def _read_json(request: Request, limits: WebLimits) -> bytes:
+    """Another site's form can send a cookie, but not this media type."""
+    media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    if media_type != "application/json":
+        detail = "header.Content-Type: it must be application/json, even without a body"
+        raise RequestRefused(415, "UnsupportedMediaType", detail)
+    body, announced = bytearray(), request.headers.get("content-length", "")
+
+    def check(size_bytes: float) -> None:
+        if size_bytes > limits.body_bytes:
+            raise RequestRefused(413, "TooLarge", f"body: the limit is {limits.body_bytes:,} bytes")
+
+    check(float(announced) if announced.isdecimal() else 0)
+    try:
+        async with asyncio.timeout(limits._seconds("client_timeout")):
+            async for chunk in request.stream():
+                check(len(body) + len(chunk))
+                body += chunk
+    except (TimeoutError, ClientDisconnect):
+        raise RequestRefused(408, "RequestTimeout", "body: it did not arrive in time") from None
+    return bytes(body)

@@ -1,0 +1,209 @@
+"""What an application exposes, and to whom. Imports no web framework."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import TYPE_CHECKING, Any, Literal
+from urllib.parse import quote, unquote
+
+from headwater.config.access import SHORTEST_TOKEN, same_secret
+from headwater.config.convert import DurationLike, as_duration
+from headwater.errors import ConfigError, describe
+from headwater.state.ids import IdLike, as_id
+from headwater.state.life import KindLike, LabelsLike, as_labels, former_names, kind_name
+from headwater.state.reports import USUAL_TOPIC
+from headwater.web.showing import ShownFields
+
+if TYPE_CHECKING:
+    from fastapi import Request
+
+Verb = Literal["start", "read", "list", "send", "call", "answer", "cancel", "openapi"]
+
+_NAME, _TOPIC = re.compile(r"\w[\w.-]*"), re.compile(r"\w[\w.:-]*")
+_OWNED = re.compile("web:[^:]+:([^:]+):")
+_LONGEST_OWNER = 256
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Who makes a request. ``id`` must be unique in your application, across tenants too. It
+    becomes part of agent ids, which are never encrypted.
+
+    A caller reaches only its own agents, under ids that it chooses. With ``all_agents``, it reaches
+    every agent of the exposed kinds, under the ids that Python and the command line use.
+
+    The agents that it starts get its ``labels``, and it reaches only agents that have them.
+    """
+
+    id: IdLike | int
+    _: KW_ONLY
+    labels: LabelsLike = field(default_factory=dict)
+    all_agents: bool = False
+
+    def __post_init__(self) -> None:
+        _escaped(self.id)
+        _check_switch(self.all_agents, "all_agents")
+        object.__setattr__(self, "id", _as_text(self.id))
+        object.__setattr__(self, "labels", as_labels(self.labels))
+
+
+@dataclass(frozen=True, slots=True)
+class WebAction:
+    """What a request asks for. ``kind``, ``agent_id`` and ``topic`` are as in its URL, or None.
+
+    ``verb`` is "start", "read", "list", "send", "call", "answer", "cancel" or "openapi". "read"
+    covers an agent's state, result and events.
+    """
+
+    verb: Verb
+    kind: str | None = None
+    agent_id: str | None = None
+    topic: str | None = None
+
+
+Authorize = Callable[["Request", WebAction], object]
+
+
+class Exposed:
+    """A kind of agent, and the parts of it that HTTP can reach.
+
+    ``task`` is the type of a start's body. Without it, agents start without a task, and a function
+    that takes one cannot be started. ``topics`` has the type of the messages and calls on each
+    topic. ``answers`` has the type of the answers to the questions on each topic; those of a hosted
+    graph are on "interrupt". Pydantic validates these types strictly. The agent gets an object if
+    its kind's ``types`` or its function's annotations name the class, and otherwise JSON.
+
+    ``show`` names the readable fields of the state, such as "messages" or "data.stage". Results and
+    replies are always readable. The reason of a failure or refusal can quote state, so it is sent
+    only with ``reasons``.
+
+    ``name`` begins the URLs, and is part of the agents' ids. It defaults to the kind's name, so
+    pass the old one when you rename a kind.
+    """
+
+    def __init__(
+        self,
+        kind: KindLike,
+        *,
+        task: Any = None,
+        topics: Mapping[str, Any] | None = None,
+        answers: Mapping[str, Any] | None = None,
+        show: Sequence[str] = (),
+        reasons: bool = False,
+        name: str | None = None,
+    ) -> None:
+        self.kind, self.task, self.name = kind, task, as_id(name or kind_name(kind), "name")
+        self.topics, self.answers = _as_topics(topics, "topics"), _as_topics(answers, "answers")
+        self.shown, self.reasons = ShownFields(show), _check_switch(reasons, "reasons")
+        self.kind_names = {kind_name(kind), *former_names(kind)}
+        if not _NAME.fullmatch(self.name):
+            raise ConfigError(f"{self.name!r} cannot begin a URL; pass a simple word as name=")
+        if former_names(kind) and not name:
+            raise ConfigError(
+                f"{self.name} was renamed, and its agents' ids contain the name under which it was "
+                "first exposed; pass that as name="
+            )
+        if both := sorted(self.topics.keys() & self.answers):
+            raise ConfigError(
+                f"{both[0]!r} is in topics and in answers, so a message could answer its "
+                "questions; remove it from topics"
+            )
+
+    def agent_id(self, caller_id: IdLike | int, url_id: IdLike) -> str:
+        """The id under which Python and the command line know a caller's agent."""
+        return f"web:{self.name}:{_escaped(caller_id)}:{as_id(url_id, 'id')}"
+
+
+def owner_of(agent_id: str) -> str | None:
+    """The id of the caller that an agent belongs to; None unless its id is a caller's."""
+    found = _OWNED.match(agent_id)
+    return unquote(found[1].replace("~", "%")) if found else None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WebLimits:
+    """The limits of one app in one worker.
+
+    It serves ``streams`` event streams and ``requests`` other requests at once. A caller without
+    ``all_agents`` gets ``per_caller`` of each. ``timeout`` is the time that Kafka gets for a
+    request, apart from its wait; a distant Kafka gets up to three times as much. A stream ends
+    after ``stream_time``, so that its reconnection is authorized again. A client that takes longer
+    than ``client_timeout`` to send a body or to accept an event is disconnected.
+    """
+
+    body_bytes: int = 1 << 20
+    streams: int = 2000
+    requests: int = 1000
+    per_caller: int = 100
+    timeout: DurationLike = "10s"
+    stream_time: DurationLike = "10m"
+    client_timeout: DurationLike = "30s"
+
+    def __post_init__(self) -> None:
+        for name in ("body_bytes", "streams", "requests", "per_caller"):
+            if type(value := getattr(self, name)) is not int or value < 1:
+                raise ConfigError(f"{name} must be a whole number from 1, not {describe(value)}")
+        for name in ("timeout", "stream_time", "client_timeout"):
+            if not self._seconds(name):
+                raise ConfigError(f"{name} must be longer than 0 s")
+
+    def _seconds(self, name: str) -> float:
+        return as_duration(getattr(self, name), name).total_seconds()
+
+
+@dataclass(frozen=True, slots=True)
+class BearerCheck:
+    """See :func:`bearer`."""
+
+    token: str = field(repr=False)
+    caller: Caller
+
+    async def __call__(self, request: Request, action: WebAction) -> Caller | None:
+        """The caller, if the request has the token."""
+        scheme, _, given = request.headers.get("authorization", "").partition(" ")
+        is_valid = scheme.lower() == "bearer" and same_secret(given, self.token)
+        return self.caller if is_valid else None
+
+
+def bearer(token: str, caller: Caller | None = None) -> Authorize:
+    """An ``authorize`` for a service that sends ``Authorization: Bearer TOKEN``. It acts as
+    ``caller``, by default ``Caller("service")``.
+    """
+    if not (isinstance(token, str) and token.isascii() and len(token.strip()) >= SHORTEST_TOKEN):
+        raise ConfigError(
+            f"a token needs at least {SHORTEST_TOKEN} ASCII characters; make one with "
+            "`openssl rand -hex 16`"
+        )
+    return BearerCheck(token.strip(), caller or Caller("service"))
+
+
+def _as_text(caller_id: object) -> str:
+    return str(caller_id) if type(caller_id) is int else as_id(caller_id, "a caller's id")
+
+
+def _escaped(caller_id: object) -> str:
+    """Without colons, and with ``~`` for ``%``, so that a URL can contain it unchanged."""
+    text = quote(_as_text(caller_id), safe="@").replace("~", "%7E").replace("%", "~")
+    if not 0 < len(text) <= _LONGEST_OWNER:
+        raise ConfigError(f"a caller's id must have 1 to {_LONGEST_OWNER} characters, URL-encoded")
+    return text
+
+
+def _check_switch(value: object, name: str) -> bool:
+    if not isinstance(value, bool):
+        raise ConfigError(f"{name} must be True or False, not {describe(value)}")
+    return value
+
+
+def _as_topics(given: object, name: str) -> dict[str, Any]:
+    if not isinstance(given, Mapping | None):
+        raise ConfigError(f'{name} must map each topic to a type, as in {name}={{"note": str}}')
+    topics = {as_id(topic, "a topic"): each for topic, each in (given or {}).items()}
+    for topic in topics:
+        if topic == USUAL_TOPIC or topic.startswith("headwater."):
+            raise ConfigError(f"{name}: Headwater uses the topic {topic!r}; choose another one")
+        if not _TOPIC.fullmatch(topic):
+            raise ConfigError(f"{name}: {topic!r} cannot be part of a URL; use a simple word")
+    return topics
