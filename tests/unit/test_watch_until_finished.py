@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from datetime import date
+from datetime import date, timedelta
 
 import pytest
 
@@ -65,6 +65,17 @@ def test_a_reader_that_comes_after_the_end_gets_one_item(harness, status):
     (update,) = asyncio.run(read(after=seen.version))
     assert (update.version, update.patch, update.outcome) == (seen.version, [], seen.outcome)
     assert json.loads(update.to_json())["outcome"]["status"] == status
+
+
+def test_an_outcome_has_the_public_tags_in_json():
+    class Timer(HostedAgent):
+        def step(self, agent):
+            return Done(timedelta(1))
+
+    with Harness(Timer) as harness:
+        harness.start("a", kind=Timer)
+        (seen,) = harness.hw.watch("a", until_finished=True)
+    assert json.loads(seen.outcome.to_json())["value"] == {"$timedelta": [1, 0, 0]}
 
 
 def test_a_stop_and_a_timeout_are_no_outcome(harness):

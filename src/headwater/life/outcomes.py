@@ -40,7 +40,8 @@ class WatchOutcome:
 
     def to_json(self) -> str:
         """``status``, ``value`` and ``error`` as one line of JSON."""
-        values = {"status": self.status, "value": to_tagged(self._stored), "error": self.error}
+        value = to_tagged(NO_TYPES.load(self._stored))
+        values = {"status": self.status, "value": value, "error": self.error}
         return json.dumps(values, separators=(",", ":"))
 
 
