@@ -39,6 +39,7 @@ SECTIONS = {
     "Hosted agents": "HostedAgent host EmbeddedNode",
     "Waits and messages": "Wait Done Failed Inbox Message Schedule Source SourceRecord",
     "Watches": "WatchedState Update WatchOutcome",
+    "HTTP": "app Exposed Caller WebAction WebLimits bearer owner_of",
     "Effects": "EffectLedger Effect RecordedEffect current_agent",
     "Limits": "Limit RetryAfter",
     "Transactions and shared states": "Transaction SharedState Resolution",
@@ -48,7 +49,7 @@ SECTIONS = {
     "Testing": "Harness crash_at_every_point LocalKafka kafka_or_existing check "
     "read_history ConsistencyVerdict",
 }
-PACKAGES = ("", ".states", ".tiers", ".local", ".checking", ".testing")
+PACKAGES = ("", ".states", ".tiers", ".local", ".checking", ".testing", ".web")
 """Where users import from, below `headwater`."""
 APPS = (".consumers.strategies", ".consumers.detectors")
 
@@ -72,7 +73,7 @@ FORMER = {
     "Session.checkpoint": "wait",
     "Session.replace": "wait",
 }
-CONSTRUCTED = ("Harness", "LocalKafka", "Wait")
+CONSTRUCTED = ("Exposed", "Harness", "LocalKafka", "Wait")
 """Classes whose `__init__` users call."""
 
 ADAPTERS = {

@@ -25,6 +25,7 @@ PACKAGES = (
     "headwater.local",
     "headwater.testing",
     "headwater.tiers",
+    "headwater.web",
 )
 NOT_EXPORTED = (
     "headwater.aio.AsyncOpened",

@@ -176,7 +176,8 @@ class CallerAgents:
             status = await self._in_time(self._hw.status(name), wait_s)
             if status not in ("failed", "cancelled", "paused", "quarantined"):
                 raise ResultTimeout("it was resumed meanwhile") from None
-            return self._outcome(status, None, error.reason)
+            cancelled = f"it was cancelled: {error.reason}".removesuffix(": ")
+            return self._outcome(status, None, cancelled if status == "cancelled" else error.reason)
         return self._outcome("done", value, None)
 
     async def cancel(self, url_id: str, reason: str) -> None:
@@ -279,7 +280,7 @@ class CallerAgents:
         return WebReply(reply=reply)
 
     def _outcome(self, status: str, value: Any, error: str | None) -> WebOutcome:
-        if error is not None and not (error and self._exposed.reasons):
+        if error is not None and not self._exposed.reasons:
             error = f"the agent's status is {status}"
         return WebOutcome(status=status, value=_tagged(value), error=error)
 

@@ -63,12 +63,12 @@ class BodyType:
         except ValidationError as error:
             raise invalid(error.errors(), "body") from None
         except UnsupportedValue as error:
-            raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}], "body") from None
+            raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}]) from None
 
     def _stored(self, value: Any) -> Any:
         if not self._keeps_objects:
             value = self.adapter.dump_python(value, mode="json", by_alias=True, round_trip=True)
-        return self._types.store(value)[0]
+        return self._types.store(value, ("body",))[0]
 
 
 async def _read_json(request: Request, limits: WebLimits) -> bytes:
