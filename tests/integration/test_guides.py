@@ -41,7 +41,7 @@ HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" i
 QUICK = {
     *("planner", "invoices", "plans"),  # first programs that need no node
     *("translator", "accounts", "cents", "fair", "searcher", "what_happened"),  # in memory
-    *(name for page, name, _ in PROGRAMS if page in ("functions.md", "recipes.md")),
+    *(name for page, name, _ in PROGRAMS if page in ("functions.md", "http.md", "recipes.md")),
 }
 
 
@@ -96,7 +96,8 @@ def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
     names = [name for _, name, _ in PROGRAMS]
-    assert sorted(names) == sorted({*SCRIPTS, *TESTS, "streaming", "approvals_page"})
+    served = "streaming", "approvals_page", "expenses", "portal"
+    assert sorted(names) == sorted({*SCRIPTS, *TESTS, *served})
 
 
 @pytest.mark.usefixtures("shared_node")
@@ -161,3 +162,26 @@ def test_the_approvals_page_lists_an_expense_until_its_first_decision():
         browser.portal.call(browser.app.state.hw.cancel, "tea")
         assert browser.post("/approvals/tea?answer=yes").status_code == 409
         assert browser.post("/approvals/none?answer=yes").status_code == 404
+
+
+@pytest.mark.usefixtures("shared_node")
+def test_only_the_portals_manager_approves_an_expense():
+    owner, colleague, manager = ({"Cookie": f"session=s{n}"} for n in (1, 2, 3))
+    with TestClient(runpy.run_path("portal.py")["api"]) as browser:
+
+        def waiting():
+            return browser.get("/approvals/expense?waiting_for=approval", headers=manager).json()
+
+        browser.put("/my/expense/hotel", json={"purpose": "hotel", "cents": 30000}, headers=owner)
+        eventually(lambda: waiting()["ids"] == ["web:expense:employee-1:hotel"], 60, "it asks")
+        full = f"/approvals/expense/{waiting()['ids'][0]}"
+        [question] = browser.get(full, headers=manager).json()["state"]["data"]["interrupts"]
+        for path, who, status in (
+            ("/my/expense/hotel", owner, 404),
+            (full, owner, 401),
+            (full, manager, 200),
+        ):
+            url = f"{path}/answers/approval/{question['id']}"
+            assert browser.post(url, json=True, headers=who).status_code == status
+        assert browser.get("/my/expense/hotel/result", headers=owner).json()["value"] == "approved"
+        assert browser.get("/my/expense/hotel/result", headers=colleague).status_code == 404

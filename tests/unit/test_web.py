@@ -6,8 +6,10 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
-from typing import Any
+from functools import partial
+from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 import httpx
@@ -16,11 +18,13 @@ from fastapi import FastAPI, HTTPException
 from fastapi.testclient import TestClient
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
-from pydantic import BaseModel, Field, SecretStr
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, HttpUrl, SecretStr
 
 import headwater
-from headwater import ConfigError, Done, Failed, HostedAgent, Wait
+from headwater import ConfigError, Done, Failed, HostedAgent, Migrations, Wait
+from headwater.client.hosting import use_migrations
 from headwater.ext.langgraph import HostedGraph
+from headwater.life.selecting import _common
 from headwater.state.values import MAX_DEPTH
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, WebAction, WebLimits, app, bearer, owner_of
@@ -87,8 +91,10 @@ class Texts(BaseModel):
 ORDER = Exposed(
     order, task=Item, answers={"approval": Verdict}, show=["data.interrupts", "data.stage"]
 )
-DESK = Exposed(Desk, topics={"say": str, "note": Note, "any": Any, "idle": int}, show=["messages"])
-SUPPORT = Exposed(Support, topics={"input": Texts}, answers={"interrupt": int | str})
+DESK = Exposed(
+    Desk, task=None, topics={"say": str, "note": Note, "any": Any, "idle": int}, show=["messages"]
+)
+SUPPORT = Exposed(Support, task=None, topics={"input": Texts}, answers={"interrupt": int | str})
 YES, NO, JSON = {"approved": True}, {"approved": False}, {"Content-Type": "application/json"}
 A, B = Caller("a"), Caller("b")
 
@@ -256,7 +262,9 @@ def test_a_bearer_needs_the_whole_token(client):
 
 def test_only_declared_topics_and_questions_are_reached(web, client, harness):
     narrow = client(kinds=[Exposed(order, answers={"approval": Verdict})])
+    assert web.delete("/order/1").headers["allow"] == "GET, PUT"
     assert narrow.put("/order/2", json={}).status_code == 405
+    assert client(kinds=[Exposed(Desk)]).put("/Desk/2", json={}).status_code == 405
     web.put("/order/2", json={"name": "gold"})
     assert post(narrow, answers(web, "/order/2"), YES).json() == {"reply": {"__interrupt__": []}}
     assert narrow.get("/order/2").json()["state"] == {}
@@ -441,12 +449,70 @@ def test_the_document_has_each_declared_type(web):
     assert document["servers"] == [{"url": "/in"}]
 
 
+class Amount(BaseModel):
+    cents: Annotated[int, AfterValidator(lambda euros: euros * 100)]
+    day: Annotated[date, BeforeValidator(str.strip)]
+
+
+def test_an_answer_is_converted_once_and_new_code_may_take_a_refused_one():
+    @headwater.function
+    def ask(ctx, url):
+        return [url, ctx.ask("amount", key="amount", answer_type=expected[-1]).cents]
+
+    expected, body = [int], {"cents": 5, "day": " 2030-01-02"}
+    kinds = [Exposed(ask, task=HttpUrl, answers={"amount": Amount}, show="data")]
+    api = app(lambda: harness.hw, kinds, authorize=lambda *_: A)
+    with Harness(ask) as harness, TestClient(api) as web:
+        web.put("/ask/1", json="https://example.com/")
+        path = answers(web, "/ask/1").replace("approval", "amount")
+        assert {post(web, path, body | e).status_code for e in ({"x": 1}, {"cents": "5"})} == {422}
+        assert {problem(post(web, path, body)) for _ in range(2)} == {(409, "CallFailed")}
+        expected.append(Amount)
+        for _ in range(2):
+            assert post(web, path, body).json() == {"reply": ["https://example.com/", 500]}
+
+
+def test_readers_get_upgraded_states(web, client, harness):
+    class Newer(Desk):
+        kind, migrations = "Desk", Migrations()
+
+    @Newer.migrations.upgrade(from_version=1)
+    def greet(state):
+        state.messages.insert(0, "hello")
+
+    def patches(after):
+        return [
+            data["patch"] for _, data in events(newer.get(f"/Desk/1/events?after={after}"))[:-1]
+        ]
+
+    post(web, "/Desk/1/messages/say", "bye")
+    newer = client(kinds=[Exposed(Newer, show=["messages"])])
+    seen = newer.get("/Desk/1").json()
+    assert seen["state"] == {"messages": ["hello", "bye"]}
+    reset = [{"op": "replace", "path": "", "value": seen["state"]}]
+    assert patches(0) == patches(1) == [reset]
+    use_migrations(harness.hw, {"Desk": Newer.migrations})
+    with harness.hw.agent(DESK.agent_id("a", "1")) as agent:
+        assert agent.version > seen["version"]
+    assert patches(seen["version"]) == [reset]
+
+
+def test_a_list_does_not_search_the_ids_of_later_callers():
+    def term(parity, start, count):
+        starts.append(start)
+        return [key for n in range(parity, 9000, 2) if (key := b"b:%04d" % n) >= start][:count]
+
+    starts = []
+    assert list(_common([partial(term, 0), partial(term, 1)], b"a:", "a:")) == []
+    assert starts == [b"a:", b"a:"]
+
+
 class Renamed(Desk):
     former_kinds = ("Desk",)
 
 
 def test_a_renamed_kind_keeps_its_agents(web, client):
-    renamed = client(kinds=[Exposed(Renamed, name="Desk")])
+    renamed = client(kinds=[Exposed(Renamed, task=None, name="Desk")])
     assert renamed.get("/Desk").json()["ids"] == ["1"]
     assert renamed.put("/Desk/1", json={}).status_code == 200
 
@@ -462,6 +528,9 @@ def test_a_renamed_kind_keeps_its_agents(web, client):
         (lambda: Exposed(Desk, show=["messages.0"]), "shown whole"),
         (lambda: Exposed(Desk, reasons="no"), "True or False"),
         (lambda: Exposed(Renamed), "name="),
+        (lambda: Exposed(Desk, answers={"a": str}), "use topics"),
+        (lambda: Exposed(Support, answers={"a": str}), "interrupt"),
+        (lambda: Exposed(type("Open", (HostedGraph,), {})), "define result"),
         (lambda: Caller(None), "a caller's id"),
         (lambda: Caller(""), "a caller's id"),
         (lambda: Caller("a", labels={"team": None}), "team"),

@@ -213,18 +213,19 @@ class AgentFinder:
             return (key for found in batches for key, matches in found.items() if matches)
 
         recent = matching(lives_in_tail(self._recovery, partition, position, end))
-        listed = _common(_terms(lists, selection, list(map(wait_prefix, selection.waits))), start)
+        common = partial(_common, start=start, prefix=selection.prefix)
+        listed = common(_terms(lists, selection, list(map(wait_prefix, selection.waits))))
         if None in selection.labels.values() and (
             len(selection.labels) > 1 or selection.kinds or selection.stages or selection.waits
         ):
             listed = checked(listed)
         if selection.waits and lists.has_waits:
-            unknown = _common(_terms(lists, selection, [wait_prefix(None)]), start)
+            unknown = common(_terms(lists, selection, [wait_prefix(None)]))
             listed = heapq.merge(listed, checked(unknown))
         elif selection.waits:
             stages = LifeStage.ROUTED, LifeStage.ASLEEP
             unfinished = Selection(labels=selection.labels, kinds=selection.kinds, stages=stages)
-            listed = checked(_common(_terms(lists, unfinished), start))
+            listed = checked(common(_terms(lists, unfinished)))
         return heapq.merge(
             (key for key in listed if key not in recent),
             (key for key, matches in recent.items() if matches and key >= start),
@@ -383,10 +384,12 @@ def _first_ids(lists: IndexLists, prefixes: list[bytes], start: bytes, count: in
     return sorted(set(map(key_in, rows)))[:count]
 
 
-def _common(terms: list[_Term], start: bytes) -> Iterator[bytes]:
-    """The ids that all terms have. Passes over those that one of them lacks."""
-    count = FIRST_BATCH
-    while all(batches := [term(start, count) for term in terms]):
+def _common(terms: list[_Term], start: bytes, prefix: str = "") -> Iterator[bytes]:
+    """The ids that all terms have. Passes over those that one of them lacks, and reads no batch
+    that begins after the ids with ``prefix``.
+    """
+    count, within = FIRST_BATCH, prefix.encode(errors="surrogatepass")
+    while start.startswith(within) and all(batches := [term(start, count) for term in terms]):
         yield from (found := sorted(set(batches[0]).intersection(*batches[1:])))
         if not (ends := [batch[-1] for batch in batches if len(batch) == count]):
             return

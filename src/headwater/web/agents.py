@@ -7,6 +7,7 @@ import json
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Collection
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from functools import partial
 from hashlib import sha256
 from itertools import islice
@@ -37,12 +38,13 @@ from headwater.log.lives import LifeEntry
 from headwater.log.waits import INTERRUPT
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
-from headwater.state.ids import check_not_own
-from headwater.state.json_patch import json_value
+from headwater.state.ids import MAX_AGENT_ID_BYTES, check_not_own
+from headwater.state.json_patch import json_value, replacing
 from headwater.state.life import outcome_of, start_of
-from headwater.state.replies import UNDONE
+from headwater.state.replies import UNDONE, reply_to
 from headwater.state.runtime import runtime_of
 from headwater.state.types import Types
+from headwater.state.version import STATE_VERSION
 from headwater.text import Content
 from headwater.threads import in_thread, task_within
 from headwater.web.bodies import ValidBody
@@ -65,6 +67,8 @@ _TRIPS = 30
 """What the longest request takes on a new connection."""
 _OWNER_S = 2.0
 """If an owner keeps its agent for longer, the compactor completes the cancellation."""
+_UPGRADE = "", "/metadata", f"/metadata/{STATE_VERSION}"
+"""The paths at which a patch can change a state's version."""
 NO_VERSION = 2**53 - 1
 """A watch cannot resume after it, and so begins with the whole state."""
 
@@ -79,6 +83,7 @@ class CallerAgents:
         self._hw, self._life = hw, lifecycle_of(hw.client)
         self._exposed, self._caller, self.limits = exposed, caller, limits
         self._prefix = "" if caller.all_agents else exposed.agent_id(caller.id, "")
+        self._migrations = getattr(exposed.kind, "migrations", None) or hw.client._migrations
         least_s = limits._seconds("timeout")
         timeout_s = min(round_trips_of(hw.config).patience_s(least_s, _TRIPS), 3 * least_s)
         self._deadline_s = asyncio.get_running_loop().time() + timeout_s
@@ -102,7 +107,7 @@ class CallerAgents:
     async def read(self, url_id: str) -> WebAgent:
         """The status is read first, so that "done" comes with the final state."""
         status = await self._in_time(self._hw.status(self._agent_id(url_id)))
-        found = await self._find(url_id)
+        found = await self._in_time(in_thread(self._upgraded, url_id))
         state = self._exposed.shown.state(found.agent.document)
         return WebAgent(id=url_id, status=status, version=found.version, state=state)
 
@@ -132,7 +137,7 @@ class CallerAgents:
         found, key = await self._find(url_id), self._key(topic, key)
         name, document = found.agent_id, found.agent.document
         ended = partial(stored_outcome, self._life, name, document, found.next_offset)
-        has_finished = outcome_of(document) and await self._in_time(in_thread(ended))
+        has_finished = outcome_of(document) and bool(await self._in_time(in_thread(ended)))
         if has_finished and not await self._has_key(name, key):
             raise _finished()
         return await self._in_time(self._hw.send(name, body.payload, topic=topic, key=key))
@@ -153,17 +158,17 @@ class CallerAgents:
         """
         found = await self._find(url_id, asking=(topic, question))
         name, key = found.agent_id, self._key(topic, question, body.digest)
-        undone = runtime_of(found.agent.document).get(UNDONE, ())
+        runtime = runtime_of(found.agent.document)
         while _asks(found, topic, question) or await self._has_key(name, key):
             call = self._hw.client._call(name, body.payload, question, key, wait_s)
             try:
                 reply = await self._in_time(call.wait_async(), wait_s)
-                if str(call.message_id) not in undone:
+                if not _is_void(runtime, call.message_id):
                     return self._reply(reply)
             except (AgentFailed, CallFailed, ReplyExpired):
-                if str(call.message_id) not in undone:
+                if not _is_void(runtime, call.message_id):
                     raise
-            key = self._key(key)  # a restore has undone that answer, and asked again
+            key = self._key(key)
         detail = "the question was answered before, or is not being asked on this topic"
         raise RequestRefused(409, "QuestionClosed", detail)
 
@@ -194,14 +199,14 @@ class CallerAgents:
 
     async def events(self, url_id: str, after: int) -> AsyncIterator[dict[str, str]]:
         """Server-sent events for the shown changes after a version."""
-        return self._events((await self._find(url_id)).agent_id, after)
+        found = await self._in_time(in_thread(self._upgraded, url_id))
+        return self._events(url_id, after, is_old=found.upgraded_from is not None)
 
-    async def _events(self, name: str, after: int) -> AsyncIterator[dict[str, str]]:
+    async def _events(self, url_id: str, after: int, is_old: bool) -> AsyncIterator[dict[str, str]]:
         now_s = asyncio.get_running_loop().time
         ends_s = now_s() + self.limits._seconds("stream_time")
         try:
-            watch = self._hw.watch(name, after=after, until_finished=True)
-            async with aclosing(cast("AsyncGenerator[Update]", watch)) as updates:
+            async with aclosing(self._updates(url_id, after, is_old)) as updates:
                 with suppress(TimeoutError, StopAsyncIteration):
                     while now_s() < ends_s:
                         async with asyncio.timeout_at(ends_s):
@@ -209,7 +214,24 @@ class CallerAgents:
                         for event in self._events_of(update):
                             yield event
         except HeadwaterError as error:  # the client reconnects, and gets a status
+            name = self._agent_id(url_id)
             log.warning("the stream of agent %s has ended: %s", name, Content(str(error)))
+
+    async def _updates(self, url_id: str, after: int, is_old: bool) -> AsyncGenerator[Update]:
+        """Patches apply to stored states, so readers get resets until an upgrade is stored."""
+        watch, sent = self._hw.watch(self._agent_id(url_id), after=after, until_finished=True), 0
+        async with aclosing(cast("AsyncGenerator[Update]", watch)) as updates:
+            async for update in updates:
+                if update.version <= sent:
+                    update = replace(update, patch=[], restarted=False)
+                elif self._migrations and any(
+                    is_old or e["path"] in _UPGRADE for e in update.patch
+                ):
+                    found = await in_thread(self._upgraded, url_id)
+                    is_old, sent = found.upgraded_from is not None, found.version
+                    whole = replacing(found.agent.document)
+                    update = replace(update, version=sent, patch=whole, reset=True)
+                yield update
 
     def _events_of(self, update: Update) -> list[dict[str, str]]:
         events, patch = [], list(self._exposed.shown.patch(update.patch))
@@ -232,18 +254,23 @@ class CallerAgents:
         try:
             return check_not_own(self._prefix + url_id)
         except ConfigError:
-            raise invalid([{"loc": ("path", "id"), "msg": "too long, or reserved"}]) from None
+            room = MAX_AGENT_ID_BYTES - len(self._prefix.encode())
+            why = f"the limit is {room} bytes" if len(url_id.encode()) > room else "it is reserved"
+            raise invalid([{"loc": ("path", "id"), "msg": why}]) from None
 
     async def _find(self, url_id: str, asking: tuple[str, str] | None = None) -> Recovered:
+        return await self._in_time(in_thread(self._reached, url_id, asking))
+
+    def _reached(self, url_id: str, asking: tuple[str, str] | None = None) -> Recovered:
         """An agent that the caller may reach. Any other one is `AgentNotFound`."""
+        found = self._newest(self._agent_id(url_id), asking)
+        if not (found.head.exists and self._may_reach(found)):
+            raise AgentNotFound(found.agent_id)
+        return found
 
-        def find() -> Recovered:
-            found = self._newest(self._agent_id(url_id), asking)
-            if not (found.head.exists and self._may_reach(found)):
-                raise AgentNotFound(found.agent_id)
-            return found
-
-        return await self._in_time(in_thread(find))
+    def _upgraded(self, url_id: str) -> Recovered:
+        found = self._reached(url_id)
+        return found if self._migrations is None else self._migrations.upgraded(found)
 
     def _newest(self, agent_id: str, asking: tuple[str, str] | None = None) -> Recovered:
         """One request for an agent in use. Any state that could cause a refusal is confirmed."""
@@ -299,6 +326,12 @@ def _asks(found: Recovered, topic: str, question: str) -> bool:
     return isinstance(asked, list) and any(
         _topic(each) == topic and each.get("id") == question for each in asked
     )
+
+
+def _is_void(runtime: Any, message_id: int) -> bool:
+    """Whether an answer may be given anew: it was undone, or refused, perhaps by older code."""
+    reply = reply_to(runtime, message_id)
+    return str(message_id) in runtime.get(UNDONE, ()) or bool(reply and reply.is_refusal)
 
 
 def _finished() -> RequestRefused:

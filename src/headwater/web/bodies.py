@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import Mapping
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -41,13 +43,15 @@ class BodyType:
 
     def __init__(self, exposed: Exposed, annotation: Any, *, is_optional: bool = False) -> None:
         self.is_optional, self._types = is_optional, Types(getattr(exposed.kind, "types", ()))
-        self._keeps_objects = all(map(self._types.accepts, classes_in(annotation)))
+        self._classes = classes_in(annotation)
+        self._keeps_objects = all(map(self._types.accepts, self._classes))
         what = f"{exposed.name}: {annotation!r} cannot be the type of a body"
         try:
             self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
             schema = self.adapter.json_schema()
         except PydanticUserError as error:
-            raise ConfigError(f"{what}: {error}") from error
+            advice = "use builtins, dataclasses, Pydantic models or typing_extensions.TypedDict"
+            raise ConfigError(f"{what}; {advice} ({error.code})") from error
         if '"format": "password"' in json.dumps(schema):
             raise ConfigError(f"{what}: a secret field would be stored as asterisks; use str")
 
@@ -59,16 +63,51 @@ class BodyType:
         except (ValueError, RecursionError) as error:
             raise invalid([{"loc": (), "msg": f"not valid JSON ({error})"}], "body") from None
         try:
-            return ValidBody(self._stored(self.adapter.validate_json(text, strict=True)), given)
+            return ValidBody(self._stored(self._validated(text), text), given)
         except ValidationError as error:
             raise invalid(error.errors(), "body") from None
         except UnsupportedValue as error:
             raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}]) from None
 
-    def _stored(self, value: Any) -> Any:
-        if not self._keeps_objects:
-            value = self.adapter.dump_python(value, mode="json", by_alias=True, round_trip=True)
-        return self._types.store(value, ("body",))[0]
+    def _validated(self, text: bytes) -> Any:
+        try:
+            return self.adapter.validate_json(text, strict=True)
+        except ValidationError as error:
+            if not all(map(_wants_object, error.errors())):
+                raise
+        return self.adapter.validate_json(text)
+
+    def _stored(self, value: Any, text: bytes) -> Any:
+        if self._keeps_objects:
+            try:
+                return self._types.store(value, ("body",))[0]
+            except UnsupportedValue:  # such as a URL
+                if self._classes:
+                    raise
+        return self._types.store(self._as_json(value, text), ("body",))[0]
+
+    def _as_json(self, value: Any, text: bytes) -> Any:
+        return self.adapter.dump_python(value, mode="json", by_alias=True, round_trip=True)
+
+
+class AnswerType(BodyType):
+    """The question validates its answer again. If that would change it, it is passed on as sent."""
+
+    def _as_json(self, value: Any, text: bytes) -> Any:
+        dumped = super()._as_json(value, text)
+        with suppress(ValidationError):
+            if self.adapter.validate_json(json.dumps(dumped)) == value:
+                return dumped
+        self.adapter.validate_json(text, extra="forbid")
+        return json.loads(text)
+
+
+def _wants_object(error: Mapping[str, Any]) -> bool:
+    """Behind a "before" validator, strict Pydantic asks for values that JSON cannot have."""
+    name = error["type"].removesuffix("_type")
+    if name in ("date", "datetime", "time", "time_delta", "bytes"):
+        return isinstance(error["input"], str)
+    return name in ("is_instance_of", "dataclass_exact", "tuple", "set", "frozen_set")
 
 
 async def _read_json(request: Request, limits: WebLimits) -> bytes:

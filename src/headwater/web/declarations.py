@@ -11,6 +11,7 @@ from urllib.parse import quote, unquote
 from headwater.config.access import SHORTEST_TOKEN, same_secret
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError, describe
+from headwater.log.waits import INTERRUPT
 from headwater.state.ids import IdLike, as_id
 from headwater.state.life import KindLike, LabelsLike, as_labels, former_names, kind_name
 from headwater.state.reports import USUAL_TOPIC
@@ -69,15 +70,15 @@ Authorize = Callable[["Request", WebAction], object]
 class Exposed:
     """A kind of agent, and the parts of it that HTTP can reach.
 
-    ``task`` is the type of a start's body. Without it, agents start without a task, and a function
-    that takes one cannot be started. ``topics`` has the type of the messages and calls on each
-    topic. ``answers`` has the type of the answers to the questions on each topic; those of a hosted
-    graph are on "interrupt". Pydantic validates these types strictly. The agent gets an object if
-    its kind's ``types`` or its function's annotations name the class, and otherwise JSON.
+    ``task`` lets callers start agents: it is the type of their task, or None for no task.
+    ``topics`` has the type of the messages and calls on each topic. ``answers`` has the type of the
+    answers to a function's questions on each topic, or to a hosted graph's on "interrupt".
+    Pydantic validates these types strictly. The agent gets an object if its kind's ``types``, its
+    function's annotations or the ``answer_type`` name the class, and otherwise JSON.
 
-    ``show`` names the readable fields of the state, such as "messages" or "data.stage". Results and
-    replies are always readable. The reason of a failure or refusal can quote state, so it is sent
-    only with ``reasons``.
+    ``show`` names the readable fields of the state, such as "messages" or "data.stage". A stream
+    can also replay their earlier values. Results and replies are sent whole. The reason of a
+    failure or refusal can quote state, so it is sent only with ``reasons``.
 
     ``name`` begins the URLs, and is part of the agents' ids. It defaults to the kind's name, so
     pass the old one when you rename a kind.
@@ -87,7 +88,7 @@ class Exposed:
         self,
         kind: KindLike,
         *,
-        task: Any = None,
+        task: Any = ...,
         topics: Mapping[str, Any] | None = None,
         answers: Mapping[str, Any] | None = None,
         show: Sequence[str] = (),
@@ -109,6 +110,21 @@ class Exposed:
             raise ConfigError(
                 f"{both[0]!r} is in topics and in answers, so a message could answer its "
                 "questions; remove it from topics"
+            )
+        if isinstance(kind, type):
+            self._check_class(kind)
+
+    def _check_class(self, cls: Any) -> None:
+        """Knows a graph by its base's name, since LangGraph may not be installed."""
+        graph = next((each for each in cls.__mro__ if each.__name__ == "HostedGraph"), None)
+        if graph is None and self.answers and not hasattr(cls, "takes_task"):
+            raise ConfigError(f"{self.name} is a class, and asks no questions; use topics=")
+        if graph is not None and self.answers.keys() - {INTERRUPT}:
+            raise ConfigError(f'{self.name} is a graph; write answers={{"{INTERRUPT}": TYPE}}')
+        if graph is not None and cls.result is graph.result:
+            raise ConfigError(
+                f"{self.name} would send callers all of its graph's output, with prompts and tool "
+                "results; define result(self, output), and return what they may see"
             )
 
     def agent_id(self, caller_id: IdLike | int, url_id: IdLike) -> str:
@@ -171,12 +187,13 @@ def bearer(token: str, caller: Caller | None = None) -> Authorize:
     """An ``authorize`` for a service that sends ``Authorization: Bearer TOKEN``. It acts as
     ``caller``, by default ``Caller("service")``.
     """
-    if not (isinstance(token, str) and token.isascii() and len(token.strip()) >= SHORTEST_TOKEN):
+    token = (token or "").strip()
+    if len(token) < SHORTEST_TOKEN or not token.isascii():
         raise ConfigError(
             f"a token needs at least {SHORTEST_TOKEN} ASCII characters; make one with "
             "`openssl rand -hex 16`"
         )
-    return BearerCheck(token.strip(), caller or Caller("service"))
+    return BearerCheck(token, caller or Caller("service"))
 
 
 def _as_text(caller_id: object) -> str:

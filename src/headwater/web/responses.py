@@ -12,6 +12,7 @@ from fastapi import Request, Response
 from fastapi.exceptions import RequestValidationError
 from pydantic import BaseModel
 from starlette.exceptions import HTTPException
+from starlette.routing import Match
 
 from headwater import errors
 from headwater.fleet.status import LifeStatus
@@ -38,6 +39,7 @@ _ERRORS: dict[type[Exception], tuple[int, str]] = {
     errors.TooLarge: (413, "body: it is too large for the agent"),
     errors.InboxFull: (429, "the agent has too many unread messages; repeat the request later"),
     errors.SessionClosed: (503, "this worker is stopping; repeat the request"),
+    errors.StateTooNew: (503, "this worker has older code than the agent; repeat the request"),
     errors.RetryableError: (503, "the request could not be completed for now; repeat it"),
     errors.HeadwaterError: (500, "the server's log has the reason"),
 }
@@ -148,8 +150,12 @@ async def error_response(request: Request, error: Exception) -> Response:
         detail = str(error.detail)
         if error.status_code in (404, 405) and detail == phrases[error.status_code]:
             detail = "this route is not exposed; openapi.json lists the routes"
+            detail += ". A start needs Exposed(task=TYPE), or task=None" * (request.method == "PUT")
         response = respond(WebProblem(error=name, detail=detail), error.status_code)
         response.headers.update(error.headers or {})
+        if error.status_code == 405:  # the router names the methods of one route only
+            routes = (r for r in request.app.routes if r.matches(request.scope)[0] is Match.PARTIAL)
+            response.headers["Allow"] = ", ".join(sorted({m for r in routes for m in r.methods}))
         return response
     if isinstance(error, RequestValidationError):
         error = invalid(error.errors())

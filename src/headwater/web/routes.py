@@ -18,13 +18,17 @@ from headwater.errors import ConfigError, HeadwaterError, ResultTimeout
 from headwater.fleet.status import LifeStatus
 from headwater.web import responses as web
 from headwater.web.agents import NO_VERSION, CallerAgents
-from headwater.web.bodies import BodyType, ValidBody
+from headwater.web.bodies import AnswerType, BodyType, ValidBody
 from headwater.web.declarations import Exposed, Verb, WebAction
 from headwater.web.gate import RequestGate
 from headwater.web.responses import respond
 
 _Endpoint = Callable[..., Awaitable[Response]]
 _WAIT_S = 20.0
+_VERSION: dict[str, Any] = {"default_factory": lambda: NO_VERSION, "ge": 0, "le": NO_VERSION}
+_ID = r"^[^/\x00-\x1f\x7f]+$"
+_ID_LIMIT = "At most 512 bytes, together with the names of the kind and the caller."
+_REPLIES = {200: web.WebReply, 202: web.WebPending}
 
 
 async def _agents(request: Request) -> Any:
@@ -37,7 +41,7 @@ async def _body(request: Request) -> Any:
 
 _Agents = Annotated[CallerAgents, Depends(_agents)]
 _Body = Annotated[ValidBody, Depends(_body)]
-_Id = Annotated[str, Path(alias="id", max_length=512, pattern=r"^[^/\x00-\x1f\x7f]+$")]
+_Id = Annotated[str, Path(alias="id", max_length=512, pattern=_ID, description=_ID_LIMIT)]
 _Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1, max_length=256)]
 _Wait = Annotated[float, Query(ge=0, le=30, description="The longest wait, in seconds.")]
 
@@ -77,13 +81,13 @@ async def _cancel(agents: _Agents, url_id: _Id, body: _Body) -> Response:
 async def _events(
     agents: _Agents,
     url_id: _Id,
-    after: Annotated[int, Query(default_factory=lambda: NO_VERSION, ge=0, le=NO_VERSION)],
-    last: Annotated[int | None, Header(alias="Last-Event-ID", ge=0, le=NO_VERSION)] = None,
+    after: Annotated[int, Query(**_VERSION)],
+    last: Annotated[int, Header(alias="Last-Event-ID", **_VERSION)],
 ) -> Response:
     """Server-sent events with patches of the shown fields, and `end` with the outcome. The stream
     continues after the version in `Last-Event-ID` or `after`, or else begins with a reset.
     """
-    events = await agents.events(url_id, after if last is None else last)
+    events = await agents.events(url_id, after if last == NO_VERSION else last)
     timeout_s = agents.limits._seconds("client_timeout")
     return _EventStream(events, headers=web.HEADERS, sep="\n", send_timeout=timeout_s)
 
@@ -103,7 +107,7 @@ class _KindRoutes:
 
     def add_all(self) -> None:
         exposed, outcomes = self._exposed, {200: web.WebOutcome, 202: web.WebPending}
-        if exposed.task is not None or not getattr(exposed.kind, "takes_task", False):
+        if exposed.task is not ...:
             self._add_start()
         self._add_list()
         self._add("GET /{id}", "read", _read, {200: web.WebAgent})
@@ -114,7 +118,7 @@ class _KindRoutes:
         for topic, annotation in exposed.topics.items():
             self._add_messages(topic, BodyType(exposed, annotation))
         for topic, annotation in exposed.answers.items():
-            self._add_answers(topic, BodyType(exposed, annotation))
+            self._add_answers(topic, AnswerType(exposed, annotation))
 
     def _add_start(self) -> None:
         has_task = self._exposed.task is not None
@@ -161,9 +165,9 @@ class _KindRoutes:
             """Send a message, and wait for the reply. After a 202, repeat it with the same key."""
             return await _waited(agents.call(url_id, topic, key, body, wait))
 
-        sent, replies = {202: web.WebMessage}, {200: web.WebReply, 202: web.WebPending}
+        sent = {202: web.WebMessage}
         self._add(f"POST /{{id}}/messages/{topic}", "send", send, sent, payload, topic)
-        self._add(f"POST /{{id}}/calls/{topic}", "call", call, replies, payload, topic)
+        self._add(f"POST /{{id}}/calls/{topic}", "call", call, _REPLIES, payload, topic)
 
     def _add_answers(self, topic: str, payload: BodyType) -> None:
         async def answer(
@@ -173,7 +177,7 @@ class _KindRoutes:
             return await _waited(agents.answer(url_id, topic, question, body, wait))
 
         route = f"POST /{{id}}/answers/{topic}/{{question}}"
-        self._add(route, "answer", answer, {200: web.WebReply, 202: web.WebPending}, payload, topic)
+        self._add(route, "answer", answer, _REPLIES, payload, topic)
 
     def _add(
         self,
@@ -187,7 +191,7 @@ class _KindRoutes:
         api, kind, (method, path) = self._api, self._exposed.name, route.split(" ")
         action, is_stream = WebAction(verb, kind, None, topic), endpoint is _events
         name = "_".join(filter(None, (kind, endpoint.__name__.strip("_"), topic)))
-        responses: dict[int | str, dict[str, Any]] = {
+        responses: dict[Any, dict[str, Any]] = {
             status: {"model": model, "description": model.__doc__}
             for status, model in (*models.items(), ("4XX", web.WebProblem), ("5XX", web.WebProblem))
         }
@@ -250,7 +254,7 @@ class _AgentsApp(FastAPI):
 
 def build_app(kinds: object, gate: RequestGate) -> FastAPI:
     """See ``headwater.web.app``."""
-    declared = list(kinds) if isinstance(kinds, Iterable) else [kinds]
+    declared: list[Any] = list(kinds) if isinstance(kinds, Iterable) else [kinds]
     if not declared or not all(isinstance(each, Exposed) for each in declared):
         raise ConfigError("kinds must be a list of declarations, as in [Exposed(Order, task=Item)]")
     api, names = _AgentsApp(gate), [each.name for each in declared]
