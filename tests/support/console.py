@@ -9,7 +9,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from headwater.console.access import listen, url_of
+from headwater.config.access import url_of
+from headwater.console.access import listen
 
 FLAGS = (
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"),

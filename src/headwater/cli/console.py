@@ -15,7 +15,8 @@ import click
 
 from headwater.cli.connection import load_config, silence_client_logs
 from headwater.cli.output import echo, say
-from headwater.console.access import DEFAULT_ADDRESS, TOKEN_VARIABLE, listen, trusted_proxy, url_of
+from headwater.config.access import url_of
+from headwater.console.access import DEFAULT_ADDRESS, TOKEN_VARIABLE, listen, trusted_proxy
 from headwater.errors import ConfigError
 from headwater.text import install_hint
 

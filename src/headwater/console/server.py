@@ -16,8 +16,9 @@ from aiohttp import web
 
 from headwater import errors
 from headwater.config import Config
+from headwater.config.access import names_loopback, same_secret
 from headwater.console import agent_page, fleet_pages, visitors
-from headwater.console.access import TOKEN_VARIABLE, TrustedProxy, names_loopback, same_secret
+from headwater.console.access import TOKEN_VARIABLE, TrustedProxy
 from headwater.console.cluster import ClusterWatch, EmptyCluster, StillConnecting
 from headwater.console.markup import PageAddress, PageData, templates
 from headwater.console.visitors import ANONYMOUS, WRONG_TOKEN, Visitor

@@ -17,7 +17,8 @@ from urllib.parse import unquote
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from headwater.console.access import TrustedProxy, same_secret
+from headwater.config.access import same_secret
+from headwater.console.access import TrustedProxy
 
 SESSION_S = 12 * 3600
 _COOKIE = re.compile(r"(([0-9]{1,12})\.[0-9a-f]{16})\.([0-9a-f]{64})")

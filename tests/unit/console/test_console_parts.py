@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from headwater import ConfigError
 from headwater.cli.console import console_socket
 from headwater.config import Config
+from headwater.config.access import url_of
 from headwater.console import access
 from headwater.console.chat import chat_of
 from headwater.console.markup import command_line, templates
@@ -207,7 +208,7 @@ def test_only_the_default_port_is_replaced_if_it_is_taken(monkeypatch, capsys):
         taken = f"127.0.0.1:{first.getsockname()[1]}"
         monkeypatch.setattr(access, "DEFAULT_ADDRESS", taken)
         with access.listen(None, "") as second:
-            assert access.url_of(second) != access.url_of(first)
+            assert url_of(second) != url_of(first)
         assert console_socket(taken) is None
     assert f"Not running: console; the console cannot listen at {taken}" in capsys.readouterr().err
 
