@@ -1,14 +1,17 @@
 """`headwater up app.py --reload`, driven through a pseudo-terminal."""
 
 import os
+import re
 import select
+import socket
 import subprocess
 import sys
 import termios
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import httpx
 import psutil
 import pytest
 
@@ -198,6 +201,59 @@ def test_start_edit_syntax_error_breakpoint_and_ctrl_c(terminal, hw):
     terminal.expect("(Pdb)")
     terminal.interrupt()
     eventually(lambda: hw.status("plain") == "pending", 30, "the agent waits for any node")
+
+
+def expose(declarations):
+    save("app.py", f"{APP}\nfrom headwater.web import Exposed\nexposed = {declarations}\n")
+
+
+def served_url(terminal, name):
+    terminal.expect(f"serving {name} at", "running Claim")
+    return re.findall(r"serving \w+ at (http://127.0.0.1:\d+/)", terminal.text)[-1]
+
+
+def test_declarations_follow_a_reload_on_one_port(terminal, hw):
+    expose("Exposed(Claim, task=None)")
+    with ExitStack() as taken:
+        with suppress(OSError):
+            taken.enter_context(socket.create_server(("127.0.0.1", 8471)))
+        terminal.run("up", "app.py", "--reload", "--compactors=0")
+        url = served_url(terminal, "Claim")
+    assert httpx.get(f"{url}Claim", headers={"Host": "other.example"}).status_code == 403
+    eventually(lambda: httpx.put(f"{url}Claim/a", json={}, timeout=60).is_success, 60, "a start")
+    terminal.expect("agent a started")
+    expose("[Exposed(Claim, name='claims')]")
+    assert served_url(terminal, "claims") == url
+    eventually(lambda: httpx.get(f"{url}claims/a", timeout=60).is_success, 60, "a read")
+    assert httpx.get(f"{url}Claim/a").status_code == 404
+    terminal.interrupt()
+    assert not re.search("Traceback|unexpected", terminal.text)
+
+
+@pytest.mark.long
+def test_the_node_runs_whether_or_not_it_can_serve(terminal):
+    token = "the-token-of-a-test"
+    save("tariffs.py", f"import os\nos.environ['HEADWATER_WEB_TOKEN'] = {token!r}\n")
+    no_extra = "\nimport sys\nsys.modules['fastapi'] = None"
+    expose("[]" + no_extra)
+    terminal.run("up", "app.py", "--reload", "--compactors=0")
+    terminal.expect("running Claim")
+    assert "serving" not in terminal.text
+    expose("Exposed(Claim)" + no_extra)
+    terminal.expect("not serving HTTP", "[web]", "running Claim")
+    expose("Exposed(Claim), Exposed(Claim)")
+    terminal.expect("not serving HTTP: Claim is exposed twice", "running Claim")
+    expose("Exposed(Claim)")
+    url = served_url(terminal, "Claim") + "openapi.json"
+    assert httpx.get(url, timeout=60).status_code == 401
+    assert httpx.get(url, headers={"Authorization": f"Bearer {token}"}, timeout=60).is_success
+    expose("[]")
+    terminal.expect("running Claim")
+    ours = psutil.Process(terminal.process.pid).children(recursive=True)
+    ports = {each.laddr.port for process in ours for each in process.net_connections()}
+    assert httpx.URL(url).port not in ports
+    terminal.interrupt()
+    assert token not in terminal.text
 
 
 @pytest.mark.long

@@ -36,6 +36,7 @@ SECTIONS = {
     "Run agents": {
         "up": ("local", "Start a local Kafka and all services."),
         "node": ("control", "Run a node, drain it, or send it a command."),
+        "web": ("web", "Serve exposed agents over HTTP."),
         "start": ("control", "Start agents on nodes."),
         "send": ("messages", "Send a message to an agent."),
         "result": ("life", "Wait for an agent's result, and print it."),

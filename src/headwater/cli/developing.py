@@ -11,8 +11,9 @@ import termios
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import cache
+from tempfile import TemporaryFile
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -22,6 +23,7 @@ from headwater.cli.connection import child_command, load_config
 from headwater.cli.errors import Exit
 from headwater.cli.node_process import SILENCE_S
 from headwater.cli.output import say
+from headwater.cli.web import serving_on_loopback
 from headwater.errors import ConfigError
 from headwater.process.signals import STOPS, exit_now, handling
 from headwater.text import LogFormatter, keep_loggers_enabled, printable
@@ -49,22 +51,25 @@ class AppProcess:
         self._words = [*["--reload"] * reload, "--", *specs]
         self._environ = {"PYTHONUNBUFFERED": "1", **environ}
         self._running = ExitStack()
+        self._web_port = TemporaryFile()  # noqa: SIM115 - outlasts each process
         self._start()
 
     def _start(self, *flags: str) -> None:
         from headwater.process.supervise import Patience, Supervisor
 
         keyboard = self._running.enter_context(_lent_input())
-        command = child_command("node", "develop", f"--input-fd={keyboard}", *flags, *self._words)
+        port = self._web_port.fileno()
+        files = f"--input-fd={keyboard}", f"--port-fd={port}"
+        command = child_command("node", "develop", *files, *flags, *self._words)
         self._worker = self._running.enter_context(Supervisor(say)).add(
-            "node", command, self._environ, Patience(silence_s=SILENCE_S), [keyboard]
+            "node", command, self._environ, Patience(silence_s=SILENCE_S), [keyboard, port]
         )
 
     def tend(self) -> None:
         """Start the next process, if the node has ended. Exits if its code can never run."""
         status = self._worker.tend()
         if status == _SAVED:
-            self.close()
+            self._running.close()
             self._start("--wake")
         elif status == Exit.USAGE and "--reload" not in self._words:
             raise SystemExit(status)
@@ -78,6 +83,7 @@ class AppProcess:
     def close(self) -> None:
         """Stop the node."""
         self._running.close()
+        self._web_port.close()
 
 
 @contextmanager
@@ -182,9 +188,10 @@ class _Ending:
 @click.command(hidden=True)
 @click.argument("specs", nargs=-1, required=True)
 @click.option("--input-fd", type=int, required=True, hidden=True)
+@click.option("--port-fd", type=int, required=True, hidden=True)
 @click.option("--reload", is_flag=True, hidden=True)
 @click.option("--wake", is_flag=True, hidden=True)
-def develop(specs: tuple[str, ...], input_fd: int, reload: bool, wake: bool) -> None:
+def develop(specs: tuple[str, ...], input_fd: int, port_fd: int, reload: bool, wake: bool) -> None:
     """Run the node of `headwater up APP`."""
     from headwater.kafka.checked import checking_once
     from headwater.node.debugging import allowing_breakpoints
@@ -220,10 +227,11 @@ def develop(specs: tuple[str, ...], input_fd: int, reload: bool, wake: bool) -> 
             while True:
                 time.sleep(1.0)
         with withholding_content(config), settled():
-            exit_now(0 if node is None else _run(node, ending, wake=wake))
+            http = serving_on_loopback(specs, config, port_fd)
+            exit_now(0 if node is None else _run(node, ending, http, wake=wake))
 
 
-def _run(node: Node, ending: _Ending, *, wake: bool) -> int:
+def _run(node: Node, ending: _Ending, http: AbstractContextManager[None], *, wake: bool) -> int:
     from headwater.node import SHUTDOWN_S
     from headwater.node.developing import DevelopmentNode
     from headwater.process.program import exit_after
@@ -232,10 +240,11 @@ def _run(node: Node, ending: _Ending, *, wake: bool) -> int:
     if wake:
         development.wake_agents()
     ending.has_node = True
-    log.info("running %s", ", ".join(node.host.kinds))
-    node.start()
-    while not (ending.saved.wait(_POLL_S) or ending.stop.is_set() or node.stopping.is_set()):
-        development.warn_of_missing_kinds()
+    with http:
+        log.info("running %s", ", ".join(node.host.kinds))
+        node.start()
+        while not (ending.saved.wait(_POLL_S) or ending.stop.is_set() or node.stopping.is_set()):
+            development.warn_of_missing_kinds()
     development.end_steps(ending.stop, cache(lambda what: log.info("waiting for %s", what)))
     exit_after(SHUTDOWN_S)
     node.drain("a file was saved" if ending.saved.is_set() else "shutdown requested")

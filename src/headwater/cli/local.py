@@ -63,7 +63,7 @@ _BROKERS = click.Choice(["1", "3"])
 _CHECK_INTERVAL_S = 0.2
 _SERVICES = [name for name in SERVICES if name != "compactor"]
 _ANNOUNCED = {f"HEADWATER_{name}" for name in ("BOOTSTRAP_SERVERS", "PREFIX")}
-_ONLY_FOR_UP = {LISTEN_VARIABLE, "HEADWATER_NODE_ID", "HEADWATER_PARTITIONS"}
+_ONLY_FOR_UP = {LISTEN_VARIABLE, "HEADWATER_NODE_ID", "HEADWATER_PARTITIONS", "HEADWATER_WEB_TOKEN"}
 _SILENCE_S = 60.0
 """The services' process is killed if its main thread cannot run for this long."""
 
@@ -111,7 +111,8 @@ def up(
 
     With APP, such as app.py or MODULE:CLASS, it also runs a node for development. That node prints
     what its agents do, and stops at breakpoint(). Variables that APP sets when it is imported, as
-    by load_dotenv(), apply to everything that this command starts.
+    by load_dotenv(), apply to everything that this command starts. The node serves APP's Exposed
+    declarations over HTTP, on loopback.
 
     The services are the compactor, retention, a detector, the recovery strategies, a backup and
     insights. If another Kafka is configured (--bootstrap-servers, HEADWATER_BOOTSTRAP_SERVERS, the
