@@ -11,8 +11,11 @@ import warnings
 from headwater.demo import audit
 from headwater.demo.auditor import Auditor, plan_of, the_plan
 from headwater.demo.verdict import hash_of
+from headwater.web import Exposed
 
-__all__ = ["Auditor", "agent_ids", "plan_of", "wanted_hash"]
+__all__ = ["Auditor", "agent_ids", "exposed", "plan_of", "wanted_hash"]
+
+exposed = Exposed(Auditor, show=["step", "max_steps", "data.totals"])
 
 warnings.simplefilter("ignore", SyntaxWarning)  # in the code that is audited
 

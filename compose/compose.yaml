@@ -1,9 +1,10 @@
 # A whole fleet: three brokers that lose nothing when one of them is lost, two of everything that takes work over from
-# each other, three nodes, the console, and a demo that gives them work and judges the result.
+# each other, three nodes, the console, HTTP routes, and a demo that gives them work and judges the result.
 #
 #   docker compose -f compose/compose.yaml up --build        # or podman-compose
 #   docker compose -f compose/compose.yaml logs -f demo
 #   docker compose -f compose/compose.yaml logs console      # the token for http://localhost:8470
+#   docker compose -f compose/compose.yaml logs web          # the token for http://localhost:8471/Auditor
 #
 # Programs on this machine connect with HEADWATER_BOOTSTRAP_SERVERS=127.0.0.1:19092,127.0.0.1:19093,127.0.0.1:19094.
 # See docs/deployment.md.
@@ -12,7 +13,7 @@ name: headwater
 x-headwater: &headwater
   image: ${HEADWATER_IMAGE:-localhost/headwater:latest}
   pull_policy: never
-  environment:
+  environment: &environment
     HEADWATER_BOOTSTRAP_SERVERS: ${EXTERNAL_KAFKA:-kafka-1:9092,kafka-2:9092,kafka-3:9092}
     HEADWATER_PROFILE: ${HEADWATER_PROFILE:-default}
     HEADWATER_REPLICATION: "3"
@@ -193,6 +194,17 @@ services:
     healthcheck:
       <<: *healthcheck
       test: [CMD, healthy, console]
+  web:
+    <<: *headwater
+    hostname: web
+    command: [python, -m, compose.web, compose.auditors, --listen, "0.0.0.0:8471"]
+    environment:
+      <<: *environment
+      HEADWATER_WEB_TOKEN:
+    ports: ["127.0.0.1:${WEB_PORT:-8471}:8471"]
+    healthcheck:
+      <<: *healthcheck
+      test: [CMD, healthy, web]
 
   node-1:
     <<: *node

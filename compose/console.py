@@ -11,13 +11,13 @@ import sys
 from headwater.console.access import TOKEN_VARIABLE
 
 
-def main(options: list[str]) -> None:
-    """Become the console. Only a token that is made here is logged."""
-    if not os.environ.get(TOKEN_VARIABLE, "").strip():
-        os.environ[TOKEN_VARIABLE] = token = secrets.token_hex(16)
-        sys.stderr.write(f"{TOKEN_VARIABLE} is not set; the token until the next start: {token}\n")
-    os.execvp("headwater", ["headwater", "-v", "console", *options])
+def run_with_token(variable: str, *words: str) -> None:
+    """Become a command. Only a token that is made here is logged."""
+    if not os.environ.get(variable, "").strip():
+        os.environ[variable] = token = secrets.token_hex(16)
+        sys.stderr.write(f"{variable} is not set; the token until the next start: {token}\n")
+    os.execvp("headwater", ["headwater", "-v", *words])
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:])
+    run_with_token(TOKEN_VARIABLE, "console", *sys.argv[1:])

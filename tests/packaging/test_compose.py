@@ -97,7 +97,8 @@ def test_ports_are_published_on_loopback_only(containers: Fleet) -> None:
         for binding in bindings or ()
     }
     brokers = {("127.0.0.1", port) for port in containers.compose.broker_ports}
-    assert published == brokers | {("127.0.0.1", containers.compose.console_port)}
+    sites = containers.compose.console_port, containers.compose.web_port
+    assert published == brokers | {("127.0.0.1", port) for port in sites}
     for host, port in brokers:
         cluster = AdminClient({"bootstrap.servers": f"{host}:{port}"}).list_topics(timeout=60)
         assert {(each.host, each.port) for each in cluster.brokers.values()} == brokers
@@ -123,6 +124,13 @@ def test_the_console_needs_the_token_in_its_log(containers: Fleet) -> None:
     token = re.findall(r"next start: (\w+)", containers.said("console"))[-1]
     assert status(containers, "console", 8470, "/") == "401"
     until(lambda: status(containers, "console", 8470, "/", token) == "200", 180, lambda: "a page")
+
+
+def test_the_routes_need_the_token_in_their_log(containers: Fleet) -> None:
+    token = re.findall(r"next start: (\w+)", containers.said("web"))[-1]
+    path = "/Auditor/first.auditor-1"
+    assert status(containers, "web", 8471, path) == "401"
+    until(lambda: status(containers, "web", 8471, path, token) == "200", 180, lambda: "an agent")
 
 
 def test_a_node_that_is_stopped_drains(containers: Fleet) -> None:

@@ -65,11 +65,14 @@ class ComposeProject(DockerCompose):
         self._program = program
         self.name = f"headwater-test-{secrets.token_hex(4)}"
         self.image = os.environ.get("HEADWATER_IMAGE") or _IMAGE
-        self.console_port, *self.broker_ports = (node.port for node in choose_nodes(4))
+        self.console_port, self.web_port, *self.broker_ports = (
+            node.port for node in choose_nodes(5)
+        )
 
     @cached_property
     def compose_command_property(self) -> list[str]:
         ports = {f"KAFKA_{n}_PORT": str(port) for n, port in enumerate(self.broker_ports, start=1)}
+        ports["WEB_PORT"] = str(self.web_port)
         return [
             *isolated(HEADWATER_IMAGE=self.image, CONSOLE_PORT=str(self.console_port), **ports),
             *self._program,

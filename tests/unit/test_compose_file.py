@@ -17,6 +17,7 @@ from compose.broker import host_listener
 from headwater.cli import COMMANDS
 from headwater.cli.control import node
 from headwater.cli.services import compact, heal
+from headwater.cli.web import declarations
 from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.demo.auditor import Auditor
 from headwater.local.paths import retention_dir
@@ -102,6 +103,13 @@ def test_a_node_has_time_to_drain() -> None:
 def test_the_console_is_published_on_loopback_only() -> None:
     (port,) = SERVICES["console"]["ports"]
     assert port.startswith("127.0.0.1:") and port.endswith(":8470")
+
+
+def test_web_serves_the_demo_on_loopback_and_alone_gets_its_token() -> None:
+    web, common = SERVICES["web"], SERVICES["node-1"]["environment"]
+    assert [each.kind for each in declarations([web["command"][3]])] == [Auditor]
+    assert web["ports"] == ["127.0.0.1:${WEB_PORT:-8471}:8471"]
+    assert web["environment"] == common | {"HEADWATER_WEB_TOKEN": None} != common
 
 
 def test_brokers_advertise_the_loopback_ports_that_the_manual_names() -> None:
