@@ -19,12 +19,12 @@ BENCHES = (
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph", "turns"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
-    "distance",
+    *("distance", "http"),
 )
 _OWNERS = {"engine": "lives", "slow": "lives", "part": "scale"}
 _OWNERS |= dict.fromkeys(("phase", "brokers"), "failover")
 _OWNERS |= dict.fromkeys(("against", "rounds"), "failover or lives")
-_OWNERS |= dict.fromkeys(("call", "trace"), "distance")
+_OWNERS |= {"call": "distance", "trace": "distance or http"}
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -83,7 +83,7 @@ def _two_sizes(text: str) -> tuple[int, int]:
     "--brokers", type=click.Choice([1, 3]), help="failover: 1 for a machine that three overload."
 )
 @click.option("--call", multiple=True, help="distance: only rows like 'cli_*'; may be repeated.")
-@click.option("--trace", is_flag=True, help="distance: print the requests of each sample.")
+@click.option("--trace", is_flag=True, help="distance, http: print the requests of each sample.")
 def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options: Any) -> None:
     """Run one benchmark and print its report. A figure that misses its bar is no failure; one that
     could not be measured is, with exit status 1.

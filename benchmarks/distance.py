@@ -77,7 +77,7 @@ class TripSample(NamedTuple):
     requests: Sequence[str]
 
 
-class _DistantRelay(Relay):
+class DistantRelay(Relay):
     """Puts its own address into the broker's answers, so that a broker can have many relays."""
 
     def __init__(self, broker: int) -> None:
@@ -85,10 +85,11 @@ class _DistantRelay(Relay):
         self.samples: list[TripSample] = []
         self._answered: list[tuple[float, float, bytes]] = []
         self._theirs, self._ours = (
-            b"127.0.0.1" + port.to_bytes(4) for port in (broker, _port(self.address))
+            b"127.0.0.1" + port.to_bytes(4) for port in (broker, port_of(self.address))
         )
 
     async def answer(self, request: bytes, exchange: Exchange) -> bytes:
+        """Also notes the request's times."""
         sent_s = time.time() - TRIP_S
         answer = await exchange(request)
         if self._far_s:
@@ -97,11 +98,13 @@ class _DistantRelay(Relay):
 
     @contextmanager
     def sample(self, row: str, column: str) -> Iterator[None]:
+        """Add the block to ``samples``."""
         began_s = time.time()
         yield
         self.samples.append(self.between(row, column, began_s, time.time()))
 
     def between(self, row: str, column: str, began_s: float, ended_s: float) -> TripSample:
+        """The sample of a period, by the wall clock."""
         answered, self._answered = self._answered, []
         chain, free_s, lines = 0, began_s, []
         for sent_s, answered_s, request in (e for e in answered if began_s <= e[1] <= ended_s):
@@ -113,7 +116,8 @@ class _DistantRelay(Relay):
         return TripSample(row, column, (ended_s - began_s) / TRIP_S, chain, lines)
 
 
-def _port(address: str) -> int:
+def port_of(address: str) -> int:
+    """The port of ``HOST:PORT``."""
     return int(address.rpartition(":")[2])
 
 
@@ -136,7 +140,7 @@ def run(*, quick: bool, call: Collection[str] = (), trace: bool = False) -> Repo
     )
     logging.getLogger("headwater").setLevel(logging.ERROR)  # each old snapshot gets a warning
     samples = []
-    with installation() as fleet, _DistantRelay(_port(fleet.config.bootstrap_servers)) as relay:
+    with installation() as fleet, DistantRelay(port_of(fleet.config.bootstrap_servers)) as relay:
         say(f"writing {agents:,} agents, of which a tenth sleep")
         fleet.grow(agents - agents // 10)
         fleet.grow(agents, asleep=True)
@@ -183,7 +187,7 @@ def _calls(fleet: Installation, near: headwater.Client, rows: list[str]) -> Iter
     jobs += [(sampling.sample_first, each) for each in sampling.prepare(near, firsts, FIRST)]
     fleet.await_compactor()
     say(f"measuring {len(once)} calls and commands")
-    context, broker = multiprocessing.get_context("spawn"), _port(near.config.bootstrap_servers)
+    context, broker = multiprocessing.get_context("spawn"), port_of(near.config.bootstrap_servers)
     size = max(1, min(_PROCESSES, len(jobs)))
     setup = str(fleet.data), context.Barrier(size)
     with ProcessPoolExecutor(size, context, _prepare_process, setup) as pool:
@@ -207,7 +211,7 @@ def _prepare_process(data: str, all_ready: Any) -> None:
 
 def _take(broker: int, sample: Callable[..., None], *arguments: Any) -> list[TripSample]:
     output = io.StringIO()
-    with _DistantRelay(broker) as relay, redirect_stdout(output), redirect_stderr(output):
+    with DistantRelay(broker) as relay, redirect_stdout(output), redirect_stderr(output):
         relay.delay(far_s=TRIP_S)
         try:
             sample(relay, *arguments)
@@ -217,7 +221,7 @@ def _take(broker: int, sample: Callable[..., None], *arguments: Any) -> list[Tri
 
 
 def _moves(
-    fleet: Installation, near: headwater.Client, relay: _DistantRelay, rows: list[str]
+    fleet: Installation, near: headwater.Client, relay: DistantRelay, rows: list[str]
 ) -> Iterator[TripSample]:
     """All nodes and services are far away."""
     relay.delay(far_s=TRIP_S)

@@ -30,7 +30,7 @@ WAKE, TAKEOVER = "sleeper", "takeover"
 ROWS = ("connect", "close", *CALLS, *COMMANDS, WAKE, TAKEOVER)
 WAKES = 6
 _RESIDENTS = 36
-_EXPIRED_S = 11
+EXPIRED_S = 11
 _PACE_S = 1
 _SETTLE_S = 8
 """For snapshots and warm replicas."""
@@ -123,7 +123,7 @@ def sample_warm(kafka: DistantKafka, others: list[str], subjects: list[SampleSub
             list(pool.map(warm_up, others))
         for turn, subject in enumerate(subjects):
             if not turn or CALLS[subject.row].reads_all_partitions:
-                time.sleep(_EXPIRED_S)
+                time.sleep(EXPIRED_S)
             next_s = time.monotonic() + _PACE_S
             _sample(kafka, hw, subject, WARM)
             time.sleep(max(0, next_s - time.monotonic()))

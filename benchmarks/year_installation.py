@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -138,9 +138,12 @@ class Installation:
 
     def start(self, name: str, *arguments: str) -> psutil.Process:
         """Start ``headwater ARGUMENTS`` under a node id."""
-        environment = child_environment(self.config, name, self._environment)
-        child = self._children.spawn(name, headwater_command(*arguments), environment)
-        return psutil.Process(child.pid)
+        return self.spawn(name, headwater_command(*arguments), self.config)
+
+    def spawn(self, name: str, command: Sequence[str], config: Config) -> psutil.Process:
+        """Start any program with these settings."""
+        environment = child_environment(config, name, self._environment)
+        return psutil.Process(self._children.spawn(name, command, environment).pid)
 
     def stop(self, *names: str) -> None:
         """End processes in order."""
