@@ -145,6 +145,21 @@ def test_a_disconnection_frees_the_place_of_a_stream(run, limit, status):
                 assert web.get(limit).status_code == 200
 
 
+def test_a_worker_sees_new_labels_and_a_new_life_at_once(run, hw):
+    def statuses():
+        return {web.get("moved").status_code for _ in range(2)}
+
+    name = DESK.agent_id("ada", "moved")
+    with site(run) as web:
+        web.start("moved")
+        for user, status in ("ada", 200), ("other", 404), ("ada", 200):
+            hw.set_labels(name, {"user": user})
+            assert statuses() == {status}
+        hw.delete(name, erase=True)
+        hw.start(name, kind=DESK.kind)
+        assert statuses() == {404}
+
+
 def flood(hw, name, size_mb):
     """The state itself stays at 250 KB."""
     with hw.agent(DESK.agent_id("ada", name)) as agent:

@@ -51,6 +51,10 @@ async def order(ctx, item: Item):
     await ctx.run(str.upper, "secret", idempotent=True)
     ctx.publish(stage="asking", cost="SECRET")
     verdict = await ctx.ask("approval", item.name, answer_type=Verdict)
+    if item.name == "coal":
+        async with ctx.saga() as saga:
+            saga.undo(str.lower, await ctx.run(str.upper, "paid", idempotent=True), idempotent=True)
+            return Failed("rejected")
     if item.name == "gold":
         await ctx.ask("audit", "SECRET")
     return [verdict.approved, item.price, owner_of(ctx.agent_id)]
@@ -161,6 +165,13 @@ def test_a_function_gets_its_typed_task_and_answer(web):
     assert post(web, answers(web), YES).json() == {"reply": value}
     assert web.get("/order/1/result").json() == {"status": "done", "value": value, "error": None}
     assert web.get("/order/1").headers["cache-control"] == "no-store"
+
+
+def test_an_answer_that_makes_its_agent_fail_is_not_called_refused(web):
+    web.put("/order/2", json={"name": "coal"})
+    path = answers(web, "/order/2")
+    assert {problem(post(web, path, NO)) for _ in range(2)} == {(409, "AgentFailed")}
+    assert web.get("/order/2/result").json()["status"] == "failed"
 
 
 def test_a_graph_takes_a_corrected_answer(web):
@@ -336,6 +347,20 @@ def test_a_stream_has_only_shown_fields_and_resumes_anywhere(web):
     for query in ("", "?after=999"):
         (_, first), _ = events(web.get(f"/order/1/events{query}"))
         assert (first["reset"], first["patch"]) == (True, reset)
+
+
+def test_a_browser_that_resumes_in_an_outage_is_asked_to_reconnect():
+    def absent():
+        raise headwater.Unavailable("SECRET")
+
+    web, browser = (
+        TestClient(app(absent, [DESK], authorize=lambda *_: A)),
+        {"Accept": "text/event-stream"},
+    )
+    first = web.get("/Desk/1/events", headers=browser)
+    assert (first.status_code, "SECRET" in first.text) == (503, False)
+    again = web.get("/Desk/1/events", headers=browser | {"Last-Event-ID": "1"})
+    assert (again.status_code, again.text) == (200, ": Unavailable\nretry: 2000\n\n")
 
 
 def test_a_list_has_pages_and_filters(web, client):
@@ -528,6 +553,8 @@ def test_a_renamed_kind_keeps_its_agents(web, client):
         (lambda: Exposed(Desk, show=["messages.0"]), "shown whole"),
         (lambda: Exposed(Desk, reasons="no"), "True or False"),
         (lambda: Exposed(Renamed), "name="),
+        (lambda: Exposed(refund), "@headwater.function"),
+        (lambda: Exposed(Support, topics={"user": str}), "input"),
         (lambda: Exposed(Desk, answers={"a": str}), "use topics"),
         (lambda: Exposed(Support, answers={"a": str}), "interrupt"),
         (lambda: Exposed(type("Open", (HostedGraph,), {})), "define result"),

@@ -30,6 +30,8 @@ log = logging.getLogger("headwater.web")
 SERVICE = Caller("service", all_agents=True)
 _CONNECT_S = 2.0
 """The first requests wait this long for the connection to Kafka, before they get 503."""
+_STALLED_MS = 60_000
+"""Linux then drops a client that reads nothing. uvicorn would keep its socket for ever."""
 _GRACE_S = 0.5
 """Open requests get this long after a stop. Each is safe to repeat."""
 
@@ -60,6 +62,8 @@ class WebServer:
         self, config: Config, listening: socket.socket, fail: Callable[[HeadwaterError], None]
     ) -> Iterator[None]:
         """Serve within the block. ``fail`` gets an error that is not retryable."""
+        if option := getattr(socket, "TCP_USER_TIMEOUT", None):
+            listening.setsockopt(socket.IPPROTO_TCP, option, _STALLED_MS)
         loops = LoopThreads()
         loops.start("connection", lambda end: self._connect(config, end), End(fail))
         http = loops.start("http", lambda end: asyncio.run(self._serve(listening, end)), End(fail))

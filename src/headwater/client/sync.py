@@ -440,10 +440,16 @@ class Client:
         return self._call(agent_id, payload, topic, key, timeout).wait()
 
     def _call(
-        self, agent_id: IdLike, payload: Any, topic: str, key: object, timeout: DurationLike | None
+        self,
+        agent_id: IdLike,
+        payload: Any,
+        topic: str,
+        key: object,
+        timeout: DurationLike | None,
+        end: int | None = None,
     ) -> AgentCall:
         agent_id = check_not_own(agent_id)
-        return AgentCall(self._calls, agent_id, payload, topic, key, optional_timeout(timeout))
+        return AgentCall(self._calls, agent_id, payload, topic, key, optional_timeout(timeout), end)
 
     @_confirming
     def inbox(self, agent_id: IdLike) -> list[Message]:

@@ -114,6 +114,7 @@ class AgentCall:
         topic: str,
         key: object,
         timeout: timedelta | None,
+        end: int | None = None,
     ) -> None:
         calls.check()
         self._calls, self._context = calls, calls.life.context
@@ -129,8 +130,8 @@ class AgentCall:
         self._deadline_s = began_s + self.timeout_s
         self._stored_by_s = began_s + max(self.timeout_s, least_s)
         self.wake = AgentWait(f"the reply of agent {agent_id!r}")
-        self.end: int | None = None
-        """The end of the agent's partition after the call began."""
+        self.end = end
+        """The end of the agent's partition after the call began, which its caller may have read."""
         self.life: int | None = None
         self.released: Collection[int] = ()
         """The ids of earlier calls whose keys that life has released for new use."""
@@ -171,8 +172,10 @@ class AgentCall:
 
     async def wait_async(self) -> Any:
         """:meth:`wait`, which holds no thread. Concurrent calls share their requests."""
-        waves, asking = self._context.waves, asking_end(self._context.recovery, self.agent_id)
-        self.end = await self._in_time(waves.of_reads.join(asking, "call"), self._unsent)
+        waves = self._context.waves
+        if self.end is None:
+            asking = asking_end(self._context.recovery, self.agent_id)
+            self.end = await self._in_time(waves.of_reads.join(asking, "call"), self._unsent)
         with self._waiting(), self.served() as reader:
             while self.outcome is None:
                 if self.may_send():

@@ -12,9 +12,10 @@ from functools import cache, partial
 from itertools import chain, islice, takewhile
 from typing import Self, TypeVar
 
+from confluent_kafka import Message
 from msgspec.structs import replace
 
-from headwater.errors import ConfigError, RetryableError, describe
+from headwater.errors import ConfigError, RetryableError, TerminalError, describe
 from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
@@ -31,6 +32,7 @@ from headwater.log.lists import (
     wait_prefix,
 )
 from headwater.log.lives import NO_LIFE, LifeEntry
+from headwater.log.records import parse
 from headwater.log.snapshots import IndexEntry
 from headwater.log.waits import wait_names_in
 from headwater.recovery import Failed, Recovery
@@ -48,6 +50,7 @@ from headwater.state.inbox import as_topics
 T = TypeVar("T")
 
 FIRST_BATCH, _LARGEST_BATCH = 64, 2048
+_MOST_LABELLED = 10_000
 _FINISHED = {LifeStage.DONE, LifeStage.FAILED}
 _RESTING = (*_FINISHED, LifeStage.ASLEEP)
 
@@ -99,6 +102,7 @@ class AgentFinder:
     def __init__(self, recovery: Recovery, directory: AgentDirectory) -> None:
         self._recovery = recovery
         self._directory = directory
+        self._labelled: dict[str, tuple[LifeEntry, int]] = {}
 
     @classmethod
     def of(cls, recovery: Recovery) -> Self:
@@ -113,6 +117,26 @@ class AgentFinder:
     def labels(self, agent_id: str) -> dict[str, str]:
         """An agent's labels."""
         return labels_of(self._recovery, self._directory, agent_id)
+
+    def labelled_life(self, agent_id: str, until: int) -> LifeEntry:
+        """A life whose kind and labels include the records below ``until``. An earlier read will
+        do, if the follower shows that the agent has only changed its state since.
+        """
+        recovery, (life, since) = self._recovery, self._labelled.get(agent_id, (NO_LIFE, 0))
+        place = recovery.partition_of(agent_id), [agent_id.encode()], since, until
+        tail = recovery.recent_tail(*place) if life.kind else None
+        if tail is None or not all(map(self._is_change, tail[0])):
+            _, life = glanced_life(recovery, agent_id, until) or noted_agent(recovery, agent_id)
+        if len(self._labelled) >= _MOST_LABELLED:
+            self._labelled.clear()
+        self._labelled[agent_id] = life, until
+        return life
+
+    def _is_change(self, message: Message) -> bool:
+        with suppress(TerminalError):
+            kind = parse(message.key(), message.value(), self._recovery.skips).kind
+            return kind in ("CLAIM", "CHANGE", "RELEASE")
+        return False
 
     def route(self, agent_id: str) -> Route | None:
         """An agent's route, also if it has finished or sleeps."""

@@ -112,6 +112,11 @@ class MemoryRecovery(Recovery):
         end = len(self._cluster.records)
         return RecentEvents(_entry(self._cluster.head(agent_id)), (), (), end)
 
+    def recent_tail(
+        self, partition: int, keys: Collection[bytes], start: int, until: int = 0
+    ) -> None:
+        """Callers read the log itself."""
+
     def index_of(
         self, partition: int, keys: Collection[bytes] | None, *, lives: bool = False
     ) -> IndexPartition:

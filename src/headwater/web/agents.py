@@ -33,16 +33,16 @@ from headwater.functions.journal import QUESTIONS
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.confirming import confirmed
 from headwater.life.outcomes import stored_outcome
-from headwater.life.selecting import Selection, glanced_life
+from headwater.life.selecting import Selection
 from headwater.log.lives import LifeEntry
 from headwater.log.waits import INTERRUPT
 from headwater.recovery import Recovered
-from headwater.recovery.bulk import noted_agent, noted_life
+from headwater.recovery.bulk import noted_life
 from headwater.state.ids import MAX_AGENT_ID_BYTES, check_not_own
 from headwater.state.json_patch import json_value, replacing
-from headwater.state.life import outcome_of, start_of
+from headwater.state.life import failure_of, outcome_of, start_of
 from headwater.state.replies import UNDONE, reply_to
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime import FAILING, runtime_of
 from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION
 from headwater.text import Content
@@ -146,31 +146,39 @@ class CallerAgents:
         self, url_id: str, topic: str, key: str, body: ValidBody, wait_s: float
     ) -> WebReply:
         """Raises `ResultTimeout` after the wait."""
-        name, key = (await self._find(url_id)).agent_id, self._key(topic, key)
-        calling = self._hw.call(name, body.payload, topic=topic, key=key, timeout=wait_s)
-        return self._reply(await self._in_time(calling, wait_s))
+        found, key = await self._find(url_id), self._key(topic, key)
+        name, end = found.agent_id, found.next_offset
+        call = self._hw.client._call(name, body.payload, topic, key, wait_s, end)
+        return self._reply(await self._in_time(call.wait_async(), wait_s))
 
     async def answer(
         self, url_id: str, topic: str, question: str, body: ValidBody, wait_s: float
     ) -> WebReply:
         """A call whose key includes the answer. So a "no" never gets the reply to a "yes", and a
-        refused answer can be corrected.
+        refused answer can be corrected. One that was undone or refused before gets the next key.
         """
         found = await self._find(url_id, asking=(topic, question))
         name, key = found.agent_id, self._key(topic, question, body.digest)
-        runtime = runtime_of(found.agent.document)
+        runtime, end = runtime_of(found.agent.document), found.next_offset
+        undone, refusal = runtime.get(UNDONE, ()), None
         while _asks(found, topic, question) or await self._has_key(name, key):
-            call = self._hw.client._call(name, body.payload, question, key, wait_s)
+            call = self._hw.client._call(name, body.payload, question, key, wait_s, end)
             try:
                 reply = await self._in_time(call.wait_async(), wait_s)
-                if not _is_void(runtime, call.message_id):
+                if str(call.message_id) not in undone:
                     return self._reply(reply)
-            except (AgentFailed, CallFailed, ReplyExpired):
-                if not _is_void(runtime, call.message_id):
-                    raise
+            except (AgentFailed, CallFailed, ReplyExpired) as error:
+                if str(call.message_id) not in undone:
+                    refusal = error
+                    if not reply_to(runtime, call.message_id):  # else new code may accept it
+                        break
             key = self._key(key)
+        if isinstance(refusal, CallFailed):
+            now = await self._in_time(in_thread(self._reached, url_id), wait_s)
+            if (failure := _failure(now)) is not None:  # as after a rejection, which it has used
+                raise failure_of(name, now.agent.document, failure)
         detail = "the question was answered before, or is not being asked on this topic"
-        raise RequestRefused(409, "QuestionClosed", detail)
+        raise refusal or RequestRefused(409, "QuestionClosed", detail)
 
     async def result(self, url_id: str, wait_s: float) -> WebOutcome:
         """Raises `ResultTimeout` after the wait."""
@@ -289,8 +297,7 @@ class CallerAgents:
         return not labels or labels.items() <= self._entry(found).labels.items()
 
     def _entry(self, found: Recovered) -> LifeEntry:
-        recovery, name = self._life.recovery, found.agent_id
-        return (glanced_life(recovery, name, found.next_offset) or noted_agent(recovery, name))[1]
+        return self._life.statuses.finder.labelled_life(found.agent_id, found.next_offset)
 
     def _key(self, *parts: str) -> str:
         """Callers who share an agent must not get each other's replies."""
@@ -308,7 +315,7 @@ class CallerAgents:
 
     def _outcome(self, status: str, value: Any, error: str | None) -> WebOutcome:
         if error is not None and not self._exposed.reasons:
-            error = f"the agent's status is {status}"
+            error = f"its status is {status}; the server sends reasons only with reasons=True"
         return WebOutcome(status=status, value=_tagged(value), error=error)
 
 
@@ -328,10 +335,9 @@ def _asks(found: Recovered, topic: str, question: str) -> bool:
     )
 
 
-def _is_void(runtime: Any, message_id: int) -> bool:
-    """Whether an answer may be given anew: it was undone, or refused, perhaps by older code."""
-    reply = reply_to(runtime, message_id)
-    return str(message_id) in runtime.get(UNDONE, ()) or bool(reply and reply.is_refusal)
+def _failure(found: Recovered) -> str | None:
+    outcome = outcome_of(document := found.agent.document)
+    return outcome.error if outcome else runtime_of(document).get(FAILING)
 
 
 def _finished() -> RequestRefused:

@@ -95,6 +95,8 @@ class Exposed:
         reasons: bool = False,
         name: str | None = None,
     ) -> None:
+        if type(kind).__name__ == "function":
+            raise ConfigError("to expose a function, give it the decorator @headwater.function")
         self.kind, self.task, self.name = kind, task, as_id(name or kind_name(kind), "name")
         self.topics, self.answers = _as_topics(topics, "topics"), _as_topics(answers, "answers")
         self.shown, self.reasons = ShownFields(show), _check_switch(reasons, "reasons")
@@ -119,9 +121,15 @@ class Exposed:
         graph = next((each for each in cls.__mro__ if each.__name__ == "HostedGraph"), None)
         if graph is None and self.answers and not hasattr(cls, "takes_task"):
             raise ConfigError(f"{self.name} is a class, and asks no questions; use topics=")
-        if graph is not None and self.answers.keys() - {INTERRUPT}:
-            raise ConfigError(f'{self.name} is a graph; write answers={{"{INTERRUPT}": TYPE}}')
-        if graph is not None and cls.result is graph.result:
+        if graph is None:
+            return
+        unread = self.topics.keys() - ["input"] * cls.follow_up and cls.step is graph.step
+        if unread or self.answers.keys() - {INTERRUPT}:
+            raise ConfigError(
+                f'{self.name} is a graph, which takes answers={{"{INTERRUPT}": TYPE}} and, with '
+                'follow_up, topics={"input": TYPE}'
+            )
+        if cls.result is graph.result:
             raise ConfigError(
                 f"{self.name} would send callers all of its graph's output, with prompts and tool "
                 "results; define result(self, output), and return what they may see"
@@ -145,8 +153,8 @@ class WebLimits:
     It serves ``streams`` event streams and ``requests`` other requests at once. A caller without
     ``all_agents`` gets ``per_caller`` of each. ``timeout`` is the time that Kafka gets for a
     request, apart from its wait; a distant Kafka gets up to three times as much. A stream ends
-    after ``stream_time``, so that its reconnection is authorized again. A client that takes longer
-    than ``client_timeout`` to send a body or to accept an event is disconnected.
+    after ``stream_time``, so that its reconnection is authorized again. A request ends if its
+    client takes longer than ``client_timeout`` to send a body or to accept an event.
     """
 
     body_bytes: int = 1 << 20

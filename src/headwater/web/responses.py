@@ -16,9 +16,10 @@ from starlette.routing import Match
 
 from headwater import errors
 from headwater.fleet.status import LifeStatus
-from headwater.text import Content, printable
+from headwater.text import Content, Throttle, printable
 
 log = logging.getLogger("headwater.web")
+_outages = Throttle(5.0)
 
 # One URL means another agent for each caller, so no cache may keep a response.
 HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
@@ -27,11 +28,12 @@ _HEADERS_BY_STATUS = {
     429: {"Retry-After": "2"},
     503: {"Retry-After": "2"},
 }
+_STREAM = "text/event-stream"
 _MOST_PROBLEMS, _LONGEST_PROBLEM = 10, 300
 
 _ERRORS: dict[type[Exception], tuple[int, str]] = {
     errors.AgentNotFound: (404, "there is no such agent"),
-    errors.AgentExists: (409, "this id is taken; choose another one"),
+    errors.AgentExists: (409, "this id is taken, as by an agent of another kind"),
     errors.AgentCancelled: (409, "the agent was cancelled"),
     errors.AgentFailed: (409, "the agent has failed"),
     errors.CallFailed: (409, "the agent has refused the call, or will not reply to it"),
@@ -134,7 +136,7 @@ def refusal_for(error: Exception, request: Request, *, reasons: bool = False) ->
     """What a caller learns of a `HeadwaterError`. The server's own faults are logged."""
     status, detail = next(found for cls, found in _ERRORS.items() if isinstance(error, cls))
     name = type(error).__name__
-    if status >= 500:
+    if status == 500 or (status == 503 and _outages.allow() is not None):
         what = printable(f"{request.method} {request.scope['path']}")
         level = logging.ERROR if status == 500 else logging.WARNING
         log.log(level, "%s failed with %s: %s", what, name, Content(str(error)))
@@ -160,4 +162,8 @@ async def error_response(request: Request, error: Exception) -> Response:
     if isinstance(error, RequestValidationError):
         error = invalid(error.errors())
     refusal = error if isinstance(error, RequestRefused) else refusal_for(error, request)
+    is_resuming = "last-event-id" in request.headers and request.headers.get("accept") == _STREAM
+    if is_resuming and request.method == "GET" and refusal.status in (429, 503):
+        # After an error status, a browser's EventSource would never reconnect.
+        return Response(f": {refusal.problem.error}\nretry: 2000\n\n", 200, HEADERS, _STREAM)
     return respond(refusal.problem, refusal.status)

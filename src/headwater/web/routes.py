@@ -28,7 +28,7 @@ _WAIT_S = 20.0
 _VERSION: dict[str, Any] = {"default_factory": lambda: NO_VERSION, "ge": 0, "le": NO_VERSION}
 _ID = r"^[^/\x00-\x1f\x7f]+$"
 _ID_LIMIT = "At most 512 bytes, together with the names of the kind and the caller."
-_REPLIES = {200: web.WebReply, 202: web.WebPending}
+_REPLIES: dict[int, Any] = {200: web.WebReply, 202: web.WebPending}
 
 
 async def _agents(request: Request) -> Any:
