@@ -23,7 +23,9 @@ from consumers.strategies.delivery import DeliveryQueue
 from consumers.strategies.local_alarm import LocalAlarm
 from consumers.strategies.service import RecoveryService
 from headwater import Done, HostedAgent, Limit
+from headwater.cli.web_server import WebServer, on_loopback
 from headwater.client.signals import _Keeper
+from headwater.config.access import listen_at
 from headwater.console.cluster import ClusterWatch
 from headwater.demo.gauge import Gauge
 from headwater.drill import shadow_agent
@@ -46,6 +48,7 @@ from headwater.recovery.follower import Replica
 from headwater.recovery.index import IndexFollower
 from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
+from headwater.web import Exposed
 from streams.snapshots.isolation import IsolatedNodes
 from streams.snapshots.reconciler import Reconciler
 from tests.support.clusters import fresh_config
@@ -394,6 +397,17 @@ def console_counts(t, bug):
 def topic_guard(t, bug):
     with _guarded(t.config, stop := threading.Event()):
         assert stop.wait(PATIENCE)
+
+
+@loop("src/headwater/cli/web_server.py", "connection", "WebServer._connect")
+@loop("src/headwater/cli/web_server.py", "http", "WebServer._serve")
+def web_server(t, bug):
+    server, failures = WebServer([Exposed(Idle)], on_loopback), []
+    with server.serving(t.config, t.closing(listen_at("0", "web server")), failures.append):
+        eventually(lambda: failures, PATIENCE, "the command gets the error")
+        if "connection" not in str(failures[0]):  # so that the block's end closes it
+            eventually(lambda: not server.problem(), PATIENCE, "it has connected")
+    assert isinstance(failures[0], TerminalError)
 
 
 NODE = "src/headwater/node", "*"
