@@ -106,8 +106,12 @@ class CallerAgents:
 
     async def read(self, url_id: str) -> WebAgent:
         """The status is read first, so that "done" comes with the final state."""
-        status = await self._in_time(self._hw.status(self._agent_id(url_id)))
-        found = await self._in_time(in_thread(self._upgraded, url_id))
+
+        def read() -> tuple[LifeStatus, Recovered]:
+            return self._hw.client.status(self._agent_id(url_id)), self._upgraded(url_id)
+
+        # In one call: in a burst, a second one would queue behind all other requests.
+        status, found = await self._in_time(in_thread(read))
         state = self._exposed.shown.state(found.agent.document)
         return WebAgent(id=url_id, status=status, version=found.version, state=state)
 
@@ -175,7 +179,7 @@ class CallerAgents:
             key = self._key(key)
         if isinstance(refusal, CallFailed):
             now = await self._in_time(in_thread(self._reached, url_id), wait_s)
-            if (failure := _failure(now)) is not None:  # as after a rejection, which it has used
+            if (failure := _failure(now)) is not None:  # the answer may have caused this
                 raise failure_of(name, now.agent.document, failure)
         detail = "the question was answered before, or is not being asked on this topic"
         raise refusal or RequestRefused(409, "QuestionClosed", detail)
