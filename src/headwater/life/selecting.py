@@ -409,7 +409,7 @@ def _first_ids(lists: IndexLists, prefixes: list[bytes], start: bytes, count: in
 
 
 def _common(terms: list[_Term], start: bytes, prefix: str = "") -> Iterator[bytes]:
-    """The ids that all terms have. Passes over those that one of them lacks, and reads no batch
+    """The ids that all terms have. Skips the ranges that one term lacks, and reads no batch
     that begins after the ids with ``prefix``.
     """
     count, within = FIRST_BATCH, prefix.encode(errors="surrogatepass")

@@ -117,14 +117,14 @@ class Exposed:
             self._check_class(kind)
 
     def _check_class(self, cls: Any) -> None:
-        """Knows a graph by its base's name, since LangGraph may not be installed."""
+        """Detects a graph by the name of its base class, since LangGraph may not be installed."""
         graph = next((each for each in cls.__mro__ if each.__name__ == "HostedGraph"), None)
-        if graph is None and self.answers and not hasattr(cls, "takes_task"):
-            raise ConfigError(f"{self.name} is a class, and asks no questions; use topics=")
         if graph is None:
+            if self.answers and not hasattr(cls, "takes_task"):
+                raise ConfigError(f"{self.name} is a class, and asks no questions; use topics=")
             return
-        unread = self.topics.keys() - ["input"] * cls.follow_up and cls.step is graph.step
-        if unread or self.answers.keys() - {INTERRUPT}:
+        unread = self.topics.keys() - ({"input"} if cls.follow_up else set())
+        if (unread and cls.step is graph.step) or self.answers.keys() - {INTERRUPT}:
             raise ConfigError(
                 f'{self.name} is a graph, which takes answers={{"{INTERRUPT}": TYPE}} and, with '
                 'follow_up, topics={"input": TYPE}'

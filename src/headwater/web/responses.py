@@ -21,7 +21,7 @@ from headwater.text import Content, Throttle, printable
 log = logging.getLogger("headwater.web")
 _outages = Throttle(5.0)
 
-# One URL means another agent for each caller, so no cache may keep a response.
+# One URL names a different agent for each caller, so no cache may keep a response.
 HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
 _HEADERS_BY_STATUS = {
     401: {"WWW-Authenticate": "Bearer"},
@@ -33,7 +33,7 @@ _MOST_PROBLEMS, _LONGEST_PROBLEM = 10, 300
 
 _ERRORS: dict[type[Exception], tuple[int, str]] = {
     errors.AgentNotFound: (404, "there is no such agent"),
-    errors.AgentExists: (409, "this id is taken, as by an agent of another kind"),
+    errors.AgentExists: (409, "this id is taken, perhaps by an agent of another kind"),
     errors.AgentCancelled: (409, "the agent was cancelled"),
     errors.AgentFailed: (409, "the agent has failed"),
     errors.CallFailed: (409, "the agent has refused the call, or will not reply to it"),
@@ -152,7 +152,8 @@ async def error_response(request: Request, error: Exception) -> Response:
         detail = str(error.detail)
         if error.status_code in (404, 405) and detail == phrases[error.status_code]:
             detail = "this route is not exposed; openapi.json lists the routes"
-            detail += ". A start needs Exposed(task=TYPE), or task=None" * (request.method == "PUT")
+            if request.method == "PUT":
+                detail += ". A start needs Exposed(task=TYPE), or task=None"
         response = respond(WebProblem(error=name, detail=detail), error.status_code)
         response.headers.update(error.headers or {})
         if error.status_code == 405:  # the router names the methods of one route only

@@ -217,7 +217,7 @@ class _KindRoutes:
 
 
 class _AgentsApp(FastAPI):
-    """FastAPI would read a body before it authorizes, so the gate reads them instead."""
+    """FastAPI would read bodies before it authorizes, so the gate reads them instead."""
 
     def __init__(self, gate: RequestGate) -> None:
         super().__init__(
@@ -242,7 +242,7 @@ class _AgentsApp(FastAPI):
         )
         for path, method in self.bodies:
             content = {"application/json": {"schema": schemas[(path, method), "validation"]}}
-            # Also an optional one, or generated clients would leave out its media type.
+            # Required even if it may be empty, or generated clients would omit Content-Type.
             document["paths"][path][method]["requestBody"] = {"required": True, "content": content}
         components = document["components"]
         components["schemas"] |= {f"{k}Input": v for k, v in shared.get("$defs", {}).items()}
