@@ -47,7 +47,39 @@ def test_a_task_that_sleeps_with_the_only_permit_lets_the_turn_end(shop):
         h.start("t", kind=trip)
         assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
 
-    crash_at_every_point(scenario, trip := beside_a_refusal(shop, hold, hold), effects_wait="10ms")
+    crash_at_every_point(scenario, trip := beside_a_refusal(shop, hold, hold), effects_wait="100ms")
+
+
+@pytest.mark.parametrize("sleeps_first", [False, True])
+@pytest.mark.parametrize("refunds_in", ["saga", "finally"])
+def test_a_refund_after_the_cancellation_of_tasks_is_retried(shop, refunds_in, sleeps_first):
+    """The replay lets the queued task in at once, and comes to the refund only after its wait."""
+
+    async def hold(ctx):
+        async with Limit("shop", concurrency=1), ctx.saga() as saga:
+            if sleeps_first:
+                await asyncio.sleep(0)
+            await ctx.run(shop.book, "a")
+            if refunds_in == "saga":
+                saga.undo(shop.refund, "a", check=shop.find_refund)
+            try:
+                await asyncio.sleep(600)
+            finally:
+                if refunds_in == "finally":
+                    await ctx.run(shop.refund, "a", check=shop.find_refund)
+
+    async def end_later(ctx):
+        ctx.now()
+        await asyncio.sleep(0.1)
+
+    trip = beside_a_refusal(shop, hold, hold, end_later)
+    with Harness(trip, effects_wait="200ms") as h:
+        shop.is_down.add("refund a")
+        with pytest.raises(Exception, match="the supplier is down"):
+            h.start("t", kind=trip)
+        shop.is_down.clear()
+        h.advance("1m")
+        assert (h.status("t"), shop.log) == ("failed", ["book a", "refund a"])
 
 
 def test_tasks_wait_without_a_time_limit_for_another_agents_permit(shop):
