@@ -186,7 +186,8 @@ def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
 class CallThreads:
     """The threads for blocking calls of a loop's tasks, in two groups: calls of the first may wait
     until a session releases its agent, which the second group does. In one group, waiting calls
-    could take all threads. Watches, which wake in crowds, have a third.
+    could take all threads. Watches, which wake in crowds, have a third, and a fourth for their
+    first reads at a distance, which must not hold up the watches that have begun.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -194,6 +195,7 @@ class CallThreads:
         self.clients = ElasticThreads(_THREADS, "headwater-call")
         self.sessions = ElasticThreads(_THREADS, "headwater-session")
         self.watches = ElasticThreads(_WATCH_THREADS, "headwater-watch")
+        self.new_watches = ElasticThreads(_THREADS, "headwater-watch")
         self.places: dict[str, asyncio.Semaphore] = {}
 
 
@@ -416,6 +418,11 @@ def _shielded() -> contextlib.AbstractContextManager[object]:
     return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
+async def in_new_watch_thread(call: Callable[..., T], **options: Any) -> T:
+    """Like :func:`in_thread`, for the first read of a watch."""
+    return await _run(_of_loop(CallThreads).new_watches, call, (), options)
+
+
 async def in_watch_thread(call: Callable[..., T], *args: Any, **options: Any) -> T:
     """Like :func:`in_thread`, for the reads of watches."""
     return await _run(_of_loop(CallThreads).watches, call, args, options)
@@ -424,7 +431,7 @@ async def in_watch_thread(call: Callable[..., T], *args: Any, **options: Any) ->
 def retire_threads() -> None:
     """End the running loop's idle threads."""
     threads = _of_loop(CallThreads)
-    for group in (threads.clients, threads.sessions, threads.watches):
+    for group in (threads.clients, threads.sessions, threads.watches, threads.new_watches):
         group.retire()
 
 

@@ -11,6 +11,7 @@ from headwater.clock import suspended_clock, wall_ms
 from headwater.fleet.directory import RoutesTopic
 from headwater.fleet.feed import Feed, Sender, ends_of, spans_of
 from headwater.fleet.formats import FormatGate
+from headwater.fleet.recent_heartbeats import RecentHeartbeats
 from headwater.kafka import clients
 from headwater.kafka.access import OPERATOR
 from headwater.kafka.reader import Reader, ReaderPool
@@ -119,3 +120,13 @@ def test_doctor_names_a_slow_kafka_and_finds_no_problem(relay, config):
     assert found["round trip"].message.startswith("Kafka is slow: ")
     assert (found["round trip"].level, found["round trip"].details["broker"]) == ("warning", 1)
     assert [each for each in found.values() if each.level == "problem"] == []
+
+
+def test_waiting_callers_share_a_read_of_heartbeats_and_a_later_one_reads_again(relay, readers):
+    (recent := RecentHeartbeats(readers, 0)).live()
+    relay.delay(busy_s=0.1)
+    relay.take_traffic()
+    at_once([recent.live] * 12)
+    assert relay.take_traffic().by_kind()["ListOffsets"] <= 8
+    recent.live()
+    assert relay.take_traffic().by_kind()["ListOffsets"] == 2

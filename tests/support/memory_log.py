@@ -364,6 +364,10 @@ class MemoryLog:
         """The one topic."""
         return Topic(name, self)
 
+    def shares(self) -> bool:
+        """No read queues."""
+        return False
+
     def lend(self) -> AbstractContextManager[MemoryLog]:
         """A reader."""
         return nullcontext(self)

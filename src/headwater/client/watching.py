@@ -38,7 +38,7 @@ from headwater.recovery.travel import past_of
 from headwater.state.json_patch import json_patch, replacing
 from headwater.state.life import outcome_of
 from headwater.state.patch import decode_patch
-from headwater.threads import check_cancelled, in_watch_thread
+from headwater.threads import check_cancelled, in_new_watch_thread, in_watch_thread
 
 log = logging.getLogger("headwater.client")
 
@@ -131,7 +131,10 @@ class Watch(FollowedAgent, ABC, Generic[T]):
         with self._arrived.lasting():
             while True:
                 is_done = self._read(block=False)
-                is_done = is_done or await in_watch_thread(self._read, block=True)
+                if self._found is None and self._recovery.is_distant:
+                    is_done = await in_new_watch_thread(self._read, block=True)
+                elif not is_done:
+                    is_done = await in_watch_thread(self._read, block=True)
                 if self._ready or (left_s := self._left_s()) <= 0:
                     return bool(self._ready)
                 await self._arrived.wait_async(left_s if is_done else min(left_s, _AGAIN_S))

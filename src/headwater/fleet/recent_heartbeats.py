@@ -22,7 +22,7 @@ class RecentHeartbeats:
     def __init__(self, readers: ReaderPool, partition: int, *, is_brief: bool = False) -> None:
         self.table = NodeTable()
         self._readers, self._partition, self._is_brief = readers, partition, is_brief
-        self._position = 0
+        self._position = self._read_ms = 0
         self._since_s, self._read_s = math.inf, -math.inf
         """The table has the heartbeats between these times."""
         self._asked_s = 0.0
@@ -31,25 +31,32 @@ class RecentHeartbeats:
 
     def live(self, history_s: float = HISTORY_S) -> dict[bytes, NodeProcess]:
         """The live processes by incarnation, from the heartbeats of at least ``history_s``."""
-        topic, partition = self._readers.topic("heartbeats"), self._partition
+        called_s = suspended_clock()
         with self._lock:
-            # How long reading takes does not count as silence.
-            now_ms, now_s = wall_ms(), suspended_clock()
-            first, end = topic.range(partition)
-            table, start, since_s = self.table, self._position, self._since_s
-            asked_s = max(self._asked_s, history_s)
-            is_near = now_s - self._read_s <= (HISTORY_S if end - start <= _FEW else asked_s)
-            if not (is_near and first <= start <= end and since_s <= now_s - history_s):
-                found = topic.first_after(partition, now_ms - round(history_s * 1000))
-                table, start = NodeTable(), end if found is None else found
-                table.detailed = "" if self._is_brief else None
-                since_s, asked_s = now_s - history_s, history_s
-            for message in topic.scan(partition, start, end):
-                table.take_message(message, now_s)
-            self.table, self._position, self._asked_s = table, end, asked_s
-            self._since_s, self._read_s = since_s, now_s
-            views = process_views(table, now_ms)
+            # Callers that waited for the lock share a read that began after their calls.
+            if self._read_s <= called_s or self._since_s > self._read_s - history_s:
+                self._read(history_s)
+            self._asked_s = max(self._asked_s, history_s)
+            views = process_views(self.table, self._read_ms)
             return {v.process.incarnation: v.process for v in views if v.process and v.is_live}
+
+    def _read(self, history_s: float) -> None:
+        topic, partition = self._readers.topic("heartbeats"), self._partition
+        # How long reading takes does not count as silence.
+        now_ms, now_s = wall_ms(), suspended_clock()
+        first, end = topic.range(partition)
+        table, start, since_s = self.table, self._position, self._since_s
+        asked_s = max(self._asked_s, history_s)
+        is_near = now_s - self._read_s <= (HISTORY_S if end - start <= _FEW else asked_s)
+        if not (is_near and first <= start <= end and since_s <= now_s - history_s):
+            found = topic.first_after(partition, now_ms - round(history_s * 1000))
+            table, start = NodeTable(), end if found is None else found
+            table.detailed = "" if self._is_brief else None
+            since_s, asked_s = now_s - history_s, history_s
+        for message in topic.scan(partition, start, end):
+            table.take_message(message, now_s)
+        self.table, self._position, self._asked_s = table, end, asked_s
+        self._since_s, self._read_s, self._read_ms = since_s, now_s, now_ms
 
     def has_kind(self, kind: str) -> bool:
         """Whether a node had reported this kind at the last read."""

@@ -6,12 +6,12 @@ import queue
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from confluent_kafka import Message
@@ -22,6 +22,7 @@ from headwater.kafka.clients import consumer, flush_log, stranded_check
 from headwater.kafka.guard import SeenEnds, TopicGuard, guard_of
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.overlap import STRAGGLING_S, current_lockstep
+from headwater.kafka.queued_reads import QueuedReads
 from headwater.kafka.round_trips import round_trips_of
 from headwater.kafka.scanner import (
     BATCH,
@@ -50,6 +51,10 @@ __all__ = [
     "runs",
 ]
 
+T = TypeVar("T")
+_Spans = Mapping[int, tuple[int, int]]
+_Read = Callable[["Topic", "Reader", Any], dict[int, T]]
+
 _USUAL_READERS, _MOST_READERS = 3, 16
 _STALLED_S, _CLOSED_S = 0.2, 3.0
 _READ_TRIPS = 8
@@ -59,6 +64,8 @@ _SPARE_IDLE_S, _USUAL_IDLE_S = 2.0, 60.0
 _SHARED_OFFSETS, _SHARED_BYTES = 4096, 32 << 20
 """The longest span in a shared fetch, and the memory for all of them."""
 _SHARED_GAP = 64
+_QUEUED_RECORDS, _QUEUED_BYTES = 64, 1 << 20
+"""A queued read that picks more records, or scans more bytes, is made alone."""
 
 
 class Reader(Scanner):
@@ -110,6 +117,7 @@ class ReaderPool:
         self.guard = guard or guard_of(config)
         self.guard.attach(self)
         self.kept = 0
+        self.queued = QueuedReads()
         self._config = config
         self._tuning = tuning
         self._trips = round_trips_of(config)
@@ -126,6 +134,17 @@ class ReaderPool:
     def is_distant(self) -> bool:
         """Whether reads should overlap; see :mod:`headwater.kafka.overlap`."""
         return self._trips.is_distant
+
+    def shares(self) -> bool:
+        """Whether this thread would have to queue for a distant Kafka."""
+        if not self.is_distant:
+            return False
+        with self._lock:
+            return not (self._idle or self._may_add())
+
+    def _may_add(self) -> bool:
+        me = threading.get_ident()
+        return len(self._slots) < _USUAL_READERS or any(s.borrower == me for s in self._slots)
 
     def connect(self, count: int, names: Sequence[str], partitions: int) -> None:
         """Open so many readers for these topics side by side, and keep them."""
@@ -196,8 +215,7 @@ class ReaderPool:
         with self._lock:
             if self._idle:
                 return self._take_idle()
-            me = threading.get_ident()
-            if len(self._slots) < _USUAL_READERS or any(s.borrower == me for s in self._slots):
+            if self._may_add():
                 return self._add()
             turn: queue.SimpleQueue[_PoolSlot] = queue.SimpleQueue()
             self._waiting.append(turn)
@@ -278,7 +296,8 @@ class ReaderPool:
 class Topic:
     """The reads of :class:`Reader` for one topic. Thread-safe: each call borrows a reader, and a
     scan keeps it until it ends or is closed. Within a :class:`~headwater.kafka.overlap.Lockstep`,
-    short reads share requests; one that gets no answer from them is made alone.
+    or while they queue for a distant Kafka, short reads share requests. One that gets no answer
+    from them is made alone.
     """
 
     name: str
@@ -293,13 +312,18 @@ class Topic:
             )
             if first is not None and end is not None:
                 return min(first, end), end
+        elif found := self._if_queued(Topic._read_ranges, partition):
+            return found
         with self._pool.lend() as reader:
             return reader.range(self.name, partition)
 
     def end(self, partition: int) -> int:
         """See :meth:`Reader.end`."""
-        lockstep = current_lockstep()
-        if lockstep and (end := lockstep.share(Topic.told_ends, self, partition, 0)) is not None:
+        if lockstep := current_lockstep():
+            end = lockstep.share(Topic.told_ends, self, partition, 0)
+        else:
+            end = self._if_queued(Topic._read_ends, partition)
+        if end is not None:
             return end
         with self._pool.lend() as reader:
             return reader.end(self.name, partition)
@@ -329,8 +353,9 @@ class Topic:
 
     def pick(self, partition: int, offsets: Collection[int]) -> Iterator[list[Message]]:
         """See :meth:`Reader.pick`."""
-        left, lockstep = set(offsets), current_lockstep()
-        for run in runs(left, _SHARED_GAP) if lockstep else ():
+        left = set(offsets)
+        may_share = current_lockstep() or (len(left) <= _QUEUED_RECORDS and self._pool.shares())
+        for run in runs(left, _SHARED_GAP) if may_share else ():
             if (batch := self._shared(partition, run[0], run[-1] + 1)) is None:
                 break
             yield [each for each in batch if each.offset() in left]
@@ -348,10 +373,14 @@ class Topic:
         self, partition: int, start: int | None = None, until: int | None = None
     ) -> Generator[list[Message], None, None]:
         """See :meth:`Reader.scan`."""
-        if start is not None and until is not None:
-            if start >= until:
+        stop = until
+        if start is not None and until is None:
+            end = self._if_queued(Topic._read_ends, partition)
+            stop = end if end is not None and end >= start else None  # a scan reports a short log
+        if start is not None and stop is not None:
+            if start >= stop:
                 return
-            if (batch := self._shared(partition, start, until)) is not None:
+            if (batch := self._shared(partition, start, stop)) is not None:
                 yield batch
                 return
         with self._pool.lend() as reader:
@@ -383,21 +412,56 @@ class Topic:
             yield from reader.scan_many(self.name, spans)
 
     def _shared(self, partition: int, start: int, until: int) -> list[Message] | None:
-        if (lockstep := current_lockstep()) is None or until - start > _SHARED_OFFSETS:
+        if until - start > _SHARED_OFFSETS:
             return None
-        return lockstep.share(Topic._whole_spans, self, partition, (start, until))
+        if lockstep := current_lockstep():
+            batch = lockstep.share(Topic._whole_spans, self, partition, (start, until))
+        else:
+            batch = self._if_queued(Topic._read_short_spans, partition, (start, until))
+        return batch and batch.copy()
 
     def told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
         """See :meth:`Scanner.told_firsts`."""
-        with self._pool.lend() as reader:
-            return reader.told_firsts(self.name, partitions)
+        return self._ask(Topic._read_firsts, dict.fromkeys(partitions))
 
     def told_ends(self, partitions: Collection[int]) -> dict[int, int]:
         """See :meth:`Scanner.told_ends`."""
-        with self._pool.lend() as reader:
-            return reader.told_ends(self.name, partitions)
+        return self._ask(Topic._read_ends, dict.fromkeys(partitions))
 
-    def _whole_spans(self, spans: Mapping[int, tuple[int, int]]) -> dict[int, list[Message]]:
+    def _whole_spans(self, spans: _Spans) -> dict[int, list[Message]]:
+        return self._ask(Topic._read_spans, spans)
+
+    def _if_queued(self, read: _Read[T], partition: int, asked: object = None) -> T | None:
+        """None if the caller has to read alone."""
+        return self._ask(read, {partition: asked}).get(partition) if self._pool.shares() else None
+
+    def _ask(self, read: _Read[T], asked: Mapping[int, Any]) -> dict[int, T]:
+        if (pool := self._pool).shares():
+            kind = read, self.name, pool._doubts
+            return pool.queued.share(pool.lend, partial(read, self), kind, asked)
+        with pool.lend() as reader:
+            return read(self, reader, asked)
+
+    def _read_firsts(self, reader: Reader, partitions: Collection[int]) -> dict[int, int]:
+        return reader.told_firsts(self.name, partitions)
+
+    def _read_ends(self, reader: Reader, partitions: Collection[int]) -> dict[int, int]:
+        return reader.told_ends(self.name, partitions)
+
+    def _read_ranges(self, reader: Reader, asked: Collection[int]) -> dict[int, tuple[int, int]]:
+        if len(asked) == 1:  # in one round trip
+            return {p: reader.range(self.name, p) for p in asked}
+        firsts = reader.told_firsts(self.name, asked)
+        ends = firsts and reader.told_ends(self.name, firsts)
+        return {p: (min(firsts[p], end), end) for p, end in ends.items()}
+
+    def _read_short_spans(self, reader: Reader, spans: _Spans) -> dict[int, list[Message]]:
+        """Gives up early, since the caller of a scan may need only its first records."""
+        return self._read_spans(reader, spans, min(len(spans) * _QUEUED_BYTES, _SHARED_BYTES))
+
+    def _read_spans(
+        self, reader: Reader, spans: _Spans, most_bytes: int = _SHARED_BYTES
+    ) -> dict[int, list[Message]]:
         """A partition that is silent or has an error is left to its own read, so that it holds up
         no other. If all are silent, each gets that error.
         """
@@ -405,15 +469,12 @@ class Topic:
         whole, size_bytes = dict[int, list[Message]](), 0
         patience_s = self._pool._trips.patience_s(STRAGGLING_S, trips=2)
         try:
-            with (
-                self._pool.lend() as reader,
-                closing(reader.scan_many(self.name, spans, patience_s)) as parts,
-            ):
+            with closing(reader.scan_many(self.name, spans, patience_s)) as parts:
                 for partition, batch, is_whole in parts:
                     read[partition] += batch
                     if is_whole:
                         whole[partition] = read[partition]
-                    if (size_bytes := size_bytes + sum(map(len, batch))) > _SHARED_BYTES:
+                    if (size_bytes := size_bytes + sum(map(len, batch))) > most_bytes:
                         break
         except HeadwaterError as error:
             if type(error) is Unavailable and not whole:

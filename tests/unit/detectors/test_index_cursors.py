@@ -17,6 +17,9 @@ class ListedIndex:
         log = SimpleNamespace(near=SimpleNamespace(topic=lambda name: Topic(name, self)))
         self.cursors = IndexCursors(log)
 
+    def shares(self):
+        return False
+
     def lend(self):
         return nullcontext(self)
 
