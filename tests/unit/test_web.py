@@ -579,3 +579,51 @@ def test_a_wrong_declaration_is_refused(declare, text):
 def test_declarations_need_no_extra():
     code = "import sys, headwater.web; sys.exit(bool({'fastapi', 'pydantic'} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_request_gets_its_whole_time_after_the_queue(harness, web, monkeypatch):
+    """One place, reads of 60 s, and 100 s for each request. The loop's clock skips that time."""
+
+    async def read_slowly(call):
+        await asyncio.sleep(60)
+        return call()
+
+    async def authorize(*_):
+        return A
+
+    async def burst():
+        clock_s = 0
+        monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: clock_s)
+        api = app(lambda: harness.hw, [DESK], authorize=authorize, limits=WebLimits(timeout="100s"))
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(api)) as http:
+            reads = asyncio.gather(*(http.get("http://own/Desk/1") for _ in range(3)))
+            while not reads.done():
+                clock_s += 0.1
+                await asyncio.sleep(0)
+        return [each.status_code for each in reads.result()]
+
+    monkeypatch.setattr("headwater.web.agents._AT_ONCE", 1)
+    monkeypatch.setattr("headwater.web.agents.in_thread", read_slowly)
+    assert sorted(asyncio.run(burst())) == [200, 200, 503]
+
+
+def test_a_request_that_waits_for_its_agent_holds_up_no_other(web, monkeypatch, harness):
+    async def wait_for_ever(*_, **__):
+        is_waiting.set()
+        await asyncio.Future()
+
+    async def read_meanwhile(method, path):
+        api = app(lambda: harness.hw, [DESK], authorize=lambda *_: A)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(api)) as http:
+            url, key = "http://own/Desk/1", {"Idempotency-Key": "k"}
+            waiting = asyncio.create_task(http.request(method, url + path, json=1, headers=key))
+            await asyncio.wait_for(is_waiting.wait(), 30)
+            assert (await http.get(url)).status_code == 200
+            assert waiting.cancel()
+
+    monkeypatch.setattr("headwater.web.agents._AT_ONCE", 1)
+    monkeypatch.setattr("headwater.testing.client._SteppedCall.wait_async", wait_for_ever)
+    monkeypatch.setattr(headwater.AsyncClient, "result", wait_for_ever)
+    for request in ("POST", "/calls/idle"), ("GET", "/result"):
+        is_waiting = asyncio.Event()
+        asyncio.run(read_meanwhile(*request))

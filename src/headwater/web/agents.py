@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Collection
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -32,7 +32,7 @@ from headwater.fleet.status import LifeStatus, as_statuses, stages_of
 from headwater.functions.journal import QUESTIONS
 from headwater.kafka.round_trips import round_trips_of
 from headwater.life.confirming import confirmed
-from headwater.life.outcomes import stored_outcome
+from headwater.life.outcomes import WatchOutcome, stored_outcome
 from headwater.life.selecting import Selection
 from headwater.log.lives import LifeEntry
 from headwater.log.waits import INTERRUPT
@@ -46,7 +46,7 @@ from headwater.state.runtime import FAILING, runtime_of
 from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION
 from headwater.text import Content
-from headwater.threads import in_thread, task_within
+from headwater.threads import check_cancelled, in_thread, places_of_loop, task_within
 from headwater.web.bodies import ValidBody
 from headwater.web.declarations import Caller, Exposed, WebLimits
 from headwater.web.responses import (
@@ -65,6 +65,8 @@ T = TypeVar("T")
 
 _TRIPS = 30
 """What the longest request takes on a new connection."""
+_AT_ONCE = 28
+"""The loop's other threads are for the later calls of requests, and for the application."""
 _OWNER_S = 2.0
 """If an owner keeps its agent for longer, the compactor completes the cancellation."""
 _UPGRADE = "", "/metadata", f"/metadata/{STATE_VERSION}"
@@ -84,9 +86,7 @@ class CallerAgents:
         self._exposed, self._caller, self.limits = exposed, caller, limits
         self._prefix = "" if caller.all_agents else exposed.agent_id(caller.id, "")
         self._migrations = getattr(exposed.kind, "migrations", None) or hw.client._migrations
-        least_s = limits._seconds("timeout")
-        timeout_s = min(round_trips_of(hw.config).patience_s(least_s, _TRIPS), 3 * least_s)
-        self._deadline_s = asyncio.get_running_loop().time() + timeout_s
+        self._deadline_s = self._new_deadline_s()
 
     async def start(self, url_id: str, task: Any) -> bool:
         """Whether it has created the agent. ``hw.start`` alone would resume a stopped one."""
@@ -94,15 +94,19 @@ class CallerAgents:
         if self._caller.all_agents and labels:  # a conflict would reveal an agent without them
             detail = "a caller with all_agents and labels cannot start agents"
             raise RequestRefused(403, "Forbidden", detail)
-        if not (await self._in_time(in_thread(self._newest, agent_id))).head.exists:
-            starting = self._hw.start(agent_id, kind=self._exposed.kind, task=task, labels=labels)
-            if await self._in_time(starting):
-                return True
-        try:
-            await self._find(url_id)
-        except AgentNotFound:
-            raise AgentExists(agent_id) from None
-        return False
+
+        def exists() -> bool:
+            if (found := self._newest(agent_id)).head.exists and not self._may_reach(found):
+                raise AgentExists(agent_id)
+            return found.head.exists
+
+        if await self._in_turn(exists):
+            return False
+        starting = self._hw.start(agent_id, kind=self._exposed.kind, task=task, labels=labels)
+        is_created = await self._in_time(starting)
+        if not (is_created or await self._in_time(in_thread(exists))):
+            raise AgentExists(agent_id)
+        return is_created
 
     async def read(self, url_id: str) -> WebAgent:
         """The status is read first, so that "done" comes with the final state."""
@@ -110,8 +114,7 @@ class CallerAgents:
         def read() -> tuple[LifeStatus, Recovered]:
             return self._hw.client.status(self._agent_id(url_id)), self._upgraded(url_id)
 
-        # In one call: in a burst, a second one would queue behind all other requests.
-        status, found = await self._in_time(in_thread(read))
+        status, found = await self._in_turn(read)
         state = self._exposed.shown.state(found.agent.document)
         return WebAgent(id=url_id, status=status, version=found.version, state=state)
 
@@ -133,27 +136,25 @@ class CallerAgents:
             found = islice(reader.having(statuses, ids) if statuses else ids, limit + 1)
             return [each.removeprefix(prefix) for each in found]
 
-        ids = await self._in_time(in_thread(read))
+        ids = await self._in_turn(read)
         return WebAgentPage(ids=ids[:limit], next=ids[limit - 1] if ids[limit:] else None)
 
     async def send(self, url_id: str, topic: str, key: str, body: ValidBody) -> int:
         """A repetition gets its message's id even if that message has finished the agent."""
-        found, key = await self._find(url_id), self._key(topic, key)
-        name, document = found.agent_id, found.agent.document
-        ended = partial(stored_outcome, self._life, name, document, found.next_offset)
-        has_finished = outcome_of(document) and bool(await self._in_time(in_thread(ended)))
-        if has_finished and not await self._has_key(name, key):
-            raise _finished()
+        async with self._using(url_id) as (found, ended):
+            name, key = found.agent_id, self._key(topic, key)
+            if ended and not await self._has_key(name, key):
+                raise _finished()
         return await self._in_time(self._hw.send(name, body.payload, topic=topic, key=key))
 
     async def call(
         self, url_id: str, topic: str, key: str, body: ValidBody, wait_s: float
     ) -> WebReply:
         """Raises `ResultTimeout` after the wait."""
-        found, key = await self._find(url_id), self._key(topic, key)
-        name, end = found.agent_id, found.next_offset
-        call = self._hw.client._call(name, body.payload, topic, key, wait_s, end)
-        return self._reply(await self._in_time(call.wait_async(), wait_s))
+        async with self._using(url_id) as (found, _):
+            name, key, end = found.agent_id, self._key(topic, key), found.next_offset
+            call = self._hw.client._call(name, body.payload, topic, key, wait_s, end)
+            return self._reply(await self._in_time(call.wait_async(), wait_s))
 
     async def answer(
         self, url_id: str, topic: str, question: str, body: ValidBody, wait_s: float
@@ -161,7 +162,12 @@ class CallerAgents:
         """A call whose key includes the answer. So a "no" never gets the reply to a "yes", and a
         refused answer can be corrected. One that was undone or refused before gets the next key.
         """
-        found = await self._find(url_id, asking=(topic, question))
+        async with self._using(url_id, asking=(topic, question)) as (found, _):
+            return await self._answer(found, topic, question, body, wait_s)
+
+    async def _answer(
+        self, found: Recovered, topic: str, question: str, body: ValidBody, wait_s: float
+    ) -> WebReply:
         name, key = found.agent_id, self._key(topic, question, body.digest)
         runtime, end = runtime_of(found.agent.document), found.next_offset
         undone, refusal = runtime.get(UNDONE, ()), None
@@ -178,6 +184,7 @@ class CallerAgents:
                         break
             key = self._key(key)
         if isinstance(refusal, CallFailed):
+            url_id = name.removeprefix(self._prefix)
             now = await self._in_time(in_thread(self._reached, url_id), wait_s)
             if (failure := _failure(now)) is not None:  # the answer may have caused this
                 raise failure_of(name, now.agent.document, failure)
@@ -186,7 +193,10 @@ class CallerAgents:
 
     async def result(self, url_id: str, wait_s: float) -> WebOutcome:
         """Raises `ResultTimeout` after the wait."""
-        name = (await self._find(url_id)).agent_id
+        name = self._agent_id(url_id)
+        async with self._using(url_id) as (_, ended):
+            if ended:
+                return self._outcome(ended.status, ended.value, ended.error)
         try:
             value = await self._in_time(self._hw.result(name, timeout=wait_s), wait_s)
         except AgentFailed as error:
@@ -199,19 +209,22 @@ class CallerAgents:
 
     async def cancel(self, url_id: str, reason: str) -> None:
         """Returns once the cancellation is in the log."""
-        name = (await self._find(url_id)).agent_id
+        await self._in_turn(partial(self._cancel, url_id, reason), _OWNER_S)
+
+    def _cancel(self, url_id: str, reason: str) -> None:
+        name = self._reached(url_id).agent_id
+        check_cancelled()
         try:
-            cancelling = self._hw.cancel(name, reason=reason, timeout=_OWNER_S)
-            if not await self._in_time(cancelling, _OWNER_S):
+            if not self._hw.client.cancel(name, reason=reason, timeout=_OWNER_S):
                 raise _finished()
         except (AgentOwned, AuthenticationFailed):  # the role `caller` cannot command a node
-            life = await self._in_time(in_thread(noted_life, self._life.recovery, name), _OWNER_S)
+            life = noted_life(self._life.recovery, name)
             if life.cancel is None and not life.is_cancelled:
                 raise
 
     async def events(self, url_id: str, after: int) -> AsyncIterator[dict[str, str]]:
         """Server-sent events for the shown changes after a version."""
-        found = await self._in_time(in_thread(self._upgraded, url_id))
+        found = await self._in_turn(partial(self._upgraded, url_id))
         return self._events(url_id, after, is_old=found.upgraded_from is not None)
 
     async def _events(self, url_id: str, after: int, is_old: bool) -> AsyncIterator[dict[str, str]]:
@@ -256,6 +269,33 @@ class CallerAgents:
             events.append({"event": "end", "data": as_json(outcome)})
         return events
 
+    def _new_deadline_s(self) -> float:
+        least_s = self.limits._seconds("timeout")
+        timeout_s = min(round_trips_of(self._hw.config).patience_s(least_s, _TRIPS), 3 * least_s)
+        return asyncio.get_running_loop().time() + timeout_s
+
+    async def _in_turn(self, call: Callable[[], T], wait_s: float = 0.0) -> T:
+        async with self._turn():
+            return await self._in_time(in_thread(call), wait_s)
+
+    @asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        """Surrounds a request's first reads. Its time begins again when it leaves the queue.
+        Otherwise an overloaded worker would begin each request too late, and complete none.
+        """
+        places = places_of_loop("web", _AT_ONCE)
+        try:
+            async with asyncio.timeout_at(self._deadline_s):
+                await places.acquire()
+        except TimeoutError:
+            raise Unavailable("the requests ahead of this one took too long") from None
+        try:
+            self._deadline_s = self._new_deadline_s()
+            self._hw.client._check()
+            yield
+        finally:
+            places.release()
+
     async def _in_time(self, work: Awaitable[T], wait_s: float = 0.0) -> T:
         left_s = self._deadline_s + wait_s - asyncio.get_running_loop().time()
         if (ended := await task_within(left_s, work)) is None:
@@ -270,8 +310,23 @@ class CallerAgents:
             why = f"the limit is {room} bytes" if len(url_id.encode()) > room else "it is reserved"
             raise invalid([{"loc": ("path", "id"), "msg": why}]) from None
 
-    async def _find(self, url_id: str, asking: tuple[str, str] | None = None) -> Recovered:
-        return await self._in_time(in_thread(self._reached, url_id, asking))
+    @asynccontextmanager
+    async def _using(
+        self, url_id: str, asking: tuple[str, str] | None = None
+    ) -> AsyncIterator[tuple[Recovered, WatchOutcome | None]]:
+        """An agent and its outcome. If it has one, the block only reads, and so keeps its turn."""
+
+        def read() -> tuple[Recovered, WatchOutcome | None]:
+            found = self._reached(url_id, asking)
+            document, end = found.agent.document, found.next_offset
+            return found, stored_outcome(self._life, found.agent_id, document, end)
+
+        async with AsyncExitStack() as turn:
+            await turn.enter_async_context(self._turn())
+            found, ended = await self._in_time(in_thread(read))
+            if ended is None:
+                await turn.aclose()
+            yield found, ended
 
     def _reached(self, url_id: str, asking: tuple[str, str] | None = None) -> Recovered:
         """An agent that the caller may reach. Any other one is `AgentNotFound`."""

@@ -152,9 +152,10 @@ class WebLimits:
 
     It serves ``streams`` event streams and ``requests`` other requests at once. A caller without
     ``all_agents`` gets ``per_caller`` of each. ``timeout`` is the time that Kafka gets for a
-    request, apart from its wait; a distant Kafka gets up to three times as much. A stream ends
-    after ``stream_time``, so that its reconnection is authorized again. A request ends if its
-    client takes longer than ``client_timeout`` to send a body or to accept an event.
+    request, apart from its wait; a distant Kafka gets up to three times as much. In a burst, a
+    request may first queue for as long again. A stream ends after ``stream_time``, so that its
+    reconnection is authorized again. A request ends if its client takes longer than
+    ``client_timeout`` to send a body or to accept an event.
     """
 
     body_bytes: int = 1 << 20
