@@ -72,10 +72,8 @@ class Branches:
     def __init__(self, patience_s: float, *, is_async: bool) -> None:
         self.is_parallel, self._is_async = False, is_async
         self.running: set[asyncio.Task[Any]] = set()
-        self.expects_cancellation = False
-        """While true, tasks are about to be cancelled, and may only then come to their records."""
         self._busy: dict[object, BusyTask] = {}
-        self._patience_s = patience_s
+        self.patience_s = patience_s
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
         self._last: DeliveryOrder = (0, 0)
         self._count = 0
@@ -203,8 +201,8 @@ class Branches:
         """A task may wait for something else before its call, such as a permit."""
         before, polls, deadline_s = 0, 0, 0.0
         while left := missing():
-            if left != before or self.expects_cancellation:
-                before, polls, deadline_s = left, 0, time.monotonic() + self._patience_s
+            if left != before:
+                before, polls, deadline_s = left, 0, time.monotonic() + self.patience_s
             others = asyncio.all_tasks() - self._idle - {asyncio.current_task()}
             if polls >= _FEWEST_POLLS and (not others or time.monotonic() > deadline_s):
                 return

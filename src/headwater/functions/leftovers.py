@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 from headwater.functions.limits import TurnLimits
 from headwater.functions.replay import Replay
 from headwater.functions.sites import OWES_FINALLY, awaits_in
 
 _SAMPLE_S = 0.05
-_CANCELLED = "leftovers cancelled"
-"""The note of a turn whose later records may come from the clean-ups of these tasks."""
+_CANCELLED_AFTER = "leftovers cancelled after"
+"""A note with the seconds from a run's start to the first cancellation of these tasks."""
+
+
+def expect_leftovers(replay: Replay) -> None:
+    """A replay comes to the records of their clean-ups only after it has cancelled them again.
+    Until then, other tasks must not report these records as skipped.
+    """
+    if seconds := replay.journal.get(_CANCELLED_AFTER):
+        replay.branches.patience_s += 2 * max(seconds, 1.0)
 
 
 async def await_leftovers(replay: Replay, limits: TurnLimits, *, after_refusal: bool) -> bool:
@@ -24,22 +33,15 @@ async def await_leftovers(replay: Replay, limits: TurnLimits, *, after_refusal: 
         tasks = [each for each in tasks if awaits_in(each, OWES_FINALLY, if_unknown=False)]
     if not tasks:
         return False
-
-    def is_idle() -> bool:
-        return not (replay.branches.running or limits.waits_for_others())
-
     idle_s, unreached = 0.0, len(replay.journal.unreached)
     while idle_s <= replay.writer.wait_s:
-        replay.branches.expects_cancellation = is_idle() and bool(replay.journal.get(_CANCELLED))
-        try:
-            ended, _ = await asyncio.wait(tasks, timeout=_SAMPLE_S)
-        finally:
-            replay.branches.expects_cancellation = False
+        ended, _ = await asyncio.wait(tasks, timeout=_SAMPLE_S)
         if ended or replay.halt is not None or len(replay.journal.unreached) < unreached:
             return True
-        if is_idle():
+        if not (replay.branches.running or limits.waits_for_others()):
             idle_s += _SAMPLE_S
-    replay.journal.put(_CANCELLED, True)
+    if replay.journal.get(_CANCELLED_AFTER) is None:
+        replay.journal.put(_CANCELLED_AFTER, time.monotonic() - replay.began_s)
     for task in tasks:
         if not awaits_in(task, "finally", if_unknown=False):
             task.cancel()

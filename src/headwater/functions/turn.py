@@ -24,6 +24,7 @@ from headwater.functions.calls import TurnCalls
 from headwater.functions.children import TurnChildren
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import QUESTIONS, STREAM
+from headwater.functions.leftovers import expect_leftovers
 from headwater.functions.limits import TurnLimits
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import (
@@ -250,6 +251,7 @@ class FunctionTurn:
         block_of_turn.set(self._limits.block_of)
         if replay.is_async and self._journal.get(PARALLEL):
             replay.branches.expect_parallel()
+            expect_leftovers(replay)
         try:
             outcome = await self._outcome(call)
             await self._finish(outcome)

@@ -68,11 +68,15 @@ def test_a_refund_after_the_cancellation_of_tasks_is_retried(shop, refunds_in, s
                 if refunds_in == "finally":
                     await ctx.run(shop.refund, "a", check=shop.find_refund)
 
-    async def end_later(ctx):
-        ctx.now()
-        await asyncio.sleep(0.1)
+    @headwater.function(deadline="20s")
+    async def trip(ctx):
+        try:
+            refused = ctx.run(shop.book, "sold out", raises=SoldOut)
+            await asyncio.gather(hold(ctx), hold(ctx), refused)
+        except SoldOut:
+            await asyncio.sleep(0.3)
+            raise
 
-    trip = beside_a_refusal(shop, hold, hold, end_later)
     with Harness(trip, effects_wait="200ms") as h:
         shop.is_down.add("refund a")
         with pytest.raises(Exception, match="the supplier is down"):
