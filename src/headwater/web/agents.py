@@ -194,17 +194,19 @@ class CallerAgents:
     async def result(self, url_id: str, wait_s: float) -> WebOutcome:
         """Raises `ResultTimeout` after the wait."""
         name = self._agent_id(url_id)
-        async with self._using(url_id) as (_, ended):
+        async with self._using(url_id) as (found, ended):
+            if ended and ended.error is not None:
+                failure = failure_of(name, found.agent.document, ended.error)
+                return self._failed(ended.status, failure)
             if ended:
-                return self._outcome(ended.status, ended.value, ended.error)
+                return self._outcome("done", ended.value, None)
         try:
             value = await self._in_time(self._hw.result(name, timeout=wait_s), wait_s)
         except AgentFailed as error:
             status = await self._in_time(self._hw.status(name), wait_s)
             if status not in ("failed", "cancelled", "paused", "quarantined"):
                 raise ResultTimeout("it was resumed meanwhile") from None
-            cancelled = f"it was cancelled: {error.reason}".removesuffix(": ")
-            return self._outcome(status, None, cancelled if status == "cancelled" else error.reason)
+            return self._failed(status, error)
         return self._outcome("done", value, None)
 
     async def cancel(self, url_id: str, reason: str) -> None:
@@ -371,6 +373,10 @@ class CallerAgents:
             case {"__interrupt__": [*asked]} if not self._exposed.shown.includes("data", QUESTIONS):
                 reply["__interrupt__"] = [e for e in asked if _topic(e) in self._exposed.answers]
         return WebReply(reply=reply)
+
+    def _failed(self, status: str, error: AgentFailed) -> WebOutcome:
+        cancelled = f"it was cancelled: {error.reason}".removesuffix(": ")
+        return self._outcome(status, None, cancelled if status == "cancelled" else error.reason)
 
     def _outcome(self, status: str, value: Any, error: str | None) -> WebOutcome:
         if error is not None and not self._exposed.reasons:
