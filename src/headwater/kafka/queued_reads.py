@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -21,7 +22,6 @@ _CHECK_S = 0.2
 class _ReadGroup:
     kind: Hashable
     asked: dict[int, Any] = field(default_factory=dict)
-    is_sent: bool = False
     leader: int = field(default_factory=threading.get_ident)
     has_ended: threading.Event = field(default_factory=threading.Event)
     outcome: Mapping[int, Any] | Unavailable | None = None
@@ -38,7 +38,10 @@ class QueuedReads:
     is sent after all of its calls began, and no answer is stale. Thread-safe.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._unanswered: set[tuple[str, int]] = set()
+        """By topic and partition. Their brokers may be frozen, and must not hold up other reads."""
         self._lock = threading.RLock()
         self._unsent: dict[_ReadGroup, None] = {}
 
@@ -47,16 +50,18 @@ class QueuedReads:
         lend: Callable[[], AbstractContextManager[R]],
         read: Callable[[R, Any], Mapping[int, T]],
         kind: Hashable,
+        topic: str,
         asked: Mapping[int, Any],
     ) -> dict[int, T]:
         """This caller's part of ``read(reader, asked)``, by partition. Calls of one ``kind`` share
         a read unless they ask for different parts of a partition.
 
-        An error may be due to another caller's partition, so it usually just leaves answers out.
+        An error may be due to another caller's partition, so only a timeout is raised. Any other
+        error leaves answers out.
         """
-        outcome = None
+        outcome, apart = None, frozenset(p for p in asked if (topic, p) in self._unanswered)
         while outcome is None:
-            own = _ReadGroup(kind)
+            own = _ReadGroup((kind, topic, apart))
             try:
                 if (group := self._join(own, asked)) is own:
                     own.outcome = self._send(own, lend, read)
@@ -67,11 +72,11 @@ class QueuedReads:
             while not group.has_ended.wait(_CHECK_S):
                 check_cancelled()
             outcome = group.outcome
-        if not isinstance(outcome, Unavailable):
-            return {partition: outcome[partition] for partition in asked if partition in outcome}
-        if not group.is_sent or group.asked == asked:  # or its own read would wait as long again
+        if isinstance(outcome, Unavailable):
             raise Unavailable(str(outcome))
-        return {}
+        for p in asked:
+            (self._unanswered.discard if p in outcome else self._unanswered.add)((topic, p))
+        return {p: outcome[p] for p in asked if p in outcome}
 
     def _join(self, own: _ReadGroup, asked: Mapping[int, Any]) -> _ReadGroup:
         with self._lock:
@@ -91,11 +96,12 @@ class QueuedReads:
         lend: Callable[[], AbstractContextManager[R]],
         read: Callable[[R, Any], Mapping[int, T]],
     ) -> Mapping[int, T] | Unavailable:
+        deadline_s = time.monotonic() + self._timeout_s
         try:
             with lend() as reader:
                 with self._lock:
                     del self._unsent[group]
-                    group.is_sent = True
                 return read(reader, group.asked)
         except HeadwaterError as error:
-            return Unavailable(str(error)) if type(error) is Unavailable else {}
+            is_timeout = type(error) is Unavailable and time.monotonic() >= deadline_s
+            return Unavailable(str(error)) if is_timeout else {}

@@ -117,7 +117,7 @@ class ReaderPool:
         self.guard = guard or guard_of(config)
         self.guard.attach(self)
         self.kept = 0
-        self.queued = QueuedReads()
+        self.queued = QueuedReads(config.read_timeout.total_seconds())
         self._config = config
         self._tuning = tuning
         self._trips = round_trips_of(config)
@@ -437,8 +437,8 @@ class Topic:
 
     def _ask(self, read: _Read[T], asked: Mapping[int, Any]) -> dict[int, T]:
         if (pool := self._pool).shares():
-            kind = read, self.name, pool._doubts
-            return pool.queued.share(pool.lend, partial(read, self), kind, asked)
+            kind = read, pool._doubts
+            return pool.queued.share(pool.lend, partial(read, self), kind, self.name, asked)
         with pool.lend() as reader:
             return read(self, reader, asked)
 

@@ -154,15 +154,24 @@ def test_a_silent_partition_is_asked_alone(log, topic, queue):
     assert log.requests == [("ends", [0, 1]), ("end", 1)]
 
 
+def test_a_silent_partition_stays_apart_until_it_has_answered(log, topic, queue):
+    rounds = []
+    for log.silent in {1}, set(), set():
+        log.requests.clear()
+        results(queue(*(partial(topic.end, p) for p in range(3))))
+        rounds.append(sorted(asked for kind, asked in log.requests if kind == "ends"))
+    assert rounds == [[[0, 1, 2]], [[0, 2], [1]], [[0, 1, 2]]]
+
+
 @pytest.mark.parametrize("error", [Unavailable("no key"), Unprovable("deleted")])
 def test_a_caller_does_not_get_the_error_of_another_partition(log, topic, queue, error):
     log.errors = [error]
     assert results(queue(*scans(topic, (0, 1, 2), (1, 1, 2)))) == [["0:1"], ["1:1"]]
 
 
-def test_equal_reads_time_out_together(log, topic, queue):
-    log.errors = [Unavailable("no answer")]
-    errors = [each.exception(30) for each in queue(*scans(topic, (0, 1, 2), (0, 1, 2)))]
+def test_reads_time_out_together(log, pool, topic, queue):
+    log.errors, pool.queued._timeout_s = [Unavailable("no answer")], 0
+    errors = [each.exception(30) for each in queue(*scans(topic, (0, 1, 2), (1, 1, 2)))]
     assert (list(map(str, errors)), len(log.requests)) == (["no answer"] * 2, 1)
 
 
