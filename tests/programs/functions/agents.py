@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cache
+from itertools import pairwise
 
 import headwater
 from tests.programs.bank import Account, Answer, Refused, Request
@@ -209,6 +210,14 @@ class Shop:
             )
         elif changed.change == "remove" and changed.how == IDEMPOTENT and changed.undo:
             account.may_pause = True  # its refund would be removed with it
+        elif changed.change == "remove" and self._precedes_clean_up(changed):
+            account.may_pause = not is_exact  # without a result, it may be a booking
+
+    def _precedes_clean_up(self, call):
+        """All generated clean-ups name `got`, so each looks like the undo of the call before it."""
+        pairs = (pair for each in parts_of(self.account.program, tuple) for pair in pairwise(each))
+        clauses = (b.catches for a, b in pairs if a == call and isinstance(b, Try))
+        return any(each in ("finally", "Cancelled") for each in clauses)
 
     def _is_in_branch(self, call):
         return call in parts_of(tuple(parts_of(self.account.program, Parallel)), Call)
