@@ -33,7 +33,7 @@ log = logging.getLogger("headwater.node")
 
 _MOST_CLOSED = 3
 _NOT_ASKED = "the question was answered before, or is not being asked"
-_NO_REPLY = Failed("the turn ended without ctx.reply()")
+NO_REPLY = Failed("the turn ended without ctx.reply()")
 
 
 class ReceivedMessage(Message):
@@ -59,7 +59,8 @@ class ReceivedMessage(Message):
 class TurnWaits:
     """A wait's record has its deadline as ``until``, and ``over`` once it has ended."""
 
-    def __init__(self, replay: Replay) -> None:
+    def __init__(self, replay: Replay, on_receive: Callable[[Message | None], None]) -> None:
+        self._on_receive = on_receive
         self._replay, self._journal, self._session = replay, replay.journal, replay.session
         self._types = replay.session._types
         self._callers: dict[int, int] = {}
@@ -128,6 +129,7 @@ class TurnWaits:
             record = self.close(name, found, is_urgent=found is None)
         if (message := self._load(record["over"])) is not None and message.sender == CALLER:
             self._callers[message.id] = message.id
+        self._on_receive(message)
         return message
 
     async def ask(
@@ -239,7 +241,7 @@ class TurnWaits:
     def end(self, result: Any, *, continues: bool) -> None:
         """Reply to the callers that are left when the turn ends."""
         self._refuse_late(())
-        self._send(self._callers.values(), _NO_REPLY if continues else result)
+        self._send(self._callers.values(), NO_REPLY if continues else result)
         self._send(self._answers, None if continues else result)
 
     def _refuse_late(self, wanted: tuple[str, ...]) -> None:

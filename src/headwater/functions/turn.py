@@ -27,6 +27,7 @@ from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.leftovers import expect_leftovers
 from headwater.functions.limits import TurnLimits
 from headwater.functions.messages import TurnWaits
+from headwater.functions.preview import TurnPreview
 from headwater.functions.replay import (
     PARALLEL,
     Replay,
@@ -86,7 +87,8 @@ class FunctionTurn:
         self.calls = TurnCalls(replay, code)
         self._limits = TurnLimits(replay)
         self.sagas = TurnSagas(replay, self.calls, self._limits)
-        self.waits = TurnWaits(replay)
+        self._preview = TurnPreview(replay, self.copies)
+        self.waits = TurnWaits(replay, self._preview.note_received)
         self.children = TurnChildren(replay, self.waits, client)
         self._task_bugs = TaskBugs(replay, self.sagas.is_bug)
         self._last_site = CallSite(f"{code.co_filename}:{code.co_firstlineno}")
@@ -159,6 +161,7 @@ class FunctionTurn:
         async def operation() -> T:
             self._unstarted.pop(begun, None)
             self.replay.note_caller()
+            self._preview.update()
             await self.sagas.proceed(site)
             return await work()
 

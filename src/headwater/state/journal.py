@@ -12,6 +12,7 @@ later     the keys of the calls that were made after the version that was restor
 detour    True once the restored function has passed a wait, and so may skip those calls
 outcome   in a fork of a function that had returned: its task and its outcome
 task      the digest of a task that came as JSON, and the object that it was converted to
+ids       by the id that a browser has given a message, the digest of its text
 ========= ============================================================================
 
 A restore rewinds the journal, but not the ledger; see also `keep_for_calls`.
@@ -29,7 +30,9 @@ from headwater.state.values import copy_value
 JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
-TASK = "task"
+TASK, MESSAGE_IDS = "task", "ids"
+APPENDED, REPLACED = "appended messages", "replaced drafts"
+"""Notes for browsers: the turn's new messages, each packed, and the drafts that came before them."""
 LINE_OF, HAS_LINES = "line of ", "has lines"
 """Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
 BLOCK_OF = "block of "
