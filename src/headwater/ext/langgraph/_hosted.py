@@ -24,6 +24,7 @@ from pydantic import BaseModel, ValidationError
 
 from headwater import (
     AsyncSession,
+    Client,
     CodeMismatch,
     ConfigError,
     Done,
@@ -39,6 +40,7 @@ from headwater import (
 from headwater.agent.limit import timeout_besides_waits
 from headwater.config.convert import as_duration
 from headwater.ext.langgraph._calls import Calls
+from headwater.ext.langgraph._conversation import read_conversation
 from headwater.ext.langgraph._failed_turns import close_turn, is_turn_error
 from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
@@ -57,6 +59,7 @@ from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
+from headwater.state.model import Document
 from headwater.state.replies import CALLER
 from headwater.text import Content, error_text
 
@@ -141,6 +144,15 @@ class HostedGraph(HostedAgent):
         repeated call finds its progress; by default all. Leave out what is random.
         """
         return given
+
+    @classmethod
+    def _conversation(cls, client: Client, agent_id: str, document: Document) -> list[Any]:
+        """The thread's ``messages`` as JSON's types, with those of finished tasks. Blocks.
+
+        They are the newest ones of the last run that ``document``, the agent's state, has begun.
+        """
+        saver = _check(cls.__name__, getattr(cls, "graph", None))._with_default(client)
+        return read_conversation(cls.graph, saver, agent_id, document)
 
     async def step(self, agent: AsyncSession) -> Any:
         """Run the graph. What it is given is first stored, so a step can be repeated."""

@@ -87,6 +87,9 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     for :meth:`threads`. Recently used threads stay in memory, up to about ``cache_bytes``.
     """
 
+    _pinned: Any = None
+    """In a copy that reads one version of a thread: what replaces the store."""
+
     def __init__(
         self,
         hw: Client | AsyncClient | None = None,
@@ -116,7 +119,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     def _store(self) -> ThreadStore:
         cipher = _unwrapped(self.serde)[1]
         key = os.getpid(), self._hw, id(cipher)
-        if (store := self._stores.get(key)) is None:
+        if (store := self._pinned or self._stores.get(key)) is None:
             for old in [each for each in [*self._stores] if each[1] and each[1]._blocked]:
                 self._stores.pop(old, None)  # its connection is closed; this ends its threads
             codec = BlockCodec(cipher=cipher, compress=self._compress)

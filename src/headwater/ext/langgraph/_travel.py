@@ -20,6 +20,7 @@ from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._run_saver import RunSaver, stored_answers
 from headwater.state.belongings import RESTORED_RUN
 from headwater.state.ledger import LEDGER
+from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 
 _LIFE = "graph_life"
@@ -54,6 +55,16 @@ def settle_fork(state: Any, agent_id: str, *, is_attached: bool) -> None:
         else:
             state.status = state.status if has_ended else "idle"
             state.data[MARK] = {"thread": agent_id, "life": _life(state)}
+
+
+def next_mark(document: Document, agent_id: str) -> ThreadMark:
+    """Where a chat's next run will expect its thread, without changing the agent."""
+    data = document["data"]
+    mark = data.get(MARK)
+    if not (mark and (mark["thread"] == agent_id or "work" in mark or data.get("interrupts"))):
+        life = runtime_of(document).get(_LIFE) if mark or not document["step"] else None
+        mark = {"thread": agent_id, "life": life}
+    return ThreadMark(*map(mark.get, ThreadMark._fields))
 
 
 def begin_work(state: Any, agent_id: str) -> None:
