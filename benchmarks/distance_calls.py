@@ -56,6 +56,12 @@ def _plain(hw: Client, name: str) -> None:
         _changed(hw, name)
 
 
+def _queued_turn(hw: Client, name: str) -> None:
+    """Its state is that of a chat before the first step."""
+    _plain(hw, name)
+    hw.send(name, "hello")
+
+
 def _checkpointed(hw: Client, name: str) -> Checkpoint:
     _plain(hw, name)
     return hw.checkpoint(name)
@@ -134,6 +140,7 @@ CALLS = {
     "inbox": MeasuredCall(waiting, Client.inbox),
     "redeliver": MeasuredCall(waiting, Client.redeliver),
     "wake": MeasuredCall(waiting, Client.wake),
+    "stop_turn": MeasuredCall(_queued_turn, Client.stop_turn),
     "stop": MeasuredCall(waiting, Client.stop),
     "labels": MeasuredCall(waiting, Client.labels),
     "set_labels": MeasuredCall(waiting, lambda hw, name: hw.set_labels(name, {"team": "a"})),

@@ -24,6 +24,7 @@
     │   ├── AgentFailed             an agent ended without a result
     │   │   └── AgentCancelled          because it was cancelled
     │   ├── CallFailed              an agent refused a call, or will not reply to it
+    │   │   └── TurnStopped             because its turn was stopped
     │   ├── ReplyExpired            a call's message was taken, and its reply is no longer kept
     │   ├── Unprovable              nothing in the log proves a state of this agent
     │   ├── UndecodableRecord       bytes that no known schema can read
@@ -227,6 +228,10 @@ class CallFailed(TerminalError):
         super().__init__(f"the call to agent {agent_id!r} failed: {reason}")
         self.agent_id = agent_id
         self.reason = reason
+
+
+class TurnStopped(CallFailed):
+    """The turn that would have replied was ended by ``stop_turn``. The chat continues."""
 
 
 class ReplyExpired(TerminalError):

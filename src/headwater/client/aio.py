@@ -237,6 +237,10 @@ class AsyncClient:
         """Have the step of waiting agents called; see :meth:`Client.wake`."""
         return await in_thread(self._client.wake, *agent_ids, kind=kind)
 
+    async def stop_turn(self, agent_id: IdLike, *, key: IdLike | int | None = None) -> bool:
+        """End a chat's current turn; see :meth:`Client.stop_turn`."""
+        return await in_thread(self._client.stop_turn, agent_id, key=key)
+
     async def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT
     ) -> None:

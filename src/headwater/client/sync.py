@@ -84,6 +84,7 @@ from headwater.life.results import ResultWatch
 from headwater.life.schedules import MissedPolicy, OverlapPolicy, Schedule, Schedules, agent_of
 from headwater.life.selecting import Selection, as_waits
 from headwater.life.status import StatusReader
+from headwater.life.stopping import send_stop
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import Head
 from headwater.log.lists import LifeStage
@@ -617,6 +618,22 @@ class Client:
         selection = Selection(kinds={kind_name(kind), *former_names(kind)}, stages=unfinished)
         found = list(self._life.statuses.finder.sorted(selection))
         return self._life.lives.wake_all(found, missing_ok=True)
+
+    def stop_turn(self, agent_id: IdLike, *, key: IdLike | int | None = None) -> bool:
+        """End a chat's current turn; the chat then waits for its next message. Returns once the
+        request is stored, or False if no turn is under way or queued. The turn's open calls raise
+        :class:`TurnStopped`. Once a ``key`` is stored, repeating it never stops a later turn.
+
+        Raises :class:`AgentNotFound`, and :class:`ConfigError` if the state shows that the agent is
+        not a chat. After any other error, call it again with the same key.
+        """
+        return bool(self._stop_turn(agent_id, key))
+
+    def _stop_turn(self, agent_id: IdLike, key: object, step: int | None = None) -> int:
+        self._check()
+        if stop_id := send_stop(self._context, name := check_not_own(agent_id), key, step):
+            self._life.lives.wake(name)
+        return stop_id
 
     def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT

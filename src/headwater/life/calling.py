@@ -27,6 +27,7 @@ from headwater.errors import (
     InDoubt,
     ReplyExpired,
     ResultTimeout,
+    TurnStopped,
     Unavailable,
 )
 from headwater.kafka.round_trips import round_trips_of
@@ -54,6 +55,7 @@ from headwater.state.replies import (
     reply_to,
 )
 from headwater.state.runtime import DEFERRED, runtime_of
+from headwater.state.stopping import STOPPED_REPLY
 from headwater.state.values import unpack
 from headwater.threads import ElasticThreads, call_within, task_within
 from headwater.waves import Staged, alone, apart
@@ -286,7 +288,7 @@ class AgentCall:
             raise outcome
         value = self._context.recovery.types.load(unpack(outcome.value))
         if outcome.is_refusal:
-            raise CallFailed(self.agent_id, value)
+            raise (TurnStopped if value == STOPPED_REPLY else CallFailed)(self.agent_id, value)
         return value
 
 

@@ -29,6 +29,7 @@ from headwater.state.inbox import InboxCursor, has_set_aside
 from headwater.state.life import reopening_message, start_of
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
+from headwater.state.stopping import STOP_TOPIC
 from headwater.waves import Staged, apart, shared
 
 IsRecent = Callable[[str, int], bool]
@@ -60,9 +61,10 @@ class FamilyMember(NamedTuple):
 
     @property
     def unread(self) -> int:
-        """The number of messages that it has not taken."""
+        """The number of messages that it has not taken. A stop that came too late is no work."""
         cursor = InboxCursor.of(runtime_of(self.found.agent.document))
-        return sum(cursor.is_unread(each.id) for each in messages_of(self.inbox.agent.document))
+        messages = messages_of(self.inbox.agent.document)
+        return sum(cursor.is_unread(each.id) for each in messages if each.topic != STOP_TOPIC)
 
 
 def family_of(context: Context, root: Recovered) -> Staged[list[FamilyMember]]:

@@ -37,6 +37,7 @@ from headwater.state.runtime import (
     runtime_of,
     set_runtime,
 )
+from headwater.state.stopping import STOP_TOPIC
 from headwater.state.types import Types
 from headwater.state.values import pack, unpack
 
@@ -125,9 +126,12 @@ class InboxCursor:
     def select(
         self, messages: Iterable[StoredMessage], topics: Collection[str], *, aside: bool = False
     ) -> Iterator[StoredMessage]:
-        """The unread messages of some topics (none: of all) that are set aside, or are not."""
+        """The unread messages of some topics (none: of all) that are set aside, or are not. Stops
+        are included only if their topic is named.
+        """
+        wants_all = not topics or "*" in topics
         for message in messages:
-            wanted = not topics or "*" in topics or message.topic in topics
+            wanted = message.topic in topics or (wants_all and message.topic != STOP_TOPIC)
             if wanted and self.is_unread(message.id) and self.is_aside(message) == aside:
                 yield message
 

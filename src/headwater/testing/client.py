@@ -110,6 +110,7 @@ class MemoryClient(Client):
     start = _taking_steps(_checking_kind(Client.start, "kind"))
     send = _taking_steps(_checking_kind(Client.send, "start"))
     wake = _taking_steps(Client.wake)
+    stop_turn = _taking_steps(Client.stop_turn)
     cancel = _taking_steps(Client.cancel)
     redeliver = _taking_steps(Client.redeliver)
 

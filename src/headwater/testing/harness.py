@@ -170,6 +170,12 @@ class Harness:
         """As ``Client.wake``. Without ``run``, no step is taken yet."""
         return list(self._caller.wake(*agent_ids, kind=kind, run=run))
 
+    def stop_turn(
+        self, agent_id: IdLike, *, key: IdLike | int | None = None, run: bool = True
+    ) -> bool:
+        """As ``Client.stop_turn``. Without ``run``, no step is taken yet."""
+        return bool(self._caller.stop_turn(agent_id, key=key, run=run))
+
     def cancel(
         self,
         *agent_ids: IdLike,

@@ -1,0 +1,73 @@
+"""The caller's side of stopping a chat's turn."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from headwater.agent.context import Context
+from headwater.agent.inboxes import message_key
+from headwater.errors import ConfigError
+from headwater.life.confirming import ask_again
+from headwater.log.inboxes import inbox_id, messages_of
+from headwater.recovery import Recovered
+from headwater.state.belongings import ATTACHED, THREAD_PREFIX
+from headwater.state.ids import prefixed_id
+from headwater.state.inbox import InboxCursor, StoredMessage, has_taken
+from headwater.state.journal import NOTES, RECORDS, is_function, journal_of
+from headwater.state.life import is_cleaning, outcome_of, wait_of
+from headwater.state.model import Document
+from headwater.state.runtime import runtime_of
+from headwater.state.stopping import OPENING, STOP_TOPIC, input_of
+
+
+def send_stop(context: Context, agent_id: str, key: object, step: int | None) -> int:
+    """Returns the stop's id, or 0 if there is no turn to stop. The caller then wakes the agent."""
+    recovery, name = context.recovery, message_key(key)
+
+    def read() -> tuple[list[StoredMessage], Recovered]:
+        inbox = recovery.look(inbox_id(agent_id, recovery.partitions))  # first, to miss no message
+        return messages_of(inbox.agent.document), recovery.recover(agent_id)
+
+    messages, found = ask_again(context, [agent_id], read)
+    document = found.agent.document
+    if outcome_of(document) or is_cleaning(document):
+        return 0
+    if not (_is_under_way(agent_id, document) or _is_queued(document, messages)):
+        return 0
+    context.inboxes.note_agent(agent_id, document)
+    return context.inboxes.send(
+        agent_id,
+        document["step"] if step is None else step,
+        topic=STOP_TOPIC,
+        key=name and f"{STOP_TOPIC}:{name}",  # it may also be the key of the turn's message
+        unlimited=True,
+        life=found.version,
+    )
+
+
+def _is_under_way(agent_id: str, document: Document) -> bool:
+    """Raises `ConfigError` if the state shows that the agent is no chat."""
+    if is_function(document):
+        records = (journal := journal_of(document)).get(RECORDS, {})
+        first = next(iter(records), "receive(").rsplit(".", 1)[0]
+        if (opening := journal.get(NOTES, {}).get(OPENING, first)).startswith("receive("):
+            return input_of(opening, records.get) is not None
+    elif _is_graph(agent_id, document):
+        return document["status"] in ("running", "interrupted")
+    elif not (has_taken(document) or ((wait := wait_of(document)) and wait.topics != ())):
+        return False  # it may be a chat before its first step
+    raise ConfigError(
+        f"agent {agent_id!r} is not a chat: only a function that begins with ctx.receive(), or a "
+        "HostedGraph with follow_up, has turns to stop; use cancel() to end it"
+    )
+
+
+def _is_graph(agent_id: str, document: Document) -> bool:
+    """A fork has no thread until its first step."""
+    has_thread = prefixed_id(THREAD_PREFIX, agent_id) in runtime_of(document).get(ATTACHED, ())
+    return has_thread or "run_id" in document["data"]
+
+
+def _is_queued(document: Document, messages: Sequence[StoredMessage]) -> bool:
+    topics = wait.topics if (wait := wait_of(document)) else None
+    return any(InboxCursor.of(runtime_of(document)).select(messages, topics or ()))
