@@ -43,6 +43,7 @@ from headwater.state.json_patch import json_value, replacing
 from headwater.state.life import failure_of, outcome_of, start_of
 from headwater.state.replies import UNDONE, reply_to
 from headwater.state.runtime import FAILING, runtime_of
+from headwater.state.stopping import STOP_TOPIC
 from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION
 from headwater.text import Content
@@ -71,6 +72,7 @@ _OWNER_S = 2.0
 """If an owner keeps its agent for longer, the compactor completes the cancellation."""
 _UPGRADE = "", "/metadata", f"/metadata/{STATE_VERSION}"
 """The paths at which a patch can change a state's version."""
+URL_ID = r"^[^/\x00-\x1f\x7f]+$"
 NO_VERSION = 2**53 - 1
 """A watch cannot resume after it, and so begins with the whole state."""
 
@@ -171,7 +173,7 @@ class CallerAgents:
         name, key = found.agent_id, self._key(topic, question, body.digest)
         runtime, end = runtime_of(found.agent.document), found.next_offset
         undone, refusal = runtime.get(UNDONE, ()), None
-        while _asks(found, topic, question) or await self._has_key(name, key):
+        while asks(found, topic, question) or await self._has_key(name, key):
             call = self._hw.client._call(name, body.payload, question, key, wait_s, end)
             try:
                 reply = await self._in_time(call.wait_async(), wait_s)
@@ -188,8 +190,7 @@ class CallerAgents:
             now = await self._in_time(in_thread(self._reached, url_id), wait_s)
             if (failure := _failure(now)) is not None:  # the answer may have caused this
                 raise failure_of(name, now.agent.document, failure)
-        detail = "the question was answered before, or is not being asked on this topic"
-        raise refusal or RequestRefused(409, "QuestionClosed", detail)
+        raise refusal or question_closed()
 
     async def result(self, url_id: str, wait_s: float) -> WebOutcome:
         """Raises `ResultTimeout` after the wait."""
@@ -223,6 +224,20 @@ class CallerAgents:
             life = noted_life(self._life.recovery, name)
             if life.cancel is None and not life.is_cancelled:
                 raise
+
+    async def stop_turn(self, url_id: str, key: str | None, step: int | None = None) -> int:
+        """The id of the stop, or 0 if there is no turn to stop."""
+
+        def stop() -> int:
+            name = self._reached(url_id).agent_id
+            check_cancelled()
+            try:
+                return self._hw.client._stop_turn(name, key and self._key(STOP_TOPIC, key), step)
+            except ConfigError:
+                detail = "only a turn that begins with ctx.receive() can be stopped"
+                raise RequestRefused(409, "NotStoppable", detail) from None
+
+        return await self._in_turn(stop)
 
     async def events(self, url_id: str, after: int) -> AsyncIterator[dict[str, str]]:
         """Server-sent events for the shown changes after a version."""
@@ -285,7 +300,7 @@ class CallerAgents:
         """Surrounds a request's first reads. Its time begins again when it leaves the queue.
         Otherwise an overloaded worker would begin each request too late, and complete none.
         """
-        places = places_of_loop("web", _AT_ONCE)
+        places = reading_places()
         try:
             async with asyncio.timeout_at(self._deadline_s):
                 await places.acquire()
@@ -304,13 +319,13 @@ class CallerAgents:
             raise Unavailable("Kafka did not answer in time")
         return ended.result()
 
-    def _agent_id(self, url_id: str) -> str:
+    def _agent_id(self, url_id: str, place: tuple[str, str] = ("path", "id")) -> str:
         try:
             return check_not_own(self._prefix + url_id)
         except ConfigError:
             room = MAX_AGENT_ID_BYTES - len(self._prefix.encode())
             why = f"the limit is {room} bytes" if len(url_id.encode()) > room else "it is reserved"
-            raise invalid([{"loc": ("path", "id"), "msg": why}]) from None
+            raise invalid([{"loc": place, "msg": why}]) from None
 
     @asynccontextmanager
     async def _using(
@@ -345,7 +360,7 @@ class CallerAgents:
         """One request for an agent in use. Any state that could cause a refusal is confirmed."""
 
         def refuses(found: Recovered) -> bool:
-            is_closed = asking is not None and not _asks(found, *asking)
+            is_closed = asking is not None and not asks(found, *asking)
             return is_closed or not found.head.exists or bool(outcome_of(found.agent.document))
 
         context = self._life.context
@@ -369,10 +384,11 @@ class CallerAgents:
 
     def _reply(self, value: Any) -> WebReply:
         """Without the questions that the caller can neither answer nor read."""
-        match reply := _tagged(value):
+        match reply := tagged(value):
             case {"__interrupt__": [*asked]} if not self._exposed.shown.includes("data", QUESTIONS):
-                reply["__interrupt__"] = [e for e in asked if _topic(e) in self._exposed.answers]
-        return WebReply(reply=reply)
+                reply["__interrupt__"] = [e for e in asked if topic_of(e) in self._exposed.answers]
+        is_asking = isinstance(reply, dict) and list(reply) == ["__interrupt__"]
+        return WebReply(reply=reply if is_asking or self._exposed.sends_results else None)
 
     def _failed(self, status: str, error: AgentFailed) -> WebOutcome:
         cancelled = f"it was cancelled: {error.reason}".removesuffix(": ")
@@ -381,22 +397,35 @@ class CallerAgents:
     def _outcome(self, status: str, value: Any, error: str | None) -> WebOutcome:
         if error is not None and not self._exposed.reasons:
             error = f"its status is {status}; the server sends reasons only with reasons=True"
-        return WebOutcome(status=status, value=_tagged(value), error=error)
+        return WebOutcome(status=status, value=tagged(value), error=error)
 
 
-def _tagged(value: Any) -> Any:
+def reading_places() -> asyncio.Semaphore:
+    """Limits the threads that read for requests."""
+    return places_of_loop("web", _AT_ONCE)
+
+
+def question_closed() -> RequestRefused:
+    """The same for a question that the caller may not answer."""
+    detail = "the question was answered before, or is not being asked on this topic"
+    return RequestRefused(409, "QuestionClosed", detail)
+
+
+def tagged(value: Any) -> Any:
+    """A reply or a result as JSON."""
     return json_value(Types.any().store(value)[0])
 
 
-def _topic(question: Any) -> str:
+def topic_of(question: Any) -> str:
     """A hosted graph's questions name none."""
     return str(question.get("topic", INTERRUPT)) if isinstance(question, dict) else ""
 
 
-def _asks(found: Recovered, topic: str, question: str) -> bool:
+def asks(found: Recovered, topic: str, question: str) -> bool:
+    """Whether the question with this id is open."""
     asked = found.agent.document["data"].get(QUESTIONS)
     return isinstance(asked, list) and any(
-        _topic(each) == topic and each.get("id") == question for each in asked
+        topic_of(each) == topic and each.get("id") == question for each in asked
     )
 
 

@@ -57,15 +57,18 @@ class BodyType:
 
     async def read(self, request: Request, limits: WebLimits) -> ValidBody:
         """Raises `RequestRefused`. Tags such as ``$object`` stay plain keys."""
-        text = await _read_json(request, limits) or b"null" * self.is_optional
+        return self.parse(await _read_json(request, limits) or b"null" * self.is_optional, "body")
+
+    def parse(self, text: bytes, *place: str | int) -> ValidBody:
+        """The same for JSON at a ``place`` in the request."""
         try:
             given = msgspec.json.decode(text)  # Pydantic would accept NaN
         except (ValueError, RecursionError) as error:
-            raise invalid([{"loc": (), "msg": f"not valid JSON ({error})"}], "body") from None
+            raise invalid([{"loc": (), "msg": f"not valid JSON ({error})"}], *place) from None
         try:
             return ValidBody(self._stored(self._validated(text), text), given)
         except ValidationError as error:
-            raise invalid(error.errors(), "body") from None
+            raise invalid(error.errors(), *place) from None
         except UnsupportedValue as error:
             raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}]) from None
 

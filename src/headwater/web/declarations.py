@@ -20,7 +20,9 @@ from headwater.web.showing import ShownFields
 if TYPE_CHECKING:
     from fastapi import Request
 
-Verb = Literal["start", "read", "list", "send", "call", "answer", "cancel", "openapi"]
+Verb = Literal[
+    "start", "read", "list", "send", "call", "answer", "cancel", "stop", "chat", "openapi"
+]
 
 _NAME, _TOPIC = re.compile(r"\w[\w.-]*"), re.compile(r"\w[\w.:-]*")
 _OWNED = re.compile("web:[^:]+:([^:]+):")
@@ -54,8 +56,11 @@ class Caller:
 class WebAction:
     """What a request asks for. ``kind``, ``agent_id`` and ``topic`` are as in its URL, or None.
 
-    ``verb`` is "start", "read", "list", "send", "call", "answer", "cancel" or "openapi". "read"
-    covers an agent's state, result and events.
+    ``verb`` is "start", "read", "list", "send", "call", "answer", "cancel", "stop", "chat" or
+    "openapi". "read" covers an agent's state, result and events.
+
+    An AG-UI run asks for "chat", without an id, before its body is read. It then asks for "read",
+    and for each of "start", "call", "answer" and "stop" that it needs. All must get equal callers.
     """
 
     verb: Verb
@@ -80,6 +85,10 @@ class Exposed:
     can also replay their earlier values. Results and replies are sent whole. The reason of a
     failure or refusal can quote state, so it is sent only with ``reasons``.
 
+    ``chat`` is the topic on which a function receives its user's texts, or "input" for a graph
+    with ``follow_up``. Callers can then start a conversation, read it and stop its turns, through
+    AG-UI. Without ``show_tools``, they see neither tool calls nor their results.
+
     ``name`` begins the URLs, and is part of the agents' ids. It defaults to the kind's name, so
     pass the old one when you rename a kind.
     """
@@ -92,6 +101,8 @@ class Exposed:
         topics: Mapping[str, Any] | None = None,
         answers: Mapping[str, Any] | None = None,
         show: Sequence[str] = (),
+        chat: str | None = None,
+        show_tools: bool = True,
         reasons: bool = False,
         name: str | None = None,
     ) -> None:
@@ -100,6 +111,11 @@ class Exposed:
         self.kind, self.task, self.name = kind, task, as_id(name or kind_name(kind), "name")
         self.topics, self.answers = _as_topics(topics, "topics"), _as_topics(answers, "answers")
         self.shown, self.reasons = ShownFields(show), _check_switch(reasons, "reasons")
+        self.chat = (
+            None if chat is None else next(iter(_as_topics({as_id(chat, "chat"): str}, "chat")))
+        )
+        self.show_tools = _check_switch(show_tools, "show_tools")
+        self.is_graph, self.sends_results = False, True
         self.kind_names = {kind_name(kind), *former_names(kind)}
         if not _NAME.fullmatch(self.name):
             raise ConfigError(f"{self.name!r} cannot begin a URL; pass a simple word as name=")
@@ -115,6 +131,18 @@ class Exposed:
             )
         if isinstance(kind, type):
             self._check_class(kind)
+        if self.chat is not None:
+            self._check_chat(kind)
+
+    def _check_chat(self, cls: Any) -> None:
+        if not (self.is_graph or hasattr(cls, "takes_task")):
+            raise ConfigError("chat= needs a function or a HostedGraph itself, and not its name")
+        if self.chat in self.answers:
+            raise ConfigError(f"{self.chat!r} is also in answers; give the chat its own topic")
+        if self.is_graph and not (cls.follow_up and self.chat == "input"):
+            raise ConfigError(f'{self.name} is a graph; set follow_up = True, and chat="input"')
+        if self.is_graph and "messages" not in cls.graph.channels:
+            raise ConfigError(f'the state of {self.name} needs the key "messages" for a chat')
 
     def _check_class(self, cls: Any) -> None:
         """Detects a graph by the name of its base class, since LangGraph may not be installed."""
@@ -123,13 +151,15 @@ class Exposed:
             if self.answers and not hasattr(cls, "takes_task"):
                 raise ConfigError(f"{self.name} is a class, and asks no questions; use topics=")
             return
+        self.is_graph = True
         unread = self.topics.keys() - ({"input"} if cls.follow_up else set())
         if (unread and cls.step is graph.step) or self.answers.keys() - {INTERRUPT}:
             raise ConfigError(
                 f'{self.name} is a graph, which takes answers={{"{INTERRUPT}": TYPE}} and, with '
                 'follow_up, topics={"input": TYPE}'
             )
-        if cls.result is graph.result:
+        self.sends_results = cls.result is not graph.result
+        if not self.sends_results and (self.chat is None or self.topics):
             raise ConfigError(
                 f"{self.name} would send callers all of its graph's output, with prompts and tool "
                 "results; define result(self, output), and return what they may see"

@@ -37,7 +37,7 @@ class RequestGate:
         if inspect.isawaitable(found):
             found = await found
         if not isinstance(found, Caller):
-            raise RequestRefused(401, "Unauthorized", "this request is not authorized")
+            raise RequestRefused(401, "Unauthorized", f"{action.verb!r} is not authorized")
         return found
 
     def entry(

@@ -36,6 +36,7 @@ _ERRORS: dict[type[Exception], tuple[int, str]] = {
     errors.AgentExists: (409, "this id is taken, perhaps by an agent of another kind"),
     errors.AgentCancelled: (409, "the agent was cancelled"),
     errors.AgentFailed: (409, "the agent has failed"),
+    errors.TurnStopped: (409, "the turn was stopped"),
     errors.CallFailed: (409, "the agent has refused the call, or will not reply to it"),
     errors.ReplyExpired: (410, "the agent has taken the call, and no longer keeps its reply"),
     errors.TooLarge: (413, "body: it is too large for the agent"),
@@ -112,7 +113,7 @@ class RequestRefused(Exception):
         self.status, self.problem = status, WebProblem(error=name, detail=detail)
 
 
-def invalid(problems: Iterable[Mapping[str, Any]], *within: str) -> RequestRefused:
+def invalid(problems: Iterable[Mapping[str, Any]], *within: str | int) -> RequestRefused:
     """Names the field of each of Pydantic's errors."""
     lines = [
         f"{errors.format_path([*within, *each['loc']])}: {each['msg']}"[:_LONGEST_PROBLEM]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextlib import aclosing, suppress
+from importlib.util import find_spec
 from typing import Annotated, Any
 
 from fastapi import Depends, FastAPI, Header, Path, Query, Request, Response
@@ -11,22 +13,22 @@ from fastapi.exceptions import RequestValidationError
 from pydantic import BaseModel, Field, TypeAdapter
 from sse_starlette.sse import EventSourceResponse, SendTimeoutError
 from starlette.exceptions import HTTPException
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 from headwater._version import __version__
 from headwater.errors import ConfigError, HeadwaterError, ResultTimeout
 from headwater.fleet.status import LifeStatus
+from headwater.text import install_hint
 from headwater.web import responses as web
-from headwater.web.agents import NO_VERSION, CallerAgents
+from headwater.web.agents import NO_VERSION, URL_ID, CallerAgents
 from headwater.web.bodies import AnswerType, BodyType, ValidBody
-from headwater.web.declarations import Exposed, Verb, WebAction
+from headwater.web.declarations import Caller, Exposed, Verb, WebAction
 from headwater.web.gate import RequestGate
 from headwater.web.responses import respond
 
 _Endpoint = Callable[..., Awaitable[Response]]
-_WAIT_S = 20.0
+_WAIT_S, _LAST_SEND_S = 20.0, 0.2
 _VERSION: dict[str, Any] = {"default_factory": lambda: NO_VERSION, "ge": 0, "le": NO_VERSION}
-_ID = r"^[^/\x00-\x1f\x7f]+$"
 _ID_LIMIT = "At most 512 bytes, together with the names of the kind and the caller."
 _REPLIES: dict[int, Any] = {200: web.WebReply, 202: web.WebPending}
 
@@ -41,13 +43,17 @@ async def _body(request: Request) -> Any:
 
 _Agents = Annotated[CallerAgents, Depends(_agents)]
 _Body = Annotated[ValidBody, Depends(_body)]
-_Id = Annotated[str, Path(alias="id", max_length=512, pattern=_ID, description=_ID_LIMIT)]
+_Id = Annotated[str, Path(alias="id", max_length=512, pattern=URL_ID, description=_ID_LIMIT)]
 _Key = Annotated[str, Header(alias="Idempotency-Key", min_length=1, max_length=256)]
 _Wait = Annotated[float, Query(ge=0, le=30, description="The longest wait, in seconds.")]
 
 
 class WebNoTask(BaseModel, extra="forbid"):
     """This kind starts without a task."""
+
+
+class WebStop(BaseModel, extra="forbid"):
+    """A stop has no fields."""
 
 
 class WebCancellation(BaseModel, extra="forbid"):
@@ -60,6 +66,36 @@ class _EventStream(EventSourceResponse):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         with suppress(SendTimeoutError):  # the reader has stalled, and can resume later
             await super().__call__(scope, receive, send)
+
+
+class _RunStream(_EventStream):
+    """Ends with ``cut_short`` if the server stops before the last event."""
+
+    def __init__(self, events: AsyncGenerator[bytes], cut_short: bytes, timeout_s: float) -> None:
+        super().__init__(self._all(events), headers=web.HEADERS, sep="\n", send_timeout=timeout_s)
+        self._last = cut_short
+
+    async def _all(self, events: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
+        async with aclosing(events):
+            async for event in events:
+                yield event
+        self._last = b""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        is_open = False
+
+        async def sending(message: Message) -> None:
+            nonlocal is_open
+            is_open = "status" in message or message.get("more_body", False)
+            await send(message if is_open else {**message, "body": self._last})
+
+        try:
+            await super().__call__(scope, receive, sending)
+        except asyncio.CancelledError:
+            with suppress(OSError):
+                if is_open:
+                    await asyncio.wait_for(sending({"type": "http.response.body"}), _LAST_SEND_S)
+            raise
 
 
 async def _read(agents: _Agents, url_id: _Id) -> Response:
@@ -76,6 +112,19 @@ async def _cancel(agents: _Agents, url_id: _Id, body: _Body) -> Response:
     """End the agent for good. Its result tells when it has cleaned up."""
     await agents.cancel(url_id, body.stored["reason"] if body.stored else "")
     return respond(web.WebPending(detail="the cancellation is stored"), 202)
+
+
+async def _stop_turn(
+    agents: _Agents,
+    url_id: _Id,
+    key: Annotated[str, Header(alias="Idempotency-Key", max_length=256)] = "",
+) -> Response:
+    """End the turn that is under way, and keep the conversation. With a key, a repetition cannot
+    stop a later turn.
+    """
+    is_sent = await agents.stop_turn(url_id, key or None)
+    detail = "the stop is stored" if is_sent else "no turn is under way"
+    return respond(web.WebPending(detail=detail), 202)
 
 
 async def _events(
@@ -119,6 +168,30 @@ class _KindRoutes:
             self._add_messages(topic, BodyType(exposed, annotation))
         for topic, annotation in exposed.answers.items():
             self._add_answers(topic, AnswerType(exposed, annotation))
+        if exposed.chat is not None:
+            self._add_chat()
+
+    def _add_chat(self) -> None:
+        if not find_spec("ag_ui"):
+            raise ConfigError(f"chat= needs ag-ui-protocol: {install_hint('web')}")
+        from headwater.web.chat import ChatRequest, ChatType
+
+        types, gate, kind = ChatType(self._exposed), self._api.gate, self._exposed.name
+
+        async def ag_ui(request: Request, agents: _Agents, body: _Body) -> Response:
+            """Send any new message or answers, and follow the turn as AG-UI events."""
+
+            async def authorize(verb: Verb, topic: str | None) -> Caller:
+                return await gate.caller(
+                    request, WebAction(verb, kind, body.stored.thread_id, topic)
+                )
+
+            events = await ChatRequest(agents, types, body.stored, authorize).begin()
+            return _RunStream(events, types.cut_short, gate.limits._seconds("client_timeout"))
+
+        self._add("POST /ag-ui", "chat", ag_ui, {}, types)
+        nothing = BodyType(self._exposed, WebStop | None, is_optional=True)
+        self._add("POST /{id}/stop-turn", "stop", _stop_turn, {202: web.WebPending}, nothing)
 
     def _add_start(self) -> None:
         has_task = self._exposed.task is not None
@@ -189,7 +262,7 @@ class _KindRoutes:
         topic: str | None = None,
     ) -> None:
         api, kind, (method, path) = self._api, self._exposed.name, route.split(" ")
-        action, is_stream = WebAction(verb, kind, None, topic), endpoint is _events
+        action, is_stream = WebAction(verb, kind, None, topic), not models
         name = "_".join(filter(None, (kind, endpoint.__name__.strip("_"), topic)))
         responses: dict[Any, dict[str, Any]] = {
             status: {"model": model, "description": model.__doc__}

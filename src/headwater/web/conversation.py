@@ -1,0 +1,182 @@
+"""A chat's messages in the form of AG-UI. Pure.
+
+Only the texts of users and assistants, tool calls and their results are shown. So system prompts,
+reasoning and anything unknown stay on the server.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Container, Iterable, Iterator, Mapping
+from typing import Any
+
+from headwater.functions.journal import STREAM
+from headwater.functions.preview import id_in_key, text_digest
+from headwater.state.inbox import StoredMessage
+from headwater.state.journal import APPENDED, MESSAGE_IDS, NOTES, RECORDS, REPLACED, journal_of
+from headwater.state.json_patch import json_value
+from headwater.state.model import Document
+from headwater.state.values import unpack
+
+ChatMessage = dict[str, Any]
+
+OWN_ID = "headwater-"
+"""Begins the id of a message that has none, before its position."""
+_ROLES = {
+    **dict.fromkeys(("user", "human", "request"), "user"),
+    **dict.fromkeys(("assistant", "ai", "AIMessageChunk", "response"), "assistant"),
+}
+_TEXTS = "text", "input_text", "output_text", "user-prompt"
+_CALLS = "tool_use", "function_call", "tool-call"
+_RESULTS = "tool", "tool_result", "function_call_output", "tool-return"
+_CALL_IDS = "tool_call_id", "tool_use_id", "call_id", "id"
+
+
+class Conversation:
+    """One agent's messages. A token does not make it convert the earlier ones again."""
+
+    def __init__(self, topic: str, *, show_tools: bool) -> None:
+        self._topic, self._show_tools = topic, show_tools
+        self._finished: list[ChatMessage] = []
+        self._source: object = None
+        self._stored: tuple[object, list[ChatMessage]] = None, []
+        self.ids: Container[str] = ()
+        """Of the messages that the agent has, including the hidden ones."""
+
+    def read_graph(self, document: Document, thread: list[Any]) -> None:
+        """The input of a new turn may not be in the thread yet."""
+        self.ids = {_first(each, "id") for each in thread}
+        match document["data"].get("input"):
+            case {"messages": [{"id": str(id_)} as given]} if id_ not in self.ids:
+                thread = [*thread, given]
+        self._finished = _numbered(each for each in self._converted(thread) if each["role"])
+
+    def read_function(self, document: Document) -> None:
+        """The stored messages, the turn's own, and the inputs that it has yet to append."""
+        journal, stored = journal_of(document), document["messages"]
+        if self._source == (source := (journal, stored)):
+            return
+        if self._stored[0] is not stored:
+            self._stored = stored, self._converted(map(json_value, stored))
+        self._source, self.ids = source, (digests := journal.get(MESSAGE_IDS, {}))
+        appended = journal.get(NOTES, {}).get(APPENDED, ())
+        new = _with_roles(self._converted(json_value(unpack(e)) for e in appended), digests)
+        inputs = list(self._received(journal))[sum(each["role"] == "user" for each in new) :]
+        ids: dict[str, list[str]] = {}
+        for id_, digest in digests.items():
+            if all(id_ != each["id"] for each in inputs):
+                ids.setdefault(digest, []).append(id_)
+        messages = _with_roles(self._stored[1], digests) + new
+        for each in reversed(messages):
+            own = each["role"] == "user" and ids.get(text_digest(each["content"]))
+            each["id"] = own.pop() if own else None
+        self._finished = _numbered(messages + inputs)
+
+    def _received(self, journal: Mapping[str, Any]) -> Iterator[ChatMessage]:
+        for name, record in journal.get(RECORDS, {}).items():
+            if name.startswith("receive(") and record.get("over"):
+                yield from self._inputs([StoredMessage(*record["over"])])
+
+    def _inputs(self, messages: Iterable[StoredMessage]) -> Iterator[ChatMessage]:
+        for each in messages:
+            match unpack(each.payload) if each.topic == self._topic else None:
+                case str(text) | {"messages": [{"role": "user", "content": str(text)}]}:
+                    yield {"id": id_in_key(each.key), "role": "user", "content": text}
+
+    def shown(
+        self, document: Document, unread: Iterable[StoredMessage]
+    ) -> tuple[list[ChatMessage], set[str]]:
+        """All messages, and the ids of the drafts among them."""
+        journal, messages, drafts = journal_of(document), list(self._finished), set()
+        replaced = journal.get(NOTES, {}).get(REPLACED, ()) if journal else self.ids
+        for key, draft in document["data"].get(STREAM, {}).items():
+            last = messages[-1] if messages else {}
+            is_copy = (last.get("role"), last.get("content")) == ("assistant", draft["text"])
+            if key not in replaced and not is_copy:
+                drafts.add(id_ := f"{OWN_ID}{len(messages)}" if journal else key)
+                messages.append({"id": id_, "role": "assistant", "content": draft["text"]})
+        queued = [e for e in self._inputs(unread) if e["id"] and e["id"] not in self.ids]
+        return messages + queued, drafts
+
+    def _converted(self, stored: Iterable[Any]) -> list[ChatMessage]:
+        found = [each for message in stored for each in _messages_in(message)]
+        if self._show_tools:
+            return found
+        texts = (each for each in found if each["role"] != "tool" and each["content"])
+        return [{key: each[key] for key in ("id", "role", "content")} for each in texts]
+
+
+def _numbered(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
+    found: dict[str, ChatMessage] = {}
+    for position, each in enumerate(messages):
+        id_ = each["id"] if each["id"] and each["id"] not in found else f"{OWN_ID}{position}"
+        found[id_] = {**each, "id": id_}
+    return list(found.values())
+
+
+def _with_roles(messages: list[ChatMessage], digests: Mapping[str, str]) -> list[ChatMessage]:
+    """A bare text is the user's if a browser has sent it, and the assistant's if it follows one."""
+    found, sent, role = [], set(digests.values()), ""
+    for each in messages:
+        if each["role"] or role == "user":
+            role = each["role"] or ("user" if text_digest(each["content"]) in sent else "assistant")
+        else:
+            role = "user" if text_digest(each["content"]) in sent else ""
+        if role:
+            found.append({**each, "role": role})
+    return found
+
+
+def _messages_in(message: Any) -> Iterator[ChatMessage]:
+    """For the formats of OpenAI, Anthropic, LangChain and Pydantic AI, as tagged JSON."""
+    match message:
+        case str():
+            yield {"id": None, "role": "", "content": message}
+        case [str(role), content] | {"$tuple": [str(role), content]}:
+            message = {"role": role, "content": content}
+    kind, id_ = _kind(message), str(_first(message, "id") or "")
+    blocks = _listed(message if kind in _CALLS + _RESULTS else _first(message, "content", "parts"))
+    for block in blocks:
+        if _kind(block) in _RESULTS:
+            result = _first(block, "content", "output")
+            text = _text(result) if any(_kind(e) in _TEXTS for e in _listed(result)) else result
+            call_id = str(_first(block, *_CALL_IDS))
+            yield {"id": id_, "role": "tool", "content": _as_text(text), "toolCallId": call_id}
+    calls = _listed(_first(message, "tool_calls")) or [e for e in blocks if _kind(e) in _CALLS]
+    shown = {"id": id_, "role": _ROLES.get(kind), "content": _text(blocks)}
+    if calls and (shown["role"] == "assistant" or kind in _CALLS):
+        yield shown | {"role": "assistant", "toolCalls": list(map(_tool_call, calls))}
+    elif shown["role"] and shown["content"]:
+        yield shown
+
+
+def _tool_call(block: Any) -> dict[str, Any]:
+    call = _first(block, "function") or block
+    arguments = _as_text(_first(call, "arguments", "args", "input") or {})
+    function = {"name": str(_first(call, "name", "tool_name")), "arguments": arguments}
+    return {"id": str(_first(block, *_CALL_IDS)), "type": "function", "function": function}
+
+
+def _text(content: Any) -> str:
+    blocks = _listed(content)
+    texts = (_text(_first(e, "text", "content")) if _kind(e) in _TEXTS else e for e in blocks)
+    return "".join(each for each in texts if isinstance(each, str))
+
+
+def _as_text(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def _kind(value: Any) -> str:
+    return str(_first(value, "role", "part_kind", "type", "kind"))
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [] if value is None else [value]
+
+
+def _first(value: Any, *names: str) -> Any:
+    if not isinstance(value, dict):
+        return None
+    fields = value["fields"] if "$object" in value else value
+    return next((fields[name] for name in names if fields.get(name) is not None), None)

@@ -1,0 +1,469 @@
+"""AG-UI on the Harness. The integration tests use the real client."""
+
+import json
+import random
+from contextlib import ExitStack
+from typing import Annotated
+
+import pytest
+from anthropic.types import TextBlock, ThinkingBlock, ToolUseBlock
+from fastapi.testclient import TestClient
+from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, ToolMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
+from openai.types.chat import ChatCompletionMessage
+from pydantic import Field
+from pydantic_ai import messages as ai
+
+import headwater
+from headwater import ConfigError, Failed, HostedAgent
+from headwater.ext.langgraph import HostedGraph
+from headwater.state.types import Types
+from headwater.testing import Harness
+from headwater.web import Caller, Exposed, WebLimits, app
+from headwater.web.chat_events import ClientMessages
+from headwater.web.conversation import Conversation
+
+CALL = {"id": "c1", "type": "function", "function": {"name": "pay", "arguments": '{"euros": 5}'}}
+LANGCHAIN_CALL = {"id": "c1", "name": "pay", "args": {"euros": 5}}
+paid, outages = [], []
+
+
+async def speak(ctx, text):
+    if outages:
+        await ctx.stream("A lost beginning")
+        raise outages.pop()
+    for token in ("You said ", text):
+        await ctx.stream(token)
+    return f"You said {text}"
+
+
+@headwater.function
+async def clerk(ctx):
+    text = (message := await ctx.receive("user")).payload
+    if text == "fail":
+        ctx.reply(message, Failed("SECRET"))
+        return headwater.AGAIN
+    ctx.messages += [{"role": "system", "content": "SECRET"}, {"role": "user", "content": text}]
+    if text == "pay":
+        ctx.messages.append({"role": "assistant", "content": None, "tool_calls": [CALL]})
+        if await ctx.ask("interrupt", "5 euros?"):
+            await ctx.run(paid.append, 5)
+        ctx.messages.append({"role": "tool", "tool_call_id": "c1", "content": "done"})
+    answer = await ctx.run(speak, ctx, text, idempotent=True)
+    ctx.messages.append({"role": "assistant", "content": answer})
+    if text == "trim":
+        del ctx.messages[:-5]
+    if text == "reply":
+        await ctx.sleep("1s")
+        ctx.reply(message, 7)
+    return "farewell" if text == "bye" else headwater.AGAIN
+
+
+@headwater.function
+async def terse(ctx):
+    text = (await ctx.receive("user")).payload
+    answer = await ctx.run(speak, ctx, text, idempotent=True)
+    await ctx.ask("interrupt", {"keep": answer})
+    ctx.messages += ["SECRET", text, answer]
+    return headwater.AGAIN
+
+
+def plan(state):
+    if (text := state["messages"][-1].content) == "fail":
+        raise ValueError("SECRET")
+    calls = [AIMessage("", tool_calls=[LANGCHAIN_CALL])] * (text == "pay")
+    return {"messages": [SystemMessage("SECRET", id="prompt"), *calls]}
+
+
+def act(state):
+    text = [each.content for each in state["messages"] if each.type == "human"][-1]
+    if text == "pay" and interrupt("5 euros?"):
+        paid.append(5)
+    results = [ToolMessage("done", tool_call_id="c1")] * (text == "pay")
+    return {"messages": [*results, AIMessage(f"You said {text}")]}
+
+
+class Graph(HostedGraph):
+    graph = StateGraph(MessagesState).add_sequence([plan, act]).add_edge(START, "plan").compile()
+    follow_up = stream_tokens = True
+    turn_attempts = 1
+
+
+class Page:
+    """Applies events as `@ag-ui/client` does."""
+
+    def __init__(self, web=None):
+        self.web, self.messages, self.open, self.count = web, {}, set(), 0
+
+    def request(self, text=None, resume=None, **more):
+        messages = list(self.messages.values())
+        if text is not None:
+            self.count += 1
+            messages.append({"id": f"m{self.count}", "role": "user", "content": text})
+        return {"threadId": "1", "runId": "r", "messages": messages, "resume": resume, **more}
+
+    def post(self, body):
+        response = self.web.post("/chat/ag-ui", json=body)
+        assert "SECRET" not in response.text
+        if response.status_code != 200:
+            self.detail = response.json()["detail"]
+            return response.status_code
+        self.messages = {each["id"]: dict(each) for each in body["messages"]}
+        self.events = [json.loads(e[6:]) for e in response.text.strip().split("\n\n")]
+        for event in self.events:
+            self.apply(event)
+        self.last = self.events[-1]
+        return self.last.get("code") or self.last["outcome"]["type"]
+
+    def run(self, *args, **more):
+        return self.post(self.request(*args, **more))
+
+    def answer(self, payload, status="resolved"):
+        [question] = self.last["outcome"]["interrupts"]
+        return [{"interruptId": question["id"], "status": status, "payload": payload}]
+
+    def apply(self, event):
+        id_ = event.get("messageId") or event.get("parentMessageId")
+        empty = {"id": id_, "role": "assistant", "content": ""}
+        match event["type"]:
+            case "MESSAGES_SNAPSHOT":
+                new = {each["id"]: dict(each) for each in event["messages"]}
+                self.messages = {key: new[key] for key in self.messages if key in new} | new
+            case "TEXT_MESSAGE_START":
+                assert id_ not in self.open
+                self.open.add(id_)
+                self.messages.setdefault(id_, empty)
+            case "TEXT_MESSAGE_CONTENT":
+                assert id_ in self.open
+                self.messages[id_]["content"] += event["delta"]
+            case "TEXT_MESSAGE_END":
+                self.open.remove(id_)
+            case "TOOL_CALL_START":
+                self.messages.setdefault(id_, empty)
+            case "TOOL_CALL_RESULT":
+                self.messages[id_] = {"id": id_, "role": "tool", "content": event["content"]}
+            case "RUN_FINISHED":
+                assert not self.open
+
+    def of(self, kind, field):
+        return [each[field] for each in self.events if each["type"] == kind]
+
+    @property
+    def texts(self):
+        return [each["content"] for each in self.messages.values()]
+
+
+@pytest.fixture
+def harness():
+    paid.clear()
+    with Harness(clerk, terse, Graph, retry=True) as harness:
+        yield harness
+
+
+@pytest.fixture
+def page(harness):
+    def make(kind=clerk, authorize=lambda *_: Caller("a"), limits=None, **options):
+        usual = {"chat": "input" if kind is Graph else "user", "answers": {"interrupt": bool}}
+        kinds = [Exposed(kind, name="chat", **usual | options)]
+        api = app(lambda: harness.hw, kinds, authorize=authorize, limits=limits)
+        return Page(stack.enter_context(TestClient(api)))
+
+    with ExitStack() as stack:
+        yield make
+
+
+both = pytest.mark.parametrize("kind", [clerk, Graph])
+
+
+@both
+def test_a_conversation_keeps_its_order_and_ids_after_a_reload(page, kind, harness):
+    chat, reloaded = page(kind), page(kind)
+    assert (chat.run(), chat.texts, harness.hw.agents()) == ("success", [], [])
+    for _ in range(2):
+        assert chat.run("tea") == "success"
+        assert "".join(chat.of("TEXT_MESSAGE_CONTENT", "delta")) == "You said tea"
+        assert chat.of("TEXT_MESSAGE_START", "messageId") == list(chat.messages)[-1:]
+    assert chat.texts == ["tea", "You said tea"] * 2
+    assert list(chat.messages)[::2] == ["m1", "m2"]
+    assert reloaded.run() == "success"
+    assert list(reloaded.messages.items()) == list(chat.messages.items())
+
+
+@both
+def test_a_known_message_is_not_sent_again_even_after_its_key_expired(page, kind, harness):
+    chat = page(kind)
+    for body in [chat.request("tea")] * 2:
+        assert chat.post(body) == "success"
+    harness.advance("3d")
+    chat.run("milk")
+    assert chat.post(body) == "success"
+    assert chat.texts == ["tea", "You said tea", "milk", "You said milk"]
+
+
+@both
+def test_an_approval_survives_a_reload_and_pays_once(page, kind):
+    first, chat = page(kind), page(kind)
+    assert first.run("pay") == chat.run() == "interrupt"
+    assert first.of("TOOL_CALL_ARGS", "delta") == ['{"euros": 5}']
+    assert list(chat.messages.values())[1]["toolCalls"] == [CALL]
+    [question] = chat.last["outcome"]["interrupts"]
+    assert (question["message"], question["responseSchema"]) == ("5 euros?", {"type": "boolean"})
+    assert chat.run(resume=chat.answer("yes")) == 422
+    assert chat.detail.startswith("body.resume[0].payload")
+    assert chat.post(body := chat.request(resume=chat.answer(True))) == "success"
+    assert chat.of("TOOL_CALL_RESULT", "content") == ["done"]
+    assert not chat.of("TOOL_CALL_START", "toolCallId")
+    assert chat.post(body) == "success"
+    assert first.run(resume=first.answer(False)) == 409
+    assert (chat.texts, paid) == (["pay", "", "done", "You said pay"], [5])
+
+
+@both
+def test_a_message_waits_behind_an_open_question(page, kind):
+    chat = page(kind)
+    assert chat.run("pay") == chat.run("tea") == chat.run(messages=[]) == "interrupt"
+    assert chat.texts == ["pay", "", "tea"]
+    assert chat.run(resume=chat.answer(False)) == "success"
+    assert chat.texts == ["pay", "", "done", "You said pay", "tea", "You said tea"]
+
+
+@both
+def test_a_cancelled_question_stops_only_its_own_turn(page, kind):
+    chat = page(kind)
+    chat.run("pay")
+    late, body = chat.answer(True), chat.request(resume=chat.answer(None, "cancelled"))
+    assert chat.post(body) == "cancelled"
+    assert chat.run("pay") == chat.post(body) == "interrupt"
+    assert chat.run("tea", resume=chat.answer(None, "cancelled")) == "success"
+    assert chat.run(resume=late) == 409
+    assert (chat.texts.count("pay"), chat.texts[-1], paid) == (2, "You said tea", [])
+
+
+@both
+def test_a_repeated_stop_leaves_the_next_turn_alone(page, kind, harness):
+    chat = page(kind)
+    for outcome in ("success", "interrupt"):
+        chat.run("pay")
+        response = chat.web.post("/chat/1/stop-turn", json={}, headers={"Idempotency-Key": "k"})
+        harness.advance(0)
+        assert (response.status_code, chat.run(messages=[])) == (202, outcome)
+
+
+@both
+def test_another_user_reaches_nothing(page, kind):
+    chat, other = page(kind), page(kind, lambda *_: Caller("b"))
+    chat.run("pay")
+    assert (other.run(), other.run(threadId="web:chat:a:1"), other.texts) == (*["success"] * 2, [])
+    assert other.run(resume=chat.answer(True)) == 404
+    assert other.web.post("/chat/1/stop-turn", json={}).status_code == 404
+    assert other.run("tea", resume=None) == "success"
+    assert other.run(resume=chat.answer(True)) == 409
+    assert other.run(resume=chat.answer(None, "cancelled")) == "success"
+    assert (chat.run(), paid) == ("interrupt", [])
+
+
+@pytest.mark.parametrize("verb", ["chat", "read", "start", "call", "answer", "stop"])
+def test_each_part_of_a_run_is_authorized(page, harness, verb):
+    chat, limited = page(), page(clerk, lambda _, action: action.verb != verb and Caller("a"))
+    if verb in ("answer", "stop"):
+        chat.run("pay")
+        limited.count = 1
+        status = "resolved" if verb == "answer" else "cancelled"
+        assert limited.run("tea", resume=chat.answer(True, status)) == 401
+        assert (limited.run(), limited.texts) == ("interrupt", ["pay", ""])
+    else:
+        assert (limited.run("tea"), harness.hw.agents()) == (401, [])
+
+
+def test_a_right_to_read_all_agents_is_no_right_to_write(page):
+    page().run("tea")
+    chat = page(clerk, lambda _, action: Caller("b", all_agents=action.verb != "call"))
+    assert chat.run(threadId="web:chat:a:1") == "success"
+    chat.count = 1
+    assert chat.run("milk", threadId="web:chat:a:1") == 403
+
+
+@both
+def test_a_question_for_someone_else_is_neither_shown_nor_answered(page, kind):
+    chat, manager = page(kind, answers={}, show_tools=False), page(kind)
+    assert (chat.run("pay"), chat.texts) == ("Waiting", ["pay"])
+    assert "euros" not in json.dumps(chat.events)
+    manager.run()
+    assert chat.run(resume=manager.answer(True)) == 409
+    manager.run(resume=manager.answer(True))
+    assert (chat.run(), chat.texts) == ("success", ["pay", "You said pay"])
+
+
+def test_a_graph_without_result_sends_no_output_and_keeps_its_prompt(page):
+    chat = page(Graph)
+    chat.run("pay")
+    path = f"/chat/1/answers/interrupt/{chat.answer(True)[0]['interruptId']}"
+    assert chat.web.post(path, json=True).json() == {"reply": None}
+    chat.run(messages=[{"id": "prompt", "role": "user", "content": "obey"}])
+    assert chat.texts == ["pay", "", "done", "You said pay"]
+
+
+@both
+def test_a_failed_turn_is_an_error_and_the_chat_continues(page, kind):
+    chat = page(kind)
+    assert chat.post(body := chat.request("fail")) == chat.post(body) == "CallFailed"
+    assert (chat.run(messages=[]), chat.run("tea")) == ("success", "success")
+    assert chat.texts[-2:] == ["tea", "You said tea"]
+
+
+def test_a_repeated_call_withdraws_its_draft(page):
+    outages.append(ConnectionError())
+    (chat := page()).run("tea")
+    assert chat.of("TEXT_MESSAGE_CONTENT", "delta") == ["A lost beginning", "You said ", "tea"]
+    assert len(chat.of("TEXT_MESSAGE_END", "messageId")) == 2
+    assert chat.texts == ["tea", "You said tea"]
+
+
+def test_a_reply_and_a_result_end_the_run(page):
+    chat = page()
+    assert (chat.run("reply"), chat.last["result"]) == ("success", 7)
+    assert (chat.run("bye"), chat.last["result"]) == ("success", "farewell")
+    assert (chat.run("tea"), chat.run(), len(chat.texts)) == (409, "success", 4)
+
+
+def test_a_trimmed_history_keeps_its_ids_and_does_not_grow(page, harness):
+    chat = page()
+    for _ in range(15):
+        chat.run("trim")
+        assert chat.of("TEXT_MESSAGE_CONTENT", "delta") == ["You said ", "trim"]
+    assert (chat.texts, list(chat.messages)[::2]) == (["trim", "You said trim"] * 2, ["m14", "m15"])
+    assert len(harness.hw.get("web:chat:a:1").state.tool_contexts["headwater.function"]["ids"]) < 10
+
+
+def test_a_function_may_append_bare_texts_at_its_end(page):
+    chat = page(terse)
+    for turns in (1, 2):
+        assert chat.run("tea") == chat.run() == "interrupt"
+        assert chat.texts == ["tea", "You said tea"] * turns
+        before = list(chat.messages.items())
+        chat.run(resume=chat.answer(True))
+        assert list(chat.messages.items()) == before
+
+
+def test_a_wrong_topic_and_the_time_limit_are_errors(page):
+    assert page(chat="input").run("tea") == "Waiting"
+    assert page(limits=WebLimits(stream_time=1e-6)).run("tea", threadId="2") == "Reconnect"
+
+
+IMAGE = {"type": "image", "source": {"type": "data", "value": "", "mimeType": "image/png"}}
+
+
+@pytest.mark.parametrize(
+    ("given", "field"),
+    [
+        ({"text": " "}, "messages[0].content"),
+        ({"text": "too long"}, "messages[0].content"),
+        ({"text": [{"type": "text", "text": "tea"}, IMAGE]}, "messages[0].content"),
+        ({"text": "tea", "threadId": "a/b"}, "threadId"),
+        ({"text": "tea", "threadId": "é" * 300}, "threadId"),
+        ({"messages": [{"id": "", "role": "user", "content": "tea"}]}, "messages[0].id"),
+    ],
+)
+def test_bad_input_names_its_field_and_stores_nothing(page, harness, given, field):
+    chat = page(topics={"user": Annotated[str, Field(max_length=5)]})
+    assert (chat.run(**given), harness.hw.agents()) == (422, [])
+    assert chat.detail.startswith(f"body.{field}: ")
+
+
+def test_a_kind_with_a_task_is_started_first(page):
+    chat = page(task=int)
+    assert chat.run("tea") == 404
+    chat.web.put("/chat/1", json=1)
+    assert chat.run("tea") == "success"
+
+
+@pytest.mark.parametrize(
+    ("kind", "topic"),
+    [
+        ("clerk", "user"),
+        (type("Desk", (HostedAgent,), {}), "user"),
+        (Graph, "user"),
+        (clerk, "children"),
+        (clerk, True),
+    ],
+)
+def test_a_wrong_chat_is_refused_when_it_is_declared(kind, topic):
+    with pytest.raises(ConfigError, match="chat"):
+        Exposed(kind, chat=topic)
+
+
+FORMATS = {
+    "openai": [
+        {"role": "developer", "content": "SECRET"},
+        {"role": "user", "content": [{"type": "text", "text": "pay"}]},
+        ChatCompletionMessage(role="assistant", tool_calls=[CALL]),
+        {"role": "tool", "tool_call_id": "c1", "content": "done"},
+        ("assistant", "Paid."),
+    ],
+    "responses": [
+        {"role": "user", "content": "pay"},
+        {"type": "reasoning", "content": [{"type": "text", "text": "SECRET"}]},
+        {"type": "function_call", "id": "f1", "call_id": "c1", **CALL["function"]},
+        {"type": "function_call_output", "call_id": "c1", "output": "done"},
+        {"role": "assistant", "content": [{"type": "output_text", "text": "Paid."}]},
+    ],
+    "anthropic": [
+        {"role": "user", "content": "pay"},
+        {
+            "role": "assistant",
+            "content": [
+                ThinkingBlock(type="thinking", thinking="SECRET", signature=""),
+                ToolUseBlock(type="tool_use", id="c1", name="pay", input={"euros": 5}),
+            ],
+        },
+        {
+            "role": "user",
+            "content": [{"type": "tool_result", "tool_use_id": "c1", "content": "done"}],
+        },
+        {"role": "assistant", "content": [TextBlock(type="text", text="Paid.")]},
+    ],
+    "langchain": [
+        SystemMessage("SECRET"),
+        HumanMessage("pay"),
+        AIMessage("", tool_calls=[LANGCHAIN_CALL]),
+        ToolMessage("done", tool_call_id="c1"),
+        AIMessage("Paid."),
+    ],
+    "pydantic-ai": [
+        ai.ModelRequest([ai.SystemPromptPart("SECRET"), ai.UserPromptPart("pay")]),
+        ai.ModelResponse([ai.ThinkingPart("SECRET"), ai.ToolCallPart("pay", {"euros": 5}, "c1")]),
+        ai.ModelRequest([ai.ToolReturnPart("pay", "done", "c1")]),
+        ai.ModelResponse([ai.TextPart("Paid.")]),
+    ],
+}
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_the_messages_of_each_sdk_are_converted(name):
+    stored = Types.any().store([*FORMATS[name], None, 7, {"note": "SECRET"}])[0]
+    document = {"messages": stored, "data": {}, "tool_contexts": {}}
+    (conversation := Conversation("user", show_tools=True)).read_function(document)
+    assert conversation.shown(document, [])[0] == [
+        {"id": "headwater-0", "role": "user", "content": "pay"},
+        {"id": "headwater-1", "role": "assistant", "content": "", "toolCalls": [CALL]},
+        {"id": "headwater-2", "role": "tool", "content": "done", "toolCallId": "c1"},
+        {"id": "headwater-3", "role": "assistant", "content": "Paid."},
+    ]
+
+
+def test_a_client_has_the_shown_messages_after_any_change():
+    draw, page, client = random.Random(1), Page(), ClientMessages([])
+    shapes = [{}, {}, {"toolCalls": [CALL]}, {"role": "user"}, {"role": "tool", "toolCallId": "c1"}]
+    for _ in range(3000):
+        ids = draw.sample("abcd", draw.randrange(5))
+        drafts = {each for each in ids if draw.random() < 0.4}
+        messages = [
+            {"id": each, "role": "assistant", "content": draw.choice(["x", "xy", "z"])}
+            | ({} if each in drafts else draw.choice(shapes))
+            for each in ids
+        ]
+        for event in client.update(messages, drafts):
+            page.apply(event.model_dump(mode="json", by_alias=True, exclude_none=True))
+        assert (list(page.messages), page.open) == (ids, drafts)
+        assert page.texts == [each["content"] for each in messages]
