@@ -447,7 +447,7 @@ def test_the_messages_of_each_sdk_are_converted(name):
     assert conversation.shown(document, [])[0] == [
         {"id": "headwater-0", "role": "user", "content": "pay"},
         {"id": "headwater-1", "role": "assistant", "content": "", "toolCalls": [CALL]},
-        {"id": "headwater-2", "role": "tool", "content": "done", "toolCallId": "c1"},
+        {"id": "headwater-result-c1", "role": "tool", "content": "done", "toolCallId": "c1"},
         {"id": "headwater-3", "role": "assistant", "content": "Paid."},
     ]
 

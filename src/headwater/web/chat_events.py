@@ -32,15 +32,16 @@ class ClientMessages:
         yield from self._end_texts(withdrawn)
         if stale := [id_ for id_ in drafts if id_ in self._has and id_ not in self._open]:
             yield from self.snapshot([e for e in self._has.values() if e["id"] not in stale])
+        is_renamed = bool(withdrawn or self._has.keys() - new.keys())
         for id_, message in new.items():
             if (old := self._has.get(id_)) is message:
                 continue
-            is_new = old is None and message["role"] == "assistant" and not withdrawn
-            if id_ in drafts or id_ in self._open or is_new:
+            is_new = id_ in self._open or (old is None and not is_renamed)
+            if id_ in drafts or (is_new and message["role"] == "assistant"):
                 yield from self._text(id_, message["content"])
             if id_ not in drafts:
                 yield from self._end_texts({id_})
-                yield from self._tools(message)
+                yield from self._tools(message, is_new)
         if list(self._has.values()) != messages:
             yield from self.snapshot(messages)
         self._has = new
@@ -76,12 +77,11 @@ class ClientMessages:
             self._open.remove(id_)
             yield ag.TextMessageEndEvent(message_id=id_)
 
-    def _tools(self, message: ChatMessage) -> _Events:
+    def _tools(self, message: ChatMessage, is_new: bool) -> _Events:
         """A provider may number its calls anew in each turn, and a trimmed history renumbers its
         messages. So a call is new if its own id is, or that of its message.
         """
         id_, old = message["id"], self._has.get(message["id"])
-        is_new = old is None or ("toolCalls" not in old and _continues(old, message))
         for call in message.get("toolCalls", ()):
             if is_new or call["id"] not in self._calls:
                 name, arguments = call["function"]["name"], call["function"]["arguments"]

@@ -109,7 +109,8 @@ class Conversation:
 def _numbered(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
     found: dict[str, ChatMessage] = {}
     for position, each in enumerate(messages):
-        id_ = each["id"] if each["id"] and each["id"] not in found else f"{OWN_ID}{position}"
+        id_ = f"{OWN_ID}result-{each['toolCallId']}" if each["role"] == "tool" else each["id"]
+        id_ = id_ if id_ and id_ not in found else f"{OWN_ID}{position}"
         found[id_] = {**each, "id": id_}
     return list(found.values())
 
@@ -141,7 +142,7 @@ def _messages_in(message: Any) -> Iterator[ChatMessage]:
             result = _first(block, "content", "output")
             text = _text(result) if any(_kind(e) in _TEXTS for e in _listed(result)) else result
             call_id = str(_first(block, *_CALL_IDS))
-            yield {"id": id_, "role": "tool", "content": _as_text(text), "toolCallId": call_id}
+            yield {"id": "", "role": "tool", "content": _as_text(text), "toolCallId": call_id}
     calls = _listed(_first(message, "tool_calls")) or [e for e in blocks if _kind(e) in _CALLS]
     shown = {"id": id_, "role": _ROLES.get(kind), "content": _text(blocks)}
     if calls and (shown["role"] == "assistant" or kind in _CALLS):
