@@ -16,6 +16,7 @@ from headwater.agent.call_errors import causes_of, dump_error, load_error
 from headwater.agent.call_inputs import CallInputs, without_inputs
 from headwater.agent.failed_calls import CallFailure
 from headwater.agent.ledger_writer import CallOutcome, LedgerWriter
+from headwater.agent.waits import stop_points
 from headwater.clock import suspended_clock
 from headwater.config.convert import as_switch
 from headwater.config.levels import EVENTUAL, WEAK, Level
@@ -74,9 +75,7 @@ class _OtherInputs(EffectUnknown, ChangeRejected):
 
 
 class EffectBlock:
-    """One ``agent.effect(...)``: all decisions. :class:`Effect` and :class:`AsyncEffect` do the
-    waiting, and make the call.
-    """
+    """One ``agent.effect(...)``: all decisions. Its subclasses wait, and make the call."""
 
     def __init__(
         self,
@@ -193,6 +192,7 @@ class EffectBlock:
 
     def _pauses_for_siblings(self) -> Iterator[float]:
         """How long to sleep each time, while parallel callers may yet ask for unused results."""
+        yield from stop_points.get().pauses_before_effect(self._session)
         left, deadline_s, pause_s = 0, 0.0, _FIRST_POLL_S
         while unused := self._unused(self._writer.entries()):
             if len(unused) != left:
@@ -538,8 +538,7 @@ class Effect(EffectBlock):
                 self._require_format()
             for pause_s in self._pauses_for_siblings():
                 pause(pause_s)
-            if not self._idempotent:
-                self._mine.admit_call(self._turn)
+            self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
             self._session.ensure_ownership()
             self._writer.write(self._decide, self._level(), expires=not self._expires_late)
         return self._enter()
@@ -591,8 +590,7 @@ class AsyncEffect(EffectBlock):
                 await in_session_thread(self._require_format)
             for pause_s in self._pauses_for_siblings():
                 await asyncio.sleep(pause_s)
-            if not self._idempotent:
-                self._mine.admit_call(self._turn)
+            self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
             await self._session._ensure_ownership_async()
             await self._writer.write_async(
                 self._decide, self._level(), expires=not self._expires_late

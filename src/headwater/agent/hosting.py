@@ -15,7 +15,7 @@ from headwater.errors import HeadwaterError
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.notes import CheckpointType
 from headwater.log.steps import StepMarks
-from headwater.state.inbox import StoredMessage
+from headwater.state.inbox import StoredMessage, unread_stops
 from headwater.state.life import BLOCKS, STRICT, outcome_of
 from headwater.state.model import Document, state_hash
 from headwater.state.runtime import set_runtime
@@ -104,6 +104,13 @@ class SessionControl:
     def uses_inbox(self) -> bool:
         """Whether the agent has read its inbox in this session."""
         return self._session._inbox.is_used
+
+    def follow_stops(self) -> Callable[[], int]:
+        """A function that returns the id of the newest unread stop, or 0. It makes no request, and
+        keeps the inbox's subscription beyond the session's end.
+        """
+        feed, document = self._session._inbox.feed, self.document
+        return lambda: max((each.id for each in unread_stops(feed.arrived(), document)), default=0)
 
     def on_message(self, notify: Callable[[], None]) -> None:
         """Call ``notify`` whenever a message may have arrived."""

@@ -11,9 +11,10 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
-from typing import Protocol
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from headwater.agent.attempt import StepAttempt
@@ -53,6 +54,11 @@ _MAKE_ROOM = (
 
 OutcomeId = tuple[str, str, Token]
 LedgerEdit = Callable[[LedgerEntries, StateView], None]
+
+effect_gate: ContextVar[Callable[[Any], None]] = ContextVar(
+    "headwater_gate", default=lambda _: None
+)
+"""Gets each block that is about to make its call, and may raise."""
 
 
 class EffectOwner(Protocol):
@@ -225,8 +231,11 @@ class SessionEffects:
         with self._lock:
             return self._turns.setdefault(key, KeyTurn(f"effect {key!r} is being made"))
 
-    def admit_call(self, turn: KeyTurn) -> None:
-        """Before the intent of a call that is not idempotent. The host may end the session here."""
+    def admit_call(self, block: object, turn: KeyTurn, *, idempotent: bool) -> None:
+        """Before a call's intent. Unless it is idempotent, the host may end the session here."""
+        effect_gate.get()(block)
+        if idempotent:
+            return
         with self._lock:
             for hook in self.before_call.copy():
                 hook()
@@ -259,6 +268,11 @@ class SessionEffects:
             if first is not None and first.caller is not current_caller():
                 while turn.first() is first and suspended_clock() < deadline_s:
                     yield _DRAIN_POLL_S
+
+    def running(self) -> dict[str, bool]:
+        """The keys of the effects that are being made; True for those that are not idempotent."""
+        with self._lock:
+            return {k: t.is_calling for k, t in self._turns.items() if t.token or t.is_calling}
 
     def is_running(self, key: str, token: Token) -> bool:
         """Whether the block that began this effect is open."""

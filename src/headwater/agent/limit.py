@@ -16,7 +16,7 @@ from headwater.agent.current import current_agent
 from headwater.agent.retry_after import LONGEST_RETRY_AFTER_S, retry_after_s
 from headwater.agent.session import Session
 from headwater.agent.tickets import PermitStore, Ticket
-from headwater.agent.waits import AgentWait
+from headwater.agent.waits import AgentWait, stop_points
 from headwater.config.convert import as_count
 from headwater.config.durations import parse_duration
 from headwater.errors import ConfigError, describe
@@ -119,7 +119,7 @@ class Limit:
             self._open.append(block)
             return
         with self._entering(block):
-            if block.ticket.is_waiting:
+            for _ in stop_points.get().waits_for_permit(block.ticket):
                 granted.wait()
 
     async def __aenter__(self) -> None:
@@ -130,7 +130,7 @@ class Limit:
             self._open.append(block)
             return
         with self._entering(block):
-            if block.ticket.is_waiting:
+            for _ in stop_points.get().waits_for_permit(block.ticket):
                 await granted.wait_async()
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

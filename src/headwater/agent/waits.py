@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from headwater.agent.tickets import Ticket
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError
 from headwater.state.model import Document
@@ -74,6 +75,22 @@ class AgentWait(WakeUp):
         """Surrounds all rounds of a wait, so that a deadline names it between them, too."""
         step = _step.get()
         return nullcontext() if step is None or step.has_returned else step.waiting(self)
+
+
+class StopPoints:
+    """Where a stopped turn ends besides its context. Each run of a function sets `stop_points`."""
+
+    def pauses_before_effect(self, session: object) -> Iterator[float]:
+        """How long to sleep each time, before a new effect. Raises if that must not begin."""
+        yield from ()
+
+    def waits_for_permit(self, ticket: Ticket) -> Iterator[None]:
+        """Yields whenever the caller is to wait for the ticket's notification."""
+        if ticket.is_waiting:
+            yield
+
+
+stop_points = ContextVar("headwater_stop_points", default=StopPoints())  # noqa: B039 - stateless
 
 
 class StepWaits:

@@ -45,6 +45,7 @@ from headwater.functions.signatures import (
     result_annotation,
 )
 from headwater.functions.sites import CallSite
+from headwater.functions.stopping import TurnStop
 from headwater.functions.tasks import error_of
 from headwater.functions.uuids import TurnUuids
 from headwater.node.hosted import HostedAgent
@@ -112,6 +113,12 @@ class PlannedCall:
         """Whether a saga has registered it."""
         return self.name.startswith(UNDO)
 
+    @property
+    def may_be_dropped(self) -> bool:
+        """Whether no clean-up needs it, so that a stop may interrupt it if it is a model's."""
+        site = self.site
+        return self.idempotent and not (self.check or site.precedes_undo or site.cleans_up)
+
     def check_arguments(self) -> None:
         """Raise a TypeError while it is certain that nothing was done."""
         try:
@@ -123,7 +130,9 @@ class PlannedCall:
 class TurnCalls:
     """The calls of one run."""
 
-    def __init__(self, replay: Replay, body: CodeType) -> None:
+    def __init__(self, replay: Replay, body: CodeType, stop: TurnStop) -> None:
+        self._stop = stop
+        self.on_plan: Callable[[PlannedCall], object] = bool
         self._replay, self._journal, self._body = replay, replay.journal, body
         self._uuids = TurnUuids(replay, body)
         self._keyed: dict[str, str] = {}
@@ -155,7 +164,7 @@ class TurnCalls:
         idempotent = as_switch(options.get("idempotent", False), "idempotent")
         stem = prefix + name_of(bound) + ("~" if idempotent else "#")
         returns = result_annotation(bound, options.get("result_type"))
-        return PlannedCall(
+        call = PlannedCall(
             name=self.name(stem, digest_of_call(bound, self._body), options.get("key")),
             site=site,
             bound=bound,
@@ -165,6 +174,8 @@ class TurnCalls:
             returns=returns,
             types=self._replay.session._types.including(returns),
         )
+        self.on_plan(call)
+        return call
 
     def _check_callable(self, function: Any) -> None:
         if not callable(function):
@@ -251,7 +262,7 @@ class TurnCalls:
             self._uuids.check(call.name, uuids, call.site)
         while (found := journal.call(call.name)) is None or not found.finished:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
-            tries = journal.get(call.name) or 0
+            tries = 0 if self._stop.drops(call) else journal.get(call.name) or 0
             if found is not None or (tries and call.check):
                 if call.check and lacks_permit():
                     return None
@@ -261,6 +272,7 @@ class TurnCalls:
             if uuids and await self._uuids.catch_up(call.name, uuids, call.site):
                 continue
             replay.give_way()
+            self._stop.check()
             if lacks_permit():
                 return None
             if call.is_undo:
@@ -323,6 +335,8 @@ class TurnCalls:
             except Unwinding:
                 pass
             except BaseException as error:  # noqa: BLE001 - the step raises it
+                if call.name in self._stop.interrupted:
+                    return
                 if isinstance(error, Exception) and not isinstance(error, EffectUnknown):
                     ended_at, key = replay.writer.local.now_ms(), self._journal.key(call.name)
                     self.errors.append([key, began_at, ended_at, error_text(error)])
@@ -463,6 +477,7 @@ class TurnCalls:
     async def _make(self, call: PlannedCall) -> None:
         replay, journal, session = self._replay, self._journal, self._replay.session
         call.check_arguments()
+        self._stop.note_call(call)
         formats = session._context.recovery.formats
         if not formats.is_open and needs_format_3(call.returns):  # or its result could be lost
             await replay.blocking(formats.require)
@@ -497,10 +512,11 @@ class TurnCalls:
             return _call_plain(call, effect)
         running_call.set(call.name)  # this task ends with the call
         try:
-            if inspect.iscoroutinefunction(call.bound):
-                return await call.bound()
-            result = await asyncio.to_thread(_call_plain, call, effect, may_await=True)
-            return await result if inspect.isawaitable(result) else result
+            with self._stop.cancellable(call):
+                if inspect.iscoroutinefunction(call.bound):
+                    return await call.bound()
+                result = await asyncio.to_thread(_call_plain, call, effect, may_await=True)
+                return await result if inspect.isawaitable(result) else result
         except Exception as error:  # noqa: BLE001 - it is raised again
             return _as_refusal(call, error)
 

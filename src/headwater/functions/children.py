@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import takewhile
 from types import GenericAlias
 from typing import Any
 
@@ -20,6 +21,7 @@ from headwater.state.life import CHILDREN, Failed, KindLike, as_labels, outcome_
 from headwater.state.reports import AWAITED, USUAL_TOPIC
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import report_key
+from headwater.state.stopping import OPENING
 from headwater.state.types import Stored
 from headwater.state.values import unpack
 
@@ -137,6 +139,17 @@ class TurnChildren:
             cancelled = set(await replay.blocking(cancel))
             await self._read([each for each in own if each not in cancelled])
         return [each for each in late if self._outcome(each) is None]
+
+    async def cancel_for_stop(self) -> None:
+        """Cancel the unfinished children that were spawned since the turn's last input."""
+        records, opening = self._journal.stored[RECORDS], self._journal.get(OPENING)
+        names = takewhile(lambda name: not name.startswith(opening), reversed(records))
+        awaited = runtime_of(self._session._document).get(AWAITED, ())
+        if own := [c for c in map(records.get, names) if isinstance(c, str) and c in awaited]:
+            reason = "its parent's turn was stopped"
+            await self._replay.blocking(
+                partial(self._client._cancel, own, reason, True, CLAIM_TIMEOUT, True)
+            )
 
     async def _read(self, children: list[str]) -> list[str]:
         """Read the outcomes of agents whose reports will not come. Returns the unfinished ones."""

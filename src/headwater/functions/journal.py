@@ -41,6 +41,9 @@ QUESTIONS, STREAM = "interrupts", "stream"
 """The keys in ``state.data`` that a function shares with hosted graphs."""
 UNDO, VALUE = "undo:", "ctx."
 """Begin the names of an undo call, and of a value such as ``ctx.now()``."""
+STOP = "stop of the turn"
+"""A record with a time between the turn's calls and those of its clean-up. An older release never
+comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
 BOOKS = "books "
 """Begins a note with the start time of a saga's idempotent call, if an undo follows that call."""
 UNDO_DUE = "undo due "
@@ -74,7 +77,7 @@ class TurnJournal:
         self.uuids: dict[int, UUID] = {}
         """The recorded UUIDs, by their first 32 bits."""
         self.is_on_detour = DETOUR in self.stored
-        self.last_ms = 0
+        self.last_ms: int = self.stored.get(RECORDS, {}).get(STOP, 0)
         self._counts: Counter[str] = Counter()
         self._new: dict[str, dict[str, Any]] = {RECORDS: {}, NOTES: {}}
         self._edits: list[LedgerEdit] = []
@@ -92,6 +95,7 @@ class TurnJournal:
         if not is_function(self._session._document):
             _check_unused(entries)
         self.unreached = dict.fromkeys(self.stored.get(RECORDS, ()))
+        self.unreached.pop(STOP, None)
         self.undoable = begun_calls(self.stored)
         self.unanswered = {
             name: began[0]
@@ -125,7 +129,9 @@ class TurnJournal:
         clean-up may then skip it, since it is `undoable`.
         """
         is_booking = bool(self.get(UNDO_DUE + call.name)) and not is_refusal(call.result)
-        is_required = is_booking and not is_cleaning(self._session._document)
+        is_required = is_booking and not (
+            is_cleaning(self._session._document) or self.get(STOP, RECORDS)
+        )
         return is_required or call.name in self.unreached
 
     def _find_later(self, entries: LedgerEntries, keys: set[str]) -> None:
@@ -225,6 +231,10 @@ class TurnJournal:
         cursor = InboxCursor.of(runtime_of(self._session._document))
         found = cursor.select(self._session._inbox.messages(), topics)
         return (each for each in found if each.id not in self._taken)
+
+    def has_taken(self, message: StoredMessage) -> bool:
+        """Whether the next change takes a message."""
+        return message.id in self._taken
 
     def take(self, message: StoredMessage) -> None:
         """Take a message with the next change. Its caller waits for a reply."""

@@ -14,16 +14,17 @@ from headwater.agent.steps import Wait
 from headwater.errors import ConfigError, TooLarge, UnsupportedValue
 from headwater.functions.branches import pass_ticks
 from headwater.functions.inputs import from_json, is_json
-from headwater.functions.replay import Replay, Suspension
+from headwater.functions.replay import Cancelled, Replay, Suspension
 from headwater.functions.sites import CallSite
-from headwater.log.waits import INTERRUPT, QUESTION
+from headwater.functions.stopping import TurnStop
+from headwater.log.waits import INTERRUPT, QUESTION, is_input
 from headwater.state.draft import StateView
 from headwater.state.inbox import InboxCursor, Message, StoredMessage
 from headwater.state.journal import CLOSED, NOTES, RECORDS
 from headwater.state.life import Failed
 from headwater.state.replies import CALLER, SHIFT
-from headwater.state.reports import USUAL_TOPIC
 from headwater.state.runtime import runtime_of
+from headwater.state.stopping import OPENING, STOPPED_REPLY
 from headwater.state.types import Stored, Types
 from headwater.state.values import unpack
 from headwater.text import Content
@@ -34,6 +35,10 @@ log = logging.getLogger("headwater.node")
 _MOST_CLOSED = 3
 _NOT_ASKED = "the question was answered before, or is not being asked"
 NO_REPLY = Failed("the turn ended without ctx.reply()")
+
+
+class _EndOfLoop(BaseException):
+    """Ends a stopped turn whose loop catches `Cancelled`, and would do so for ever."""
 
 
 class ReceivedMessage(Message):
@@ -59,8 +64,10 @@ class ReceivedMessage(Message):
 class TurnWaits:
     """A wait's record has its deadline as ``until``, and ``over`` once it has ended."""
 
-    def __init__(self, replay: Replay, on_receive: Callable[[Message | None], None]) -> None:
-        self._on_receive = on_receive
+    def __init__(
+        self, replay: Replay, stop: TurnStop, on_receive: Callable[[Message | None], None]
+    ) -> None:
+        self._stop, self._on_receive = stop, on_receive
         self._replay, self._journal, self._session = replay, replay.journal, replay.session
         self._types = replay.session._types
         self._callers: dict[int, int] = {}
@@ -122,14 +129,22 @@ class TurnWaits:
 
     async def receive(self, site: CallSite, topics: tuple[str, ...], timeout: Any) -> Any:
         """See ``ctx.receive``. A replay finds the same message, so its change can wait."""
-        name = self._journal.numbered(f"receive({','.join(topics)})")
-        if "over" not in (record := await self.open(name, site, timeout)):
+        replay, stem = self._replay, f"receive({','.join(topics)})"
+        name = self._journal.numbered(stem)
+        if stem == self._journal.get(OPENING) and self._journal.get(name, RECORDS) is None:
+            if replay.stopped_at and replay.was_cancelled and not replay.is_clean_up(site):
+                raise _EndOfLoop from Cancelled()
+            self._stop.take_late()
+        record = await self.open(name, site, timeout)
+        self._stop.note_opening(stem)
+        if "over" not in record:
             wait = Suspension(site.where, topics, record["until"])
             found = await self._next(wait, record, _if_for_function)
             record = self.close(name, found, is_urgent=found is None)
         if (message := self._load(record["over"])) is not None and message.sender == CALLER:
             self._callers[message.id] = message.id
         self._on_receive(message)
+        self._stop.check()
         return message
 
     async def ask(
@@ -149,13 +164,28 @@ class TurnWaits:
             record = self.close(
                 name, await self._next(wait, record, partial(self._as_answer, expected))
             )
-            self._refuse(self._journal.unread(wait.topics), _NOT_ASKED)
-            self.closed = [*self.closed, shown["id"]][-_MOST_CLOSED:]
-            self._journal.set_entry(CLOSED, self.closed)
+            self._close_question(shown["id"], wait.topics)
         if (answer := self._load(record["over"])) is not None and answer.sender == CALLER:
             self._callers = dict.fromkeys(self._callers, answer.id)
             self._answers.append(answer.id)
         return answer
+
+    def _close_question(self, id_: str, topics: tuple[str, ...]) -> None:
+        self._refuse(self._journal.unread(topics), _NOT_ASKED)
+        self.closed = [*self.closed, id_][-_MOST_CLOSED:]
+        self._journal.set_entry(CLOSED, self.closed)
+
+    def close_for_stop(self) -> None:
+        """Close the open question. If it has the chat's own topic, those messages stay."""
+        inputs = self._journal.get(OPENING).removeprefix("receive(")[:-1].split(",")
+        for name in self._journal.stored.get(RECORDS, ()):
+            if name.startswith("ask(") and (id_ := self._journal.get(name, RECORDS).get("id")):
+                topic = name.removeprefix("ask(").partition(")#")[0]
+                self._close_question(id_, (id_,) if topic in inputs else (id_, topic))
+
+    def refuse_callers(self) -> None:
+        """At the end of a stopped turn."""
+        self._send([*self._callers.values(), *self._answers], Failed(STOPPED_REPLY))
 
     def _as_answer(self, expected: Any, message: StoredMessage) -> StoredMessage | None:
         """The message with a payload of the expected type; None if it has to be refused."""
@@ -182,6 +212,7 @@ class TurnWaits:
         found = next(filter(None, map(accept, self._journal.unread(wait.topics))), None)
         if found is None and not is_due:
             self._replay.stop(wait)
+        self._stop.check()  # after the search, so that no answer overtakes a stop
         self._journal.pass_wait()
         if found is None or (is_due and record["until"] < found.sent_at <= self._session._now_ms()):
             return None
@@ -251,4 +282,4 @@ class TurnWaits:
 
 
 def _if_for_function(message: StoredMessage) -> StoredMessage | None:
-    return None if message.topic == USUAL_TOPIC or message.topic.startswith(QUESTION) else message
+    return message if is_input(message.topic) else None

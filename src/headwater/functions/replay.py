@@ -20,10 +20,12 @@ from headwater.agent.session import Session
 from headwater.config.levels import EVENTUAL
 from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.branches import Branches
-from headwater.functions.journal import TurnJournal, stem_of
+from headwater.functions.journal import STOP, TurnJournal, stem_of
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
+from headwater.state.journal import RECORDS
+from headwater.state.ledger import RecordedEffect
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
 from headwater.threads import current_caller, in_thread
@@ -44,9 +46,9 @@ cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=
 
 
 class Cancelled(BaseException):
-    """Raised in a function whose agent is cancelled, or fails as a child without attempts left.
-    From then on, only exception handlers and ``finally`` blocks make new calls. A handler's wait
-    continues if its clause names this class.
+    """Raised in a function whose turn is stopped, or whose agent is cancelled or fails as a child
+    without attempts left. From then on, only exception handlers and ``finally`` blocks make new
+    calls. A handler's wait continues if its clause names this class.
     """
 
 
@@ -77,7 +79,9 @@ class Replay:
         self.journal = TurnJournal(session)
         self.branches = Branches(self.writer.wait_s, is_async=is_async)
         self.tasks = TaskNumbers(self.journal)
-        self.is_cleaning = is_cleaning(session._document)
+        self.stopped_at: int = self.journal.get(STOP, RECORDS) or 0
+        self.ends_agent = is_cleaning(session._document)
+        self.is_cleaning = self.ends_agent or bool(self.stopped_at)
         self.was_cancelled = False
         """Whether the function has got `Cancelled`."""
         self.halt: BaseException | Suspension | timedelta | None = None
@@ -113,8 +117,13 @@ class Replay:
 
     def check(self) -> None:
         """Raise if the function has to unwind. A new claim may have dropped changes."""
-        if self.halt is not None or self.session.epoch != self._epoch:
+        if self.halt is not None or self.is_outdated:
             self.stop(timedelta(0))
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the agent was claimed again during this run."""
+        return self.session.epoch != self._epoch
 
     def give_way(self) -> None:
         """End the step here if the node waits for that, as in a drain or a cancellation."""
@@ -217,9 +226,16 @@ class Replay:
         its handler must not take the record of a line that it has skipped.
         """
         if name in self.journal.unreached and self.handles_cancelled():
-            entries, value = self.writer.entries(), self.journal.call(name)
-            if value is None or entries.call_of(value).round < entries.rounds.current:
+            value = self.journal.call(name)
+            if value is None or self._precedes_clean_up(value):
                 self.check_reached("its clean-up", site)
+
+    def _precedes_clean_up(self, call: RecordedEffect) -> bool:
+        """The clean-up of a stop has no round of its own, since further turns follow it."""
+        if self.stopped_at:
+            return call.began_at < self.stopped_at
+        entries = self.writer.entries()
+        return entries.call_of(call).round < entries.rounds.current
 
     def check_limit(self, site: CallSite) -> None:
         """Refuse a record beyond the limit of a turn."""
@@ -253,13 +269,14 @@ class Replay:
 
     def _note_of(self, name: str, how: str) -> str:
         """A retried or forked agent may be cancelled again, at another point."""
-        return f"{how} {name} {self.writer.entries().rounds.current if how == CANCELLED else 0}"
+        number = how == CANCELLED and (self.stopped_at or self.writer.entries().rounds.current)
+        return f"{how} {name} {number:d}"
 
     async def cancel(self, name: str, is_barred: Callable[[], bool] = bool) -> NoReturn:
         """Raise `Cancelled`, once parallel tasks have come to the records that preceded it. If a
         sibling's failure ends the task meanwhile, the cancellation belongs to a later line.
         """
-        entries, unreached = self.writer.entries(), self.journal.unreached
+        unreached = self.journal.unreached
         is_new = not self.has_noted_order(name, CANCELLED)
 
         def missing() -> int:
@@ -267,8 +284,8 @@ class Replay:
                 return 0
             if is_new:
                 return 0 if is_barred() else len(unreached)
-            rounds = (entries.call_of(each).round for each in unreached.values() if each)
-            return sum(n < entries.rounds.current for n in rounds) + len(self.journal.unanswered)
+            calls = filter(None, unreached.values())
+            return sum(map(self._precedes_clean_up, calls)) + len(self.journal.unanswered)
 
         if is_new:
             await self.branches.catch_up(missing)
@@ -280,6 +297,8 @@ class Replay:
         cancelled_in.set(caller := current_caller())
         if caller is not self.main:
             self.context.run(cancelled_in.set, self.main)
+        if self.stopped_at:  # also after a cancellation, since a handler may have used the text
+            raise Cancelled("the turn was stopped")
         document = self.session._document
         raise Cancelled(cancel_reason(document) or runtime_of(document).get(FAILING, ""))
 

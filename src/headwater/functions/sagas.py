@@ -20,6 +20,7 @@ from headwater.functions.limits import TurnLimits, lacks_permit, may_wait_for, o
 from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.saga_names import SagaNames
 from headwater.functions.sites import CallSite, awaits_in
+from headwater.functions.stopping import TurnStop
 from headwater.state.journal import RECORDS
 from headwater.threads import current_caller
 
@@ -84,8 +85,10 @@ _previous: ContextVar[PlannedCall | None] = ContextVar("headwater_previous_call"
 class TurnSagas:
     """The sagas of one run."""
 
-    def __init__(self, replay: Replay, calls: TurnCalls, limits: TurnLimits) -> None:
-        self._replay, self._calls, self._limits = replay, calls, limits
+    def __init__(
+        self, replay: Replay, calls: TurnCalls, limits: TurnLimits, stop: TurnStop
+    ) -> None:
+        self._replay, self._calls, self._limits, self._stop = replay, calls, limits, stop
         self._count, self._names = 0, SagaNames(replay.journal)
         self._just_left: SagaScope | None = None
         self._proceeding, self._ahead = asyncio.Lock(), asyncio.Lock()
@@ -213,6 +216,7 @@ class TurnSagas:
         is_late = self._is_late(scope)
         if error is None and not is_late:
             replay.give_way()
+            self._stop.check()
             journal.put(scope.name, True)
             self._hand_over(scope)
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import re
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -17,10 +18,11 @@ from headwater.agent.call_errors import causes_of
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import block_of_turn
 from headwater.agent.steps import DONE, Wait
+from headwater.agent.waits import stop_points
 from headwater.client import Client
 from headwater.errors import ConfigError, EffectUnknown, HeadwaterError, describe
 from headwater.functions.branches import pass_ticks
-from headwater.functions.calls import TurnCalls
+from headwater.functions.calls import PlannedCall, TurnCalls
 from headwater.functions.children import TurnChildren
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import QUESTIONS, STREAM
@@ -38,7 +40,9 @@ from headwater.functions.replay import (
 )
 from headwater.functions.sagas import TurnSagas
 from headwater.functions.sites import CallSite, awaits_in, runs_in
+from headwater.functions.stopping import STOPPING, TurnStop
 from headwater.functions.task_bugs import TaskBugs
+from headwater.functions.tool_results import FinishedCall, add_missing_results
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -49,10 +53,12 @@ from headwater.state.journal import (
     REPORTS,
     WAITS_AT,
     clear_turn,
+    is_refusal,
 )
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, unknown_effects
 from headwater.state.life import Done, Failed, is_failing
 from headwater.state.runtime import UNDOES, runtime_of, set_runtime
+from headwater.state.stopping import OPENING, STOPPED
 from headwater.state.types import Stored
 from headwater.state.values import pack
 from headwater.text import Content, error_text
@@ -84,11 +90,16 @@ class FunctionTurn:
         self.replay, self._journal, self._session = replay, replay.journal, replay.session
         self.client, self.code = client, code
         self.copies = TurnCopies(replay)
-        self.calls = TurnCalls(replay, code)
+        self.stop = TurnStop(replay)
+        self.calls = TurnCalls(replay, code, self.stop)
+        self._planned: list[tuple[PlannedCall, object]] = []
+        """In a stopped turn: each call, and the last of the messages at that time."""
+        if replay.stopped_at:
+            self.calls.on_plan = self._note_plan
         self._limits = TurnLimits(replay)
-        self.sagas = TurnSagas(replay, self.calls, self._limits)
+        self.sagas = TurnSagas(replay, self.calls, self._limits, self.stop)
         self._preview = TurnPreview(replay, self.copies)
-        self.waits = TurnWaits(replay, self._preview.note_received)
+        self.waits = TurnWaits(replay, self.stop, self._preview.note_received)
         self.children = TurnChildren(replay, self.waits, client)
         self._task_bugs = TaskBugs(replay, self.sagas.is_bug)
         self._last_site = CallSite(f"{code.co_filename}:{code.co_firstlineno}")
@@ -100,6 +111,7 @@ class FunctionTurn:
         self._passing: tuple[str, BaseException | None] = "", None
         """That name for the exception on trial, and the exception if it is another task's."""
         self._drafts: set[str] = set()
+        self._has_raised = False
 
     # For the context.
 
@@ -186,6 +198,8 @@ class FunctionTurn:
 
     def add_draft(self, text: str, state: StateView) -> None:
         """See ``ctx.stream``. It replaces what an interrupted attempt at the call has streamed."""
+        if self.replay.halt is not None:  # the thread of an interrupted call may be late
+            return
         name = running_call.get() or "turn"
         drafts, key = state.data.setdefault(STREAM, {}), self._journal.key(name)
         if key not in self._drafts or key not in drafts:
@@ -200,8 +214,10 @@ class FunctionTurn:
         replay, session = self.replay, self._session
         session._provisional = ("data", STREAM)
         # Also after a cancellation, so that a fork does not continue with undone work.
-        session._effects.cleans_up = replay.is_cleaning
-        halt: object = self.children.keep_waiting()
+        session._effects.cleans_up = replay.ends_agent
+        if self._journal.get(OPENING) and not replay.is_cleaning:
+            session._inbox.load()  # after a takeover, no call may begin before a stop is seen
+        halt: object = None if self.stop.is_due() else self.children.keep_waiting()
         outcome = self._inherited()
         if halt is None and outcome is None:
             self._journal.load()
@@ -219,14 +235,24 @@ class FunctionTurn:
         if halt is _TRIAL:
             self._journal.put(self._passing[0], True)
             await replay.write(self._journal.write)
+        if halt is STOPPING or (isinstance(halt, Suspension) and self.stop.is_due()):
+            await self._record_stop()
+            return timedelta(0)
         if isinstance(halt, timedelta):
             return halt  # without its edits, which could commit a saga just before a cancellation
         if isinstance(halt, Suspension):
+            self.stop.take_stale(halt)
             self._journal.edit(partial(self._suspend, halt, self.waits.suspend(halt)))
         else:
             self._end(outcome)
         await replay.write(self._journal.write, expires=halt is None)
         return None
+
+    async def _record_stop(self) -> None:
+        if not self.replay.is_outdated:
+            self.waits.close_for_stop()
+            self.stop.record()
+            await self.replay.write(self._journal.write)
 
     def _inherited(self) -> Done | Failed | None:
         """The outcome of the agent of which this is a fork, unless it has got another task."""
@@ -252,10 +278,14 @@ class FunctionTurn:
         replay, outcome = self.replay, None
         running_call.set("")
         block_of_turn.set(self._limits.block_of)
+        stop_points.set(self.stop)
         if replay.is_async and self._journal.get(PARALLEL):
             replay.branches.expect_parallel()
             expect_leftovers(replay)
         try:
+            self.stop.check()
+            if replay.stopped_at and not replay.ends_agent:
+                await self.children.cancel_for_stop()
             outcome = await self._outcome(call)
             await self._finish(outcome)
         except BaseException as error:  # noqa: BLE001 - the step raises it
@@ -287,7 +317,9 @@ class FunctionTurn:
                     raise
                 text = "agent %s: it cleans up as far as its function ran, which raised %s"
                 log.warning(text, session.agent_id, Content(error_text(error)))
-            self.copies.discard()
+            self._has_raised = True
+            if replay.ends_agent or not replay.stopped_at:
+                self.copies.discard()
             return Failed(self.calls.refusal_in(error) or error)
         if isinstance(result, Wait) or inspect.isawaitable(result):
             raise ConfigError(
@@ -331,10 +363,20 @@ class FunctionTurn:
 
     def _end(self, outcome: Any) -> None:
         """A clean-up keeps the turn's records, so that a retry or a fork repeats no call."""
+        replay = self.replay
+        # A turn that needed no further call or wait keeps its outcome.
+        if (
+            replay.stopped_at
+            and not replay.ends_agent
+            and (replay.was_cancelled or self._has_raised)
+        ):
+            outcome = AGAIN
+            self._end_stopped()
+        self.stop.take_late()
         if not is_failing(self._session._document):
             self.copies.store()
         self._journal.edit(lambda _, state: state.data.pop(STREAM, None))
-        if self.replay.is_cleaning:
+        if replay.ends_agent:
             end = self._end_of_clean_up()
             self._journal.edit(lambda _, state: state.then(end))
             return
@@ -347,6 +389,23 @@ class FunctionTurn:
         result = outcome.value if isinstance(outcome, Done) else outcome
         self.waits.end(result, continues=outcome is AGAIN)
         self._journal.edit(partial(self._next_turn, outcome))
+
+    def _note_plan(self, call: PlannedCall) -> None:
+        self._planned.append((call, next(reversed(self.copies.messages), None)))
+
+    def _end_stopped(self) -> None:
+        finished = [
+            FinishedCall(
+                re.split("[#~]", call.name)[0], call.bound, call.types.load(found.result), last
+            )
+            for call, last in self._planned
+            if (found := self._journal.finished_call(call.name)) and not is_refusal(found.result)
+        ]
+        self.copies.messages = list(self.copies.messages)
+        add_missing_results(self.copies.messages, finished)
+        self._end_of_clean_up()  # logs what it could not undo
+        self.waits.refuse_callers()
+        self._journal.set_entry(STOPPED, self._journal.turn)
 
     def _end_of_clean_up(self) -> Done | Failed:
         left = {

@@ -9,6 +9,7 @@ from headwater.agent.inboxes import message_key
 from headwater.errors import ConfigError
 from headwater.life.confirming import ask_again
 from headwater.log.inboxes import inbox_id, messages_of
+from headwater.log.waits import is_input
 from headwater.recovery import Recovered
 from headwater.state.belongings import ATTACHED, THREAD_PREFIX
 from headwater.state.ids import prefixed_id
@@ -70,4 +71,5 @@ def _is_graph(agent_id: str, document: Document) -> bool:
 
 def _is_queued(document: Document, messages: Sequence[StoredMessage]) -> bool:
     topics = wait.topics if (wait := wait_of(document)) else None
-    return any(InboxCursor.of(runtime_of(document)).select(messages, topics or ()))
+    unread = InboxCursor.of(runtime_of(document)).select(messages, topics or ())
+    return any(is_input(each.topic) for each in unread)

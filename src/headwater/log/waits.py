@@ -9,6 +9,8 @@ from typing import Any
 from headwater.state.journal import WAITS_AT, journal_of
 from headwater.state.life import wait_of
 from headwater.state.model import Document
+from headwater.state.reports import USUAL_TOPIC
+from headwater.state.stopping import STOP_TOPIC
 
 ANY_TOPIC, INTERRUPT = "*", "interrupt"
 QUESTION = "headwater.question-"
@@ -67,3 +69,8 @@ def fits_entry(topics: object) -> bool:
     if not isinstance(topics, list) or len(topics) > _MOST_TOPICS:
         return topics is None
     return all(type(each) is str for each in topics) and sum(map(len, topics)) <= _MOST_CHARACTERS
+
+
+def is_input(topic: str) -> bool:
+    """Whether a chat can receive such a message: it is no child's report, answer or stop."""
+    return topic not in (USUAL_TOPIC, STOP_TOPIC) and not topic.startswith(QUESTION)

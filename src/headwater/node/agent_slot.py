@@ -70,13 +70,55 @@ class AgentSlot:
     """The state of one agent on this node. Only its own methods set its fields."""
 
     __slots__ = (
-        "__weakref__", "_checks", "_clock", "_earlier_s", "_is_admitted", "_is_reported",
-        "_is_suspect", "_lock", "_position", "_releasing", "_retry_s", "_waits", "abandoned",
-        "active_s", "agent_id", "backing_off", "claiming", "counted_version", "deferred_steps",
-        "done", "end_cause", "end_reason", "ending", "error_cause", "failed_in_step", "failure",
-        "gone", "has_blocked", "held", "kind", "last_error", "next_claim_s", "next_step_s", "noted",
-        "pause_cause", "pause_reason", "paused", "read_only", "restarts", "run", "step_interval_s",
-        "step_started_at", "step_started_s", "stepping", "steps", "streak", "waiting",
+        "__weakref__",
+        "_checks",
+        "_clock",
+        "_earlier_s",
+        "_is_admitted",
+        "_is_reported",
+        "_is_suspect",
+        "_lock",
+        "_newest_stop",
+        "_position",
+        "_releasing",
+        "_retry_s",
+        "_seen_stop",
+        "_waits",
+        "abandoned",
+        "active_s",
+        "agent_id",
+        "backing_off",
+        "claiming",
+        "counted_version",
+        "deferred_steps",
+        "done",
+        "end_cause",
+        "end_reason",
+        "ending",
+        "error_cause",
+        "failed_in_step",
+        "failure",
+        "gone",
+        "has_blocked",
+        "held",
+        "kind",
+        "last_error",
+        "next_claim_s",
+        "next_step_s",
+        "noted",
+        "pause_cause",
+        "pause_reason",
+        "paused",
+        "read_only",
+        "restarts",
+        "run",
+        "step_interval_s",
+        "step_started_at",
+        "step_started_s",
+        "stepping",
+        "steps",
+        "streak",
+        "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -88,6 +130,9 @@ class AgentSlot:
         self._lock, self._releasing = threading.Condition(), threading.Lock()
         self._position = (0, 0, 0)
         self._retry_s = 0.0
+        self._newest_stop: Callable[[], int] | None = None
+        """From a failed step to the next one, if the agent has read its inbox."""
+        self._seen_stop = 0
         self._earlier_s = 0.0
         """For how long the step ran before its last recorded call."""
         self._waits: PermitWaits | None = None
@@ -221,6 +266,7 @@ class AgentSlot:
                 return False
             run.is_built_in = is_built_in(self.kind.name)
             self.run, self.abandoned = run, None
+            self._newest_stop = self._newest_stop and run.control.follow_stops()
             self.waiting = run.cycle.due_in_s() > 0
             self.backing_off = self._clock() < self._retry_s
             if self.counted_version is None:
@@ -267,7 +313,16 @@ class AgentSlot:
     def claim_in_s(self, now_s: float) -> float:
         """The time until the agent is to be claimed again; :data:`NEVER` if it needs no claim."""
         idle = self.run is None and not self.claiming and not self.gone
+        if idle:
+            self._end_back_off_for_stop(now_s)
         return self.next_claim_s - now_s if idle else NEVER
+
+    def _end_back_off_for_stop(self, now_s: float) -> None:
+        """Each request to stop the turn does so once."""
+        with self._lock:
+            if self._newest_stop and (stop_id := self._newest_stop()) > self._seen_stop:
+                self._seen_stop = stop_id
+                self.next_step_s = self.next_claim_s = self._retry_s = now_s
 
     # Steps.
 
@@ -289,13 +344,14 @@ class AgentSlot:
                 self._leave_place()
                 return wait_s if wait_s == NEVER else min(wait_s, _LONGEST_TIMER_S)
             now_s = self._clock()
+            self._end_back_off_for_stop(now_s)
             if run.cycle.ends_slowdown():
                 self.next_step_s = min(self.next_step_s, now_s)
             if (wait_s := self._due_s() - now_s) > 0:
                 return min(wait_s, _LONGEST_TIMER_S)
             if not self._checks.lease_holds():  # the watchdog may lag after a suspension
                 return _FENCING_S
-            self.backing_off, self._waits = False, None
+            self.backing_off, self._waits, self._newest_stop = False, None, None
             if self._checks.bars_step(self, run):
                 self._leave_place()
                 return NEVER
@@ -519,6 +575,7 @@ class AgentSlot:
         """
         with self._lock:
             verdict = self.judge(run.session, fault, self.streak)
+            stops = run.control.follow_stops() if run.control.uses_inbox else None
             if verdict.action is FailureAction.DEFER:
                 has_ended = self.defer(run, fault.text, fault.retry_s)
             else:
@@ -526,6 +583,7 @@ class AgentSlot:
             if not has_ended:
                 return None
             self.streak, self.error_cause = verdict.streak, fault.cause
+            self._newest_stop = stops
             if not self.failure:
                 is_cancelled = cancel_reason(SessionControl(run.session).document) is not None
                 self.failed_in_step = not (is_cancelled or run.cycle.calls_on_failure)

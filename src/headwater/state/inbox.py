@@ -340,6 +340,14 @@ def has_taken(document: Document) -> bool:
     return CURSOR in runtime_of(document)
 
 
+def unread_stops(
+    messages: Iterable[StoredMessage] | None, document: Document
+) -> list[StoredMessage]:
+    """The requests to stop a turn that an agent has not taken."""
+    stops = [each for each in messages or () if each.topic == STOP_TOPIC]
+    return stops and list(InboxCursor.of(runtime_of(document)).select(stops, [STOP_TOPIC]))
+
+
 def has_set_aside(document: Document) -> bool:
     """Whether a message was set aside, and has not been taken since."""
     entry = runtime_of(document).get(CURSOR)

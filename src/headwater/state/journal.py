@@ -13,6 +13,7 @@ detour    True once the restored function has passed a wait, and so may skip tho
 outcome   in a fork of a function that had returned: its task and its outcome
 task      the digest of a task that came as JSON, and the object that it was converted to
 ids       by the id that a browser has given a message, the digest of its text
+stopped   the last turn that was stopped
 ========= ============================================================================
 
 A restore rewinds the journal, but not the ledger; see also `keep_for_calls`.
@@ -32,7 +33,7 @@ RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "rep
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
 TASK, MESSAGE_IDS = "task", "ids"
 APPENDED, REPLACED = "appended messages", "replaced drafts"
-"""Notes for browsers: the turn's new messages, each packed, and the drafts that came before them."""
+"""Notes for browsers: the turn's new messages, each packed, and the drafts that preceded them."""
 LINE_OF, HAS_LINES = "line of ", "has lines"
 """Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
 BLOCK_OF = "block of "

@@ -1,0 +1,213 @@
+"""Stopping a function's turn. A run that notices a stop unwinds, and its step records the stop. The
+next step replays the turn as a clean-up, which ends as ``return AGAIN`` does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from headwater.agent.effect_blocks import _enclosing, running_call
+from headwater.agent.tickets import Ticket
+from headwater.agent.waits import StopPoints
+from headwater.functions.journal import STOP, STREAM, VALUE
+from headwater.functions.replay import Replay, Suspension
+from headwater.functions.sites import calls_stream
+from headwater.log.waits import is_input
+from headwater.node.step_drivers import call_in
+from headwater.state.draft import StateView
+from headwater.state.inbox import StoredMessage, unread_stops
+from headwater.state.journal import JOURNAL, NOTES, RECORDS, UUIDS_OF
+from headwater.state.replies import SHIFT
+from headwater.state.runtime import runtime_of
+from headwater.state.stopping import OPENING, input_of, stops_turn
+from headwater.state.values import unpack
+
+if TYPE_CHECKING:
+    from headwater.functions.calls import PlannedCall
+
+STOPPING = timedelta(microseconds=2)
+"""The halt of a run that has noticed a stop."""
+_POLL_S = 0.02
+
+
+class TurnStop(StopPoints):
+    """For one run. It looks only at messages that have arrived, so it costs no request."""
+
+    def __init__(self, replay: Replay) -> None:
+        self._replay, self._journal, self._session = replay, replay.journal, replay.session
+        self._calls: dict[str, PlannedCall] = {}
+        self._streaming: set[str] = set()
+        """The keys of the effects within which ``ctx.stream`` was called."""
+        self.interrupted: set[str] = set()
+
+    # The messages.
+
+    def _unread(self) -> list[StoredMessage]:
+        session = self._session
+        if session.ended or not session._inbox.is_used:
+            return []
+        found = unread_stops(session._inbox.feed.arrived(), session._document)
+        return [each for each in found if not self._journal.has_taken(each)]
+
+    def _means_turn(self, stop: StoredMessage) -> bool:
+        journal, shift = self._journal, runtime_of(self._session._document).get(SHIFT, 0)
+        if self._replay.is_cleaning or not (opening := journal.get(OPENING)):
+            return False
+        first = input_of(opening, lambda name: journal.get(name, RECORDS))
+        return bool(
+            first and stops_turn(stop.id + shift, unpack(stop.payload), first, journal.turn)
+        )
+
+    def is_due(self) -> bool:
+        """Whether a stop for this turn has arrived, and is not recorded yet."""
+        return bool(self._journal.get(OPENING)) and any(map(self._means_turn, self._unread()))
+
+    def check(self) -> None:
+        """Unwind the function if a stop :meth:`is_due`."""
+        if self.is_due():
+            self._replay.stop(STOPPING)
+
+    def note_opening(self, stem: str) -> None:
+        """At a receive. With a new ``ctx.uuid()``, even an idempotent call would be new work."""
+        journal = self._journal
+        if journal.get(OPENING) is None:
+            earlier = journal.reached - {f"{stem}.1"}
+            calls = {each for each in earlier if not each.startswith(VALUE)}
+            is_chat = not calls or (calls == earlier and all(map(self._is_read, calls)))
+            journal.put(OPENING, stem if is_chat else "", is_urgent=False)
+
+    def _is_read(self, name: str) -> bool:
+        is_idempotent = re.match("[^#]*~", name) and self._journal.get(name, RECORDS) is None
+        return bool(is_idempotent) and not self._has_effects(name)
+
+    def take_late(self) -> None:
+        """The work on a message is over. A stop that names a later turn stays."""
+        for stop in self._unread():
+            if type(step := unpack(stop.payload)) is not int or step <= self._journal.turn:
+                self._journal.take(stop)
+
+    def take_stale(self, wait: Suspension) -> None:
+        """Before a wait. A stop may have arrived just now, and so may the message that it means."""
+        for stop in self._unread():
+            coming = self._journal.unread(wait.topics) if wait.topics else ()
+            ids = (each.id for each in coming if is_input(each.topic))
+            if not (self._means_turn(stop) or next(ids, stop.id) < stop.id):
+                self._journal.take(stop)
+
+    def record(self) -> None:
+        """Add the stop to the next change. The clean-up repeats a call that has begun with an
+        idempotency key, since only its reply may be lost.
+        """
+        journal = self._journal
+        for stop in filter(self._means_turn, self._unread()):
+            journal.take(stop)
+        for note in journal.stored.get(NOTES, ()):
+            if (name := note.removeprefix(UUIDS_OF)) != note and journal.call(name) is None:
+                journal.put(name, 1 if journal.get(name) is None else journal.get(name))
+        for name in self.interrupted:
+            journal.put(name, 0)
+
+        def write(_: object, state: StateView) -> None:
+            state.tool_contexts[JOURNAL][RECORDS][STOP] = self._replay.stamp() + 1
+
+        journal.edit(write)
+
+    # The calls that are under way.
+
+    def _has_effects(self, name: str) -> bool:
+        effects, turn = self._replay.writer.entries().keyless(), self._journal.turn
+        return any(each.step == turn and each.name.startswith(f"{name}/") for each in effects)
+
+    def _streams(self, call: PlannedCall) -> bool:
+        key, drafts = self._journal.key(call.name), self._session._document["data"].get(STREAM, ())
+        return key in self._streaming or key in drafts or calls_stream(call.bound.func)
+
+    def drops(self, call: PlannedCall) -> bool:
+        """Whether the clean-up does without a call that has begun: a model's, or a framework's."""
+        may_drop = bool(self._replay.stopped_at) and call.may_be_dropped
+        return may_drop and (self._streams(call) or self._has_effects(call.name))
+
+    def _awaits_effects(self) -> bool:
+        """Whether an effect within a call has to finish first, such as a ``durable_tool``."""
+        running = self._session._effects.running()
+        inner = running.keys() - map(self._journal.key, self._calls.copy())
+        return any(running[key] or key not in self._streaming for key in inner)
+
+    def note_call(self, call: PlannedCall) -> None:
+        """Before a call's intent."""
+        if self._journal.get(OPENING):
+            self._calls[call.name] = call
+
+    def _is_unwanted(self, name: str) -> bool:
+        """A thread or task of an interrupted call may outlive its turn."""
+        call = self._calls.get(name)
+        return name in self.interrupted or bool(call and call.may_be_dropped and self.is_due())
+
+    def _interrupt_caller(self) -> None:
+        self.interrupted.add(running_call.get())
+        self._replay.stop(STOPPING)
+
+    def before_stream(self) -> None:
+        """Raises in a call that has to end, on any thread."""
+        self._streaming.update(key for _, key in _enclosing.get())
+        if self._is_unwanted(running_call.get()) and not self._awaits_effects():
+            self._interrupt_caller()
+
+    def pauses_before_effect(self, session: object) -> Iterator[float]:
+        """Parallel tools finish first, since their framework cancels them if this one raises."""
+        is_directly_in_call = session is self._session and len(_enclosing.get()) == 1
+        if is_directly_in_call and self._is_unwanted(running_call.get()):
+            while self._awaits_effects():
+                yield _POLL_S
+            self._interrupt_caller()
+
+    def waits_for_permit(self, ticket: Ticket) -> Iterator[None]:
+        """See `StopPoints`."""
+        with self._listening(ticket.notify):
+            while ticket.is_waiting and ticket.error is None:
+                if not (name := running_call.get()):
+                    self.check()
+                elif self._is_unwanted(name) and self._may_interrupt(name):
+                    self._interrupt_caller()
+                yield
+
+    def _may_interrupt(self, name: str) -> bool:
+        call = self._calls[name]
+        return call.may_be_dropped and self._streams(call) and not self._awaits_effects()
+
+    @contextmanager
+    def _listening(self, notify: Callable[[], Any]) -> Iterator[None]:
+        with ExitStack() as stack:
+            stack.callback(self._session._on_message(notify))
+            yield
+
+    @contextmanager
+    def cancellable(self, call: PlannedCall) -> Iterator[None]:
+        """Surrounds a call's own code in an async function: a stop cancels a model's task."""
+        if not (call.may_be_dropped and self._journal.get(OPENING)):
+            yield
+            return
+        loop, task, is_running = asyncio.get_running_loop(), asyncio.current_task(), True
+
+        def look() -> None:
+            if not (task and is_running and self.is_due()) or task.cancelling():
+                return
+            if call.name in self.interrupted or self._may_interrupt(call.name):
+                self.interrupted.add(call.name)
+                self._replay.note_halt(STOPPING)
+                task.cancel()
+            else:
+                loop.call_later(_POLL_S, look)
+
+        try:
+            with self._listening(partial(call_in, loop, look)):
+                loop.call_soon(look)
+                yield
+        finally:
+            is_running = False
