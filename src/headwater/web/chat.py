@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 from ag_ui import core as ag
-from pydantic import Field
+from pydantic import BaseModel, Field
 
 from headwater.errors import AgentFailed, AgentNotFound, CallFailed, ReplyExpired, ResultTimeout
 from headwater.functions.preview import CHAT_KEY
@@ -30,11 +30,32 @@ from headwater.web.responses import RequestRefused, as_json, invalid
 _LONGEST_ID = 200
 
 
+class ChatInputMessage(BaseModel):
+    """A new message has the role `user`, and a text or a list of text parts."""
+
+    id: str
+    role: str
+    content: Any = None
+
+
 class ChatInput(ag.RunAgentInput):
     """Only `threadId`, `runId`, `resume` and the last of `messages` are used."""
 
     thread_id: str = Field(max_length=512, pattern=URL_ID)
+    messages: list[ChatInputMessage]  # type: ignore[assignment]
     resume: list[ag.ResumeEntry] | None = Field(None, max_length=100)
+
+
+def _text_of(content: object) -> str:
+    """Empty if any part is not a text."""
+    texts = []
+    for part in content if isinstance(content, list) else [content]:
+        match part:
+            case str(text) | {"type": "text", "text": str(text)}:
+                texts.append(text)
+            case _:
+                return ""
+    return "\n".join(texts)
 
 
 def _encoded(event: ag.BaseEvent) -> bytes:
@@ -120,14 +141,12 @@ class ChatRequest(CallerAgents):
     def _last_message(self) -> tuple[str, Any] | None:
         """Its id and payload, if it is the user's and the client has named it."""
         last = next(reversed(self._given.messages), None)
-        if not isinstance(last, ag.UserMessage) or last.id.startswith(OWN_ID):
+        if last is None or last.role != "user" or last.id.startswith(OWN_ID):
             return None
         place = "body", "messages", len(self._given.messages) - 1
         if not 0 < len(last.id) <= _LONGEST_ID:
             raise invalid([{"loc": ["id"], "msg": f"use 1 to {_LONGEST_ID} characters"}], *place)
-        parts = [ag.TextPart(text=last.content)] if isinstance(last.content, str) else last.content
-        text = "\n".join(texts := [each.text for each in parts if isinstance(each, ag.TextPart)])
-        if len(texts) < len(parts) or not text.strip():
+        if not (text := _text_of(last.content)).strip():
             raise invalid([{"loc": ["content"], "msg": "send a text, without files"}], *place)
         payload = self._types.text.parse(msgspec.json.encode(text), *place, "content").stored
         if self._exposed.is_graph:
