@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from langgraph._internal._constants import (
     CONFIG_KEY_READ,
@@ -19,10 +19,15 @@ from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.runtime import ExecutionInfo
+from langgraph.types import Command
 
 from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible
 
+T = TypeVar("T")
+
+SERIALIZED = "langchain.serialized"
+"""In the result of an effect of the middleware: what the model or tool has returned."""
 TaskPlace = tuple[str, str, str, str]
 """Thread, namespace, checkpoint and task."""
 _StoredWrite = tuple[str, tuple[str, bytes] | None]
@@ -71,6 +76,17 @@ class TaskOutput:
         if pad.interrupt_counter() >= len(pad.resume):
             pad.resume.append(pad.get_null_resume(True))
         self._send([(RESUME, pad.resume)])
+
+
+def messages_in(result: Any, kind: type[T]) -> Iterator[T]:
+    """Those of a kind in a tool's result, which may be a ``Command``, or several."""
+    if isinstance(result, kind):
+        yield result
+    elif isinstance(result, list | tuple | dict):
+        for each in result.values() if isinstance(result, dict) else result:
+            yield from messages_in(each, kind)
+    elif isinstance(result, Command):
+        yield from messages_in(result.update, kind)
 
 
 def has_checkpoint(saver: BaseCheckpointSaver[Any], place: TaskPlace) -> bool:

@@ -24,13 +24,17 @@ with needs_extra("langchain"):
     from langgraph.config import get_config
     from langgraph.errors import GraphBubbleUp, is_invalid_resume
     from langgraph.prebuilt.tool_node import ToolCallRequest, msg_content_output
-    from langgraph.types import Command
 
-    from headwater.ext._graph_tasks import TaskOutput, has_checkpoint, stored_calls
+    from headwater.ext._graph_tasks import (
+        SERIALIZED,
+        TaskOutput,
+        has_checkpoint,
+        messages_in,
+        stored_calls,
+    )
 
 __all__ = ["HeadwaterMiddleware"]
 
-_SERIALIZED = "langchain.serialized"
 _OUTPUT, _PLACE = "langchain.output", "langchain.place"
 _CALL = "langchain.call"
 _numbering = threading.Lock()
@@ -161,17 +165,6 @@ def _fields_of(response: ModelResponse[Any]) -> dict[str, Any]:
     return {"result": response.result, "structured_response": response.structured_response}
 
 
-def _tool_messages(result: Any) -> Iterator[ToolMessage]:
-    """Those in a tool's result, which may be a ``Command``, or several."""
-    if isinstance(result, ToolMessage):
-        yield result
-    elif isinstance(result, list | tuple | dict):
-        for each in result.values() if isinstance(result, dict) else result:
-            yield from _tool_messages(each)
-    elif isinstance(result, Command):
-        yield from _tool_messages(result.update)
-
-
 class _Suspended(BaseException):
     """Carries LangGraph's control flow past the ledger, which would record it as a failure."""
 
@@ -232,7 +225,9 @@ class _LedgerCall:
         return self._load(recorded)
 
     def _effect(self, agent: Session | AsyncSession) -> Any:
-        return agent.effect(self.name, key=self.key, idempotent=self.idempotent, generated=True)
+        block = agent.effect(self.name, key=self.key, idempotent=self.idempotent, generated=True)
+        vars(block)["suspends"] = True  # a stop may end its call as an interrupt() does
+        return block
 
     def _digest(self) -> str:
         step = self.task.agent._peek_ledger()[1]
@@ -294,7 +289,7 @@ class _LedgerCall:
 
     def _dump(self, first_write: int) -> Any:
         output = self.task.output
-        recorded = {_SERIALIZED: dump(self.task.saver.serde, self.returned)}
+        recorded = {SERIALIZED: dump(self.task.saver.serde, self.returned)}
         more: dict[str, Any] = {_OUTPUT: output.since(first_write)}
         if not self.idempotent:
             more |= {_PLACE: output.place, _CALL: self._digest()}
@@ -303,10 +298,10 @@ class _LedgerCall:
     def _load(self, recorded: Any) -> Any:
         if self.returned is not None:
             return self.returned
-        if isinstance(recorded, dict) and _SERIALIZED in recorded:
+        if isinstance(recorded, dict) and SERIALIZED in recorded:
             self.task.output.replay(recorded.get(_OUTPUT, ()))
-            result = self.task.saver.serde.loads_typed(recorded[_SERIALIZED])
-            for message in _tool_messages(result) if self.is_inherited else ():
+            result = self.task.saver.serde.loads_typed(recorded[SERIALIZED])
+            for message in messages_in(result, ToolMessage) if self.is_inherited else ():
                 if self.key.startswith(f"{message.tool_call_id}@"):
                     message.tool_call_id = self.tool_call_id or ""
             return result

@@ -8,6 +8,7 @@ from functools import reduce
 from typing import Annotated
 
 import pytest
+from langchain.agents import create_agent
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import InvalidUpdateError
@@ -17,6 +18,8 @@ from langgraph.types import interrupt
 from pydantic import BaseModel
 
 import headwater
+from examples.mock_chat_model import MockChatModel
+from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
 from headwater.node.hosted import kind_of, load_kinds
 from headwater.node.node import Node, NodeSettings
@@ -43,6 +46,27 @@ class Form(HostedGraph):
 
 class Chat(HostedGraph):
     graph, follow_up = chat(HeadwaterSaver(on_conflict="refuse")), True
+
+
+paying, may_pay = threading.Event(), threading.Event()
+
+
+def pay(invoice: int):
+    """Pay an invoice."""
+    paying.set()
+    return "paid" if may_pay.wait(100) else "late"
+
+
+class Hanging(MockChatModel):
+    async def _agenerate(self, messages, *_, **__):
+        if len(messages) > 1:
+            await asyncio.Event().wait()
+        return self._generate(messages)
+
+
+class Stoppable(HostedGraph):
+    graph = create_agent(Hanging(), [pay], middleware=[HeadwaterMiddleware()])
+    follow_up = stream_tokens = True
 
 
 class Endless(HostedGraph):
@@ -275,3 +299,20 @@ def test_a_rollback_continues_a_graph_whose_node_was_renamed(headwater_kafka):
         with release("ask"):
             eventually(lambda: hw.get("order").state.status == "done", 100, "it continues", 0.1)
             assert hw.result("order", timeout=100) == {"said": "yes"}
+
+
+def test_a_stop_lets_a_payment_finish_and_interrupts_a_model(hw, node):
+    def conversation():
+        messages = Stoppable._conversation(hw, "stop", hw.recover("stop").agent.document)
+        return [each["content"] for each in messages if each["content"]]
+
+    hw.start("stop", kind=Stoppable, task={"messages": ["Pay 17."]})
+    assert paying.wait(100)
+    assert hw.stop_turn("stop")
+    may_pay.set()
+    await_data(hw, "stop", lambda data: data.get("stopped"))
+    hw.send("stop", {"messages": ["Well?"]}, topic="input")
+    eventually(lambda: "Well?" in conversation(), 100, "the next turn begins", 0.1)
+    assert hw.stop_turn("stop")
+    await_data(hw, "stop", lambda data: data.get("stopped"))
+    assert (conversation(), hw.inbox("stop")) == (["Pay 17.", "paid", "Well?"], [])

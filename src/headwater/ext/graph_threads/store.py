@@ -206,6 +206,8 @@ class StoredThread(GroupCommit[ThreadWrite]):
         self._lock = threading.Lock()
         self._session: Any = None
         self._history: ThreadHistory | None = None
+        self._viewed: tuple[ThreadHistory | None, str | None] = None, None
+        """The history of the last :meth:`view`, and its edition."""
         self._stamp = _stamp_of({})
         self._stamp_version = -1
         """The session's version at that stamp, to skip comparing it."""
@@ -233,17 +235,22 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """The history in the session's state; decodes only blocks that are new."""
         if self._history is not None and self._agent.version == self._stamp_version:
             return self._history
-        data, history = self._agent.state.data, self._history
-        blocks, stamp = blocks_of(data), _stamp_of(data)
-        known = [] if history is None else history.head.blocks
-        # A restore of the agent keeps the edition.
-        extends = len(known) <= len(blocks) and (not known or known[-1] == blocks[len(known) - 1])
-        if history is None or stamp.edition != self._stamp.edition or not extends:
-            history = self._history = self._store.history_of(data)
-        for block in blocks[len(history.head.blocks) :]:
-            history.head.take(block)
+        stamp = _stamp_of(data := self._agent.state.data)
+        history = self._history = self._extended(self._history, self._stamp.edition, data)
         self._stamp, self._stamp_version = stamp, self._agent.version
         self.had_checkpoints |= "" in history.head.latest
+        return history
+
+    def _extended(
+        self, history: ThreadHistory | None, edition: str | None, data: Mapping[str, Any]
+    ) -> ThreadHistory:
+        blocks, known = blocks_of(data), [] if history is None else history.head.blocks
+        # A restore of the agent keeps the edition.
+        extends = len(known) <= len(blocks) and (not known or known[-1] == blocks[len(known) - 1])
+        if history is None or data.get("edition") != edition or not extends:
+            history = self._store.history_of(data)
+        for block in blocks[len(history.head.blocks) :]:
+            history.head.take(block)
         return history
 
     def _is_outdated(self) -> bool:
@@ -252,7 +259,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
 
     def _forget(self) -> None:
         session, self._session, self._history = self._session, None, None
-        self._stamp_version = -1
+        self._stamp_version, self._viewed = -1, (None, None)
         if session is not None:
             session.release_soon()
 
@@ -291,8 +298,21 @@ class StoredThread(GroupCommit[ThreadWrite]):
             self._forget()  # a change in doubt may still count, as that of any other writer
             raise
         finally:
-            weight = 0 if self._history is None else self._history.weight
-            self._store.note_use(self, _THREAD_BYTES + 3 * weight)
+            self._note_use()
+
+    def _note_use(self) -> None:
+        weight = sum(each.weight for each in (self._history, self._viewed[0]) if each)
+        self._store.note_use(self, _THREAD_BYTES + 3 * weight)
+
+    def view(self, data: Mapping[str, Any], select: Callable[[ThreadHistory], T]) -> T:
+        """:meth:`read` for a state that the caller has read. It writes no barrier."""
+        with self._lock:
+            before, self._viewed = self._viewed, (None, None)
+            self._viewed = (history := self._extended(*before, data)), data.get("edition")
+            try:
+                return select(history)
+            finally:
+                self._note_use()
 
     def read(self, select: Callable[[ThreadHistory], T], *, fresh: bool = True) -> T:
         """What ``select`` takes from the history: the newest, or else the one last read."""

@@ -5,18 +5,18 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, NamedTuple
 
 from langgraph.pregel import Pregel
 
 from headwater import CodeMismatch
 from headwater.ext.graph_threads.history import ThreadHistory
-from headwater.ext.graph_threads.marks import WORK, ThreadMark
-from headwater.ext.graph_threads.store import StoredThread, _PageMissing
+from headwater.ext.graph_threads.marks import WORK
+from headwater.ext.graph_threads.store import _PageMissing
 from headwater.ext.langgraph._failed_turns import is_turn_error
 from headwater.ext.langgraph._questions import as_data
 from headwater.ext.langgraph._saver import HeadwaterSaver
+from headwater.ext.langgraph._stopped_turns import REPORT_ID
 from headwater.ext.langgraph._travel import next_mark
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
@@ -39,27 +39,29 @@ def read_conversation(
 ) -> list[Any]:
     """The messages with which the agent would continue from ``document``."""
     store, mark = saver._store, next_mark(document, agent_id)
+    hw = store.connect()
 
-    def messages(thread: StoredThread, at: ThreadMark, history: ThreadHistory) -> list[Any]:
-        present = thread._agent._document
-        with suppress(CodeMismatch):  # the version is lost, and the next run pauses the agent
-            found = at.find(store.connect(), thread._agent_id, present)
-            if found is not None and found is not present:
-                history = store.history_of(found["data"])
-            elif found is None and thread is not own:
-                return []
-            pinned = copy.copy(saver)
-            pinned._pinned = _PinnedHistory(history)
-            return _messages(graph.copy({"checkpointer": pinned}), pinned, agent_id)
-        return []
+    def newest(thread_id: str) -> Document:
+        return hw._context.replica.newest(saver.agent_id(thread_id)).agent.document
 
-    def is_copied(history: ThreadHistory) -> bool:
-        return bool(history.latest("")) and WORK not in runtime_of(own._agent._document)
+    def messages(history: ThreadHistory) -> list[Any]:
+        pinned = copy.copy(saver)
+        pinned._pinned = _PinnedHistory(history)
+        return _messages(graph.copy({"checkpointer": pinned}), pinned, agent_id)
 
-    source = own = store.thread(agent_id)
-    if mark.thread != agent_id and not own.read(is_copied):
-        source = store.thread(mark.thread)
-    return source.read(partial(messages, source, mark))
+    def read() -> list[Any]:
+        own, source = newest(agent_id), saver.agent_id(mark.thread)
+        found: Document | None = own  # a fork keeps a thread that a program has given it
+        if mark.thread == agent_id:
+            found = mark.find(hw, source, own) or own
+        elif WORK in runtime_of(own) or not own["data"]:
+            found = mark.find(hw, source, newest(mark.thread))
+        return store.thread(agent_id).view(found["data"], messages) if found else []
+
+    for _ in range(2):  # it may be pruned meanwhile
+        with suppress(CodeMismatch, _PageMissing):
+            return read()
+    return []  # that version is lost, which the agent's next run reports
 
 
 def _messages(graph: Pregel[Any, Any, Any, Any], saver: HeadwaterSaver, id_: str) -> list[Any]:
@@ -76,4 +78,12 @@ def _messages(graph: Pregel[Any, Any, Any, Any], saver: HeadwaterSaver, id_: str
                 raise
         else:
             found = as_data(values.get("messages")) if isinstance(values, dict) else None
-            return found if isinstance(found, list) else []
+            return [m for m in found if not _is_report(m)] if isinstance(found, list) else []
+
+
+def _is_report(message: Any) -> bool:
+    """That of a stopped turn is only for the model: it has the raw results of effects."""
+    match message:
+        case {"tool_call_id": str(id_)} | {"tool_calls": [{"id": str(id_)}]}:
+            return id_.startswith(REPORT_ID)
+    return False

@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import (
+    AIMessage,
+    BaseMessage,
+    ToolMessage,
+    convert_to_messages,
+    convert_to_openai_messages,
+)
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
@@ -43,36 +52,37 @@ def is_turn_error(error: BaseException) -> bool:
 
 
 async def close_turn(
-    graph: Pregel[Any, Any, Any, Any], saver: HeadwaterSaver, config: RunnableConfig, run_id: str
+    graph: Pregel[Any, Any, Any, Any],
+    saver: HeadwaterSaver,
+    config: RunnableConfig,
+    run_id: str,
+    stopped: Callable[[list[Any]], list[Any]] | None = None,
 ) -> None:
     """End a failed run in its thread; may be repeated. The state keeps the run's finished work, so
     that a model knows of it. A run that has changed nothing is undone, with its input.
+
+    A ``stopped`` run keeps its input; that function returns what to add to the messages.
     """
     run = {"run_id": run_id}
     config = merge_configs(config, {"configurable": {"checkpoint_ns": ""}, "metadata": run})
-
-    async def find(**metadata: Any) -> CheckpointTuple | None:
-        found = [each async for each in saver.alist(config, filter=run | metadata, limit=1)]
-        return found[0] if found else None
-
-    async def parent_of(saved: CheckpointTuple) -> CheckpointTuple | None:
-        return await saver.aget_tuple(saved.parent_config) if saved.parent_config else None
-
+    find = partial(find_checkpoint, saver, config)
     last = await saver.aget_tuple(config)
-    if last is None or last.metadata.get("run_id") != run_id:
+    if last is None or not (stopped or last.metadata.get("run_id") == run_id):
         return
     first = await find(source="input")
     began = first and await find(source="loop", step=first.metadata["step"] + 1)
     # A bad update is among the last checkpoint's writes, or already in its state.
-    for fallback in (None, last, await parent_of(last)):
+    for fallback in (None, last, await parent_of(saver, last)):
         try:
             if fallback is not None:
-                await _continue_from(fallback, saver, config)
+                await continue_from(fallback, saver, config)
             await graph.aupdate_state(config, None, as_node=END)
             values = (await graph.aget_state(config)).values
-            if first and (not began or await _has_state(graph, began, values)):
+            if first and not stopped and (not began or await _has_state(graph, began, values)):
                 break
-            if results := _missing_results(values):
+            found = values.get("messages") if isinstance(values, dict) else None
+            messages = found if isinstance(found, list) else []
+            if results := _in_kind(stopped, messages) if stopped else missing_results(messages):
                 await graph.aupdate_state(config, {"messages": results}, as_node=START)
         except Exception as error:
             if not is_turn_error(error):
@@ -85,7 +95,22 @@ async def close_turn(
         else:
             return
     if first is not None:
-        await _continue_from(await parent_of(first), saver, config)
+        await continue_from(await parent_of(saver, first), saver, config)
+
+
+async def find_checkpoint(
+    saver: HeadwaterSaver, config: RunnableConfig, **metadata: Any
+) -> CheckpointTuple | None:
+    """The root graph's newest checkpoint with this metadata, in the run of ``config``."""
+    root = merge_configs(config, {"configurable": {"checkpoint_ns": ""}})
+    metadata["run_id"] = config["metadata"]["run_id"]
+    found = [each async for each in saver.alist(root, filter=metadata, limit=1)]
+    return found[0] if found else None
+
+
+async def parent_of(saver: HeadwaterSaver, saved: CheckpointTuple) -> CheckpointTuple | None:
+    """The checkpoint before another."""
+    return await saver.aget_tuple(saved.parent_config) if saved.parent_config else None
 
 
 async def _has_state(
@@ -94,7 +119,7 @@ async def _has_state(
     return bool(comparable((await graph.aget_state(saved.config)).values) == comparable(values))
 
 
-async def _continue_from(
+async def continue_from(
     saved: CheckpointTuple | None, saver: HeadwaterSaver, config: RunnableConfig
 ) -> None:
     """Make a copy of a checkpoint the latest one, without its writes; None is the empty state."""
@@ -108,16 +133,24 @@ async def _continue_from(
     await saver.aput(config, checkpoint, metadata | config["metadata"] | {"source": "fork"}, {})
 
 
-def _missing_results(values: Any) -> list[ToolMessage]:
+def _in_kind(results: Callable[[list[Any]], list[Any]], messages: list[Any]) -> list[Any]:
+    """A graph that keeps plain dicts gets dicts. One that keeps other values gets nothing."""
+    if any(isinstance(each, BaseMessage) for each in messages):
+        return results(messages)
+    if messages and isinstance(messages[-1], dict):
+        with suppress(ValueError, KeyError, NotImplementedError):
+            return convert_to_openai_messages(results(convert_to_messages(messages)))
+    return []
+
+
+def missing_results(messages: list[Any], text: str = _UNFINISHED) -> list[ToolMessage]:
     """Providers refuse a history in which a tool call has no result."""
-    found = values.get("messages") if isinstance(values, dict) else None
-    messages: list[object] = found if isinstance(found, list) else []
     returned: set[str] = set()
     for message in reversed(messages):
         if not isinstance(message, ToolMessage):
             calls = message.tool_calls if isinstance(message, AIMessage) else ()
             return [
-                ToolMessage(_UNFINISHED, name=call["name"], tool_call_id=call["id"], status="error")
+                ToolMessage(text, name=call["name"], tool_call_id=call["id"], status="error")
                 for call in calls
                 if call["id"] not in returned
             ]

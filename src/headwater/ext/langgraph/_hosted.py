@@ -7,6 +7,7 @@ import logging
 import traceback
 import uuid
 from collections.abc import Iterator
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import lru_cache, partial
 from itertools import count
@@ -46,6 +47,13 @@ from headwater.ext.langgraph._questions import Question, Questionnaire, as_data
 from headwater.ext.langgraph._run_saver import BREAKPOINTS, RunSaver
 from headwater.ext.langgraph._saver import FENCE, HeadwaterSaver
 from headwater.ext.langgraph._self_check import check_langgraph
+from headwater.ext.langgraph._stopped_turns import (
+    close_stopped_turn,
+    keep_input,
+    unless_invalid,
+    without_start_edges,
+)
+from headwater.ext.langgraph._stopping import TURN, StopGate, TurnEnded, ends_turn
 from headwater.ext.langgraph._streaming import STREAM, begin_stream, invoke_streaming
 from headwater.ext.langgraph._travel import (
     begin_work,
@@ -61,6 +69,7 @@ from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
 from headwater.state.model import Document
 from headwater.state.replies import CALLER
+from headwater.state.stopping import STOP_TOPIC, STOPPED, STOPPED_REPLY
 from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.langgraph")
@@ -172,15 +181,21 @@ class HostedGraph(HostedAgent):
         if self.stream_tokens:
             await begin_stream(agent)
         questions = Questionnaire(plain(agent.state.data), self.identify)
+        gate = StopGate(agent, questions) if self.follow_up else None
+        if gate and gate.has_stop():
+            return await self._stop(agent, questions, gate)
         try:
-            output = await self._run(agent, questions, is_repeated, ends_s)
+            output = await self._run(agent, questions, gate, is_repeated, ends_s)
             result = None if questions.shown else self.result(output.value)
             async with agent.change() as state:
                 self._end_run(state, questions)
                 self._conclude(state, result)
+                self._take_stale_stops(state)
                 end_work(state)
         except Exception as error:
-            if not self._gives_up(agent, error):
+            if gate and isinstance(error, TurnEnded):
+                return await self._stop(agent, questions, gate)
+            if (gate and gate.is_closed) or not self._gives_up(agent, error):
                 raise
             if self.follow_up and (effects := agent.effect.pending()):
                 raise unknown_effects(agent.agent_id, effects) from error
@@ -188,11 +203,50 @@ class HostedGraph(HostedAgent):
             async with agent.change() as state:
                 self._end_run(state, questions)
                 self._fail(state, error)
+                self._take_stale_stops(state)
                 end_work(state)
         return None
 
+    async def _stop(self, agent: AsyncSession, questions: Questionnaire, gate: StopGate) -> None:
+        """The stop stays unread until the last change, so a repeated step comes here too."""
+        await agent._owner("a stop")._send_outcomes_async()
+        await agent.flush()  # or the thread could get ahead of the ledger
+        if effects := agent.effect.pending():
+            raise unknown_effects(agent.agent_id, effects) from None
+        graph, saver, config = await self._take_thread(agent, questions)  # fences the run
+        if isinstance(graph, CompiledStateGraph):
+            graph, data = without_start_edges(graph), plain(agent.state.data)
+            if "failed_run" in data:
+                await close_turn(graph, saver, config, data["failed_run"])
+            if data.get("input") is not None:
+                with unless_invalid():
+                    await _validate(graph, saver, config, data["input"])
+                    await keep_input(graph, config, data["input"])
+            await close_stopped_turn(agent, graph, config, gate.results)
+        async with agent.change() as state:
+            _reply(state, Failed(STOPPED_REPLY))
+            ids, questions.shown = _ids(state, is_open=True), {}
+            _refuse_answers(state, ids, state.inbox.peek(_INPUT, limit=1))
+            questions.closed += [id_ for id_ in ids if not questions.find(id_)]
+            self._end_run(state, questions)
+            for name in ("input", "answer", "failed_run", "refused"):
+                state.data.pop(name, None)
+            state.status, state.step, state.data[STOPPED] = "idle", state.step + 1, True
+            state.then(_wait(state))
+            self._take_stale_stops(state)
+            end_work(state)
+
+    def _take_stale_stops(self, state: Any) -> bool:
+        """Take the stops, unless one of them means the current turn; whether one does."""
+        stops = state.inbox.peek(STOP_TOPIC)
+        is_stopped = self.follow_up and state.status != "idle" and ends_turn(state, stops)
+        state.inbox.take(STOP_TOPIC, limit=0 if is_stopped else len(stops))
+        return is_stopped
+
     def _end_run(self, state: Any, questions: Questionnaire) -> None:
         _show_questions(state, questions)
+        if self.follow_up:
+            state.data.pop(STOPPED, None)  # an older release begins a turn without removing it
         if self.stream_tokens:
             state.data.pop(STREAM, None)
 
@@ -205,9 +259,11 @@ class HostedGraph(HostedAgent):
         """Whether to run the graph. After a wake, an interrupted one runs without an answer."""
         is_late = _take_late_answers(state)
         if state.status == "interrupted":
+            if self._take_stale_stops(state):
+                return True
             self._take_answer(state)
             return state.status == "running" or not is_late
-        messages = []
+        messages, stops = [], state.inbox.peek(STOP_TOPIC)  # first, so that they precede any input
         if self.follow_up and (state.status == "idle" or state.task is None):
             messages = state.inbox.take(_INPUT, limit=1)
             inputs = [message.payload for message in messages]
@@ -218,8 +274,15 @@ class HostedGraph(HostedAgent):
             state.data.update(input=given, run_id=str(uuid.uuid4()))
             state.data.pop("refused", None)
             state.data.pop("failed", None)
+            if self.follow_up:
+                state.data[TURN] = [state.data["run_id"], state.step]
+                if state.data.pop(STOPPED, None):
+                    _refuse_answers(state, [], messages)
         for message in messages:
             _begin_call(state, message)
+            _take_before(state, STOP_TOPIC, [message])
+        if not inputs:
+            state.inbox.take(STOP_TOPIC, limit=len(stops))
         return bool(inputs)
 
     def _take_answer(self, state: Any) -> None:
@@ -235,25 +298,42 @@ class HostedGraph(HostedAgent):
             state.status = "running"
             _begin_call(state, message)
 
-    async def _run(
-        self, agent: AsyncSession, questions: Questionnaire, is_repeated: bool, ends_s: float
-    ) -> Any:
+    async def _take_thread(
+        self, agent: AsyncSession, questions: Questionnaire
+    ) -> tuple[Any, RunSaver, RunnableConfig]:
+        """The graph, its saver, and a config with which only they can write to the thread."""
         given = _check(type(self).__name__, getattr(self, "graph", None))
         calls = Calls(self.identify_call)
         saver = RunSaver.of(given._with_default(self.hw), agent.agent_id, questions, calls)
-        graph, data = self.graph.copy({"checkpointer": saver}), plain(agent.state.data)
+        if self.follow_up:
+            saver.ledger_time = lambda: [agent._session._context.outcomes.now_ms(), agent.version]
+        graph, data = self.graph.copy({"checkpointer": saver}), agent.state.data
         token = await take_thread(agent, saver)
         thread, run = {"thread_id": agent.agent_id, FENCE: token}, {"run_id": data["run_id"]}
         config = merge_configs(self.config(agent), {"configurable": thread, "metadata": run})
+        return graph, saver, config
+
+    async def _run(
+        self,
+        agent: AsyncSession,
+        questions: Questionnaire,
+        gate: StopGate | None,
+        is_repeated: bool,
+        ends_s: float,
+    ) -> Any:
+        graph, saver, config = await self._take_thread(agent, questions)
+        data = plain(agent.state.data)
+        gated = merge_configs(config, {"callbacks": [gate]}) if gate else config
 
         async def invoke(value: Any) -> Any:
             context = self.context(agent)
             call: Any = (
                 partial(invoke_streaming, agent, graph) if self.stream_tokens else graph.ainvoke
             )
-            async with timeout_besides_waits(ends_s if self.follow_up else None):
+            race = gate.racing() if gate else nullcontext()
+            async with timeout_besides_waits(ends_s if self.follow_up else None), race:
                 # With "sync", a repeated task has the same id, and so have its effects.
-                output = await call(value, config, context=context, durability="sync", version="v2")
+                output = await call(value, gated, context=context, durability="sync", version="v2")
             if not (again := await saver.review(output.interrupts)):
                 return output
             async with agent.change() as state:  # a question has moved to another task
@@ -276,7 +356,7 @@ class HostedGraph(HostedAgent):
                 await _validate(graph, saver, config, data["input"])
             return await invoke(None if began else data["input"])
         except Exception as error:
-            if saver.problems:
+            if saver.problems and not isinstance(error, TurnEnded):
                 raise CodeMismatch(saver.problems[0]) from None
             # A node's bad update is retried. An entrypoint runs on its input's checkpoint.
             if "input" in data and _is_bad_update(error) and isinstance(graph, CompiledStateGraph):
@@ -423,9 +503,7 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
     answered = "answer" in state.data and questions.find(state.data["answer"][0])
     questions.end()
     state.data["interrupts"] = [
-        {"id": each.id, "value": questions.shown[each]}
-        for each in questions.questions
-        if each in questions.shown
+        questions.shown[each] for each in questions.questions if each in questions.shown
     ]
     _store_questions(state, questions)
     if questions.refusal:
@@ -448,6 +526,19 @@ def _take_late_answers(state: Any) -> bool:
         if message.sender == CALLER:
             state.inbox.reply(message, Failed(reason))
     return bool(late)
+
+
+def _take_before(state: Any, topic: str, inputs: list[Message]) -> list[Message]:
+    earlier = [each for each in state.inbox.peek(topic) if all(each.id < m.id for m in inputs)]
+    return list(state.inbox.take(topic, limit=len(earlier)))
+
+
+def _refuse_answers(state: Any, ids: list[str], inputs: list[Message]) -> None:
+    """Those to a stopped turn. One without a topic would answer a question of the next input."""
+    for message in [*(state.inbox.take(*ids) if ids else ()), *_take_before(state, "", inputs)]:
+        _report_unused(state, message.topic, message.payload, "the turn was stopped")
+        if message.sender == CALLER:
+            state.inbox.reply(message, Failed(STOPPED_REPLY))
 
 
 def _report_unused(state: Any, id_: str, answer: Any, reason: str) -> None:

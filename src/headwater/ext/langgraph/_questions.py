@@ -97,8 +97,8 @@ class Questionnaire:
         self.questions = [Question.load(entry) for entry in data.get("questions", ())]
         self.closed: list[str] = list(data.get("closed", ()))
         self.root = ""
-        self.shown: dict[Question, Any] = {}
-        """The open questions of the last run, with their values."""
+        self.shown: dict[Question, dict[str, Any]] = {}
+        """The open questions of the last run, with their entries in ``data["interrupts"]``."""
         self.unused: list[tuple[Question, Any, str]] = []
         """Answers that were given up, and why."""
         self.refusal = ""
@@ -174,7 +174,9 @@ class Questionnaire:
                     self.give_up(question, "the graph has not taken it")
                     question = self._question(interrupt.id, task, content)
                 if question.is_open:
-                    self.shown[question] = comparable(interrupt.value)
+                    self.shown[question] = {"id": question.id, "value": comparable(interrupt.value)}
+                    if (schema := interrupt.response_schema) is not None:
+                        self.shown[question]["response_schema"] = as_data(schema)
                 else:
                     again[interrupt.id] = question.answers[0]
                     self._forwarded.add(question)

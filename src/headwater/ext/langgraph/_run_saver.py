@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import sys
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import cache
 from types import FrameType
@@ -47,6 +47,8 @@ BREAKPOINTS = (
     "has interrupt_before or interrupt_after, which a recovery would pass without an answer; call "
     "interrupt() in a node instead"
 )
+LEDGER_TIME = "headwater_ledger_time"
+"""In the metadata of a chat's root checkpoints: later effects have a greater start and version."""
 _SEARCHED = 200
 """The newest checkpoints of a thread, among which its open questions are."""
 
@@ -69,6 +71,7 @@ class RunSaver(HeadwaterSaver):
     """The runs of all graphs, by namespace."""
     errors: list[BaseException]
     """Why a call's number was not stored."""
+    ledger_time: Callable[[], list[int]] | None = None
 
     @staticmethod
     def of(
@@ -201,11 +204,13 @@ class RunSaver(HeadwaterSaver):
             self._store.thread(thread_id).read(select, fresh=False) if saved.pending_writes else []
         )
 
-    def _putting(self, config: RunnableConfig, checkpoint: Any, *more: Any) -> Any:
+    def _putting(self, config: RunnableConfig, checkpoint: Any, metadata: Any, *more: Any) -> Any:
         self._check()
         if is_in_run(config) and self._is_own(config) and not place_of(config)[1]:
             self.questions.root = checkpoint["id"]
-        return super()._putting(config, checkpoint, *more)
+            if self.ledger_time is not None:
+                metadata = metadata | {LEDGER_TIME: self.ledger_time()}
+        return super()._putting(config, checkpoint, metadata, *more)
 
     def _putting_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, path: str

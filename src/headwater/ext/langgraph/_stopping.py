@@ -1,0 +1,189 @@
+"""Ends the run of a stopped turn: tools and effects that have begun finish, and no others begin."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langgraph.errors import GraphBubbleUp
+
+from headwater import AsyncSession, Message
+from headwater.agent.effect_blocks import _enclosing
+from headwater.agent.ledger_writer import effect_gate
+from headwater.ext.langgraph._questions import Questionnaire
+from headwater.state.stopping import STOP_TOPIC, stops_turn
+from headwater.threads import WakeUp
+
+TURN = "turn_start"
+"""In a chat's ``data``: the id of a turn's run, and its first step."""
+
+_POLL_S = 0.01
+_GRACE_S = 1.0
+"""For a graph node to return, once its call has."""
+
+
+class TurnEnded(GraphBubbleUp):
+    """Raised in a stopped run. Tools and retries let this kind pass."""
+
+
+# LangChain warns of each error that a callback raises.
+logging.getLogger("langchain_core.callbacks.manager").addFilter(
+    lambda record: f"{TurnEnded.__name__}(" not in str(record.args)
+)
+
+
+def ends_turn(state: Any, stops: list[Message]) -> bool:
+    """Whether a stop means the current turn. Those that preceded its input were taken with it."""
+    run_id, step = state.data.get(TURN, (None, 0))
+    first_step = step if run_id == state.data.get("run_id") else state.step  # an older release's
+    return any(stops_turn(each.id, each.payload, 0, first_step) for each in stops)
+
+
+class StopGate(BaseCallbackHandler):
+    """Follows one run's graph nodes, tools and effects, on any thread. After a stop, it also bars
+    the threads that outlast the run.
+
+    A call is noted before the gate looks for a stop, so it is either barred or waited for.
+    """
+
+    raise_error = run_inline = True
+
+    def __init__(self, agent: AsyncSession, questions: Questionnaire) -> None:
+        self._agent, self._questions = agent, questions
+        self.is_closed = self._has_called = False
+        self.results: dict[str, list[Any]] = {}
+        """What tools have returned, by the root graph's checkpoint."""
+        self._tools: dict[object, UUID | None] = {}
+        """The running tools, with their callers."""
+        self._blocks: dict[str, Any] = {}
+        self._within: dict[UUID | None, frozenset[object]] = {}
+        """For each running chain and tool: the tools that it is part of."""
+        self._nodes: dict[UUID, frozenset[object]] = {}
+        """For each running graph node: the calls that only wait for it, as for a subagent."""
+
+    def has_stop(self) -> bool:
+        """Whether the turn is stopped. Makes no request."""
+        session = self._agent._session
+        is_live = not (self.is_closed or self._questions.has_ended or session.ended)
+        has_any = is_live and session._unread_ids([STOP_TOPIC])
+        if has_any and ends_turn(session.state, session.state.inbox.peek(STOP_TOPIC)):
+            self.is_closed = True
+        return self.is_closed
+
+    @asynccontextmanager
+    async def racing(self) -> AsyncIterator[None]:
+        """Surrounds the run. After a stop, it raises `TurnEnded` once no call is running."""
+        arrival, subagents = WakeUp(), set[object]()
+
+        async def watch() -> None:
+            while not self.has_stop():
+                await arrival.wait_async()
+            if await self._calls_ended() or self._has_called:
+                await asyncio.sleep(_GRACE_S)
+                await self._calls_ended()
+            subagents.update(self._delegating())
+            cancel.reschedule(0)
+
+        unlisten = self._agent._session._inbox.listen(arrival.set)
+        token = effect_gate.set(self._on_effect)
+        try:
+            async with asyncio.timeout(None) as cancel:
+                watcher = asyncio.create_task(watch())
+                try:
+                    yield
+                finally:
+                    watcher.cancel()
+        except Exception:
+            if not self.has_stop():
+                raise
+        finally:
+            effect_gate.reset(token)
+            unlisten()
+        if self.has_stop():
+            await self._calls_ended()  # a ToolNode abandons the siblings of a tool that raises
+            for effect in self._agent.effect.pending():
+                if effect.key in subagents:  # as the middleware does at an interrupt()
+                    await self._agent.effect.withdraw(effect.key)
+            raise TurnEnded
+
+    async def _calls_ended(self) -> bool:
+        """Wait for the running calls; whether there were any."""
+        has_waited = False
+        while (self._tools | self._open_blocks()).keys() - self._delegating():
+            has_waited = True
+            await asyncio.sleep(_POLL_S)
+        return has_waited
+
+    def _delegating(self) -> set[object]:
+        return set().union(*self._nodes.copy().values())
+
+    def _open_blocks(self) -> dict[str, Any]:
+        return {k: b for k, b in self._blocks.copy().items() if b._turn.is_held_by(b._held)}
+
+    def _enclosing(self, *, of_middleware: bool) -> set[str]:
+        found = ((key, self._blocks.get(key)) for _, key in _enclosing.get())
+        return {k for k, block in found if block and hasattr(block, "suspends") == of_middleware}
+
+    def _check(self, parent: UUID | None = None) -> None:
+        """What a running tool or effect calls is part of it."""
+        if self.has_stop():
+            tools = self._within.get(parent, frozenset()) - self._delegating()
+            if not (tools or self._enclosing(of_middleware=False)):
+                raise TurnEnded("the turn was stopped")
+
+    def _on_effect(self, block: Any) -> None:
+        """An idempotent effect without a key of the program's counts as a model call."""
+        if block._session is self._agent._session and (block._explicit or not block._idempotent):
+            self._blocks[block._key] = block
+            self._check()
+            self._has_called = True
+
+    def on_chain_start(self, *_: Any, run_id: UUID, **run: Any) -> None:
+        """Bar a new graph node or ``@task``."""
+        within = self._within.get(run.get("parent_run_id"), frozenset())
+        if any(tag.startswith("graph:step:") for tag in run.get("tags") or ()):
+            self._check()
+            self._nodes[run_id] = within | self._enclosing(of_middleware=True)
+        self._within[run_id] = within
+
+    def on_tool_start(self, *_: Any, run_id: UUID, **run: Any) -> None:
+        """Bar a new tool call."""
+        self._tools[run_id] = parent = run.get("parent_run_id")
+        try:
+            self._check(parent)
+        except BaseException:
+            self._tools.pop(run_id, None)
+            raise
+        self._within[run_id] = self._within.get(parent, frozenset()) | {run_id}
+        self._has_called = True
+
+    def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
+        """Keep a result, which its graph node may never return."""
+        self.results.setdefault(self._questions.root, []).append(output)
+        self._on_end(output, run_id=run_id)
+
+    def _on_end(self, outcome: Any, /, *, run_id: UUID, **_: Any) -> None:
+        for tool, caller in self._tools.copy().items():
+            # A tool that another callback has refused reports no end of its own.
+            if tool == run_id or (caller == run_id and not isinstance(outcome, GraphBubbleUp)):
+                self._tools.pop(tool, None)
+        self._within.pop(run_id, None)
+        self._nodes.pop(run_id, None)
+
+    def _on_model(self, *_: Any, **run: Any) -> None:
+        self._check(run.get("parent_run_id"))
+        self._has_called = False
+
+    def _on_output(self, *_: Any, **run: Any) -> None:
+        if self.is_closed:  # a model on a thread cannot be cancelled
+            self._check(run.get("parent_run_id"))
+
+    on_retriever_start = on_chain_start
+    on_chain_end = on_chain_error = on_tool_error = _on_end  # type: ignore[assignment]
+    on_llm_start = on_chat_model_start = _on_model
+    on_llm_new_token = on_llm_end = _on_output
