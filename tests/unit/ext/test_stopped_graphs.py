@@ -257,13 +257,14 @@ def test_a_tool_that_a_callback_has_refused_is_not_waited_for(host):
             raise PermissionError
 
     async def refused(_):
+        tool = StructuredTool.from_function(pay, description="Pay.", callbacks=[Guard()])
         with suppress(PermissionError):
-            await StructuredTool.from_function(pay, description="Pay.").ainvoke({"n": 1})
+            await tool.ainvoke({"n": 1})
 
     async def model(_):
         await world.hang()
 
-    host(graph_of(refused, model).with_config(callbacks=[Guard()]), "go")
+    host(graph_of(refused, model), "go")
     assert (world.stopped(), world.bank) == (["go"], [])
 
 
