@@ -11,14 +11,14 @@ import inspect
 import logging
 from collections.abc import Callable, Coroutine
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from types import CodeType
 from typing import Any, TypedDict
 
 from headwater.agent.call_errors import causes_of, dump_error, load_error
 from headwater.agent.call_inputs import without_inputs
-from headwater.agent.effect_blocks import check_arguments, running_call, stored_result
+from headwater.agent.effect_blocks import running_call, stored_result
 from headwater.agent.retry_after import retry_after_s
 from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
 from headwater.config.convert import as_switch
@@ -34,8 +34,9 @@ from headwater.errors import (
     Unavailable,
     describe,
 )
-from headwater.functions.journal import BOOKS, UNDO, UNDO_DUE, VALUE
+from headwater.functions.journal import BOOKS, UNDO_DUE, VALUE
 from headwater.functions.limits import lacks_permit, open_blocks
+from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
@@ -65,7 +66,6 @@ from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effect
 from headwater.state.ledger_notes import StepCall
 from headwater.state.types import Types, needs_format_3
 from headwater.text import Content, error_text
-from headwater.threads import current_caller
 
 log = logging.getLogger("headwater.effects")
 
@@ -91,48 +91,13 @@ class UndoFailed(Exception):
     """The error of a step whose undo call has raised. Alerts quote it."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PlannedCall:
-    """A call with its name in the turn, and the options of ``ctx.run``."""
-
-    name: str
-    site: CallSite
-    bound: partial[Any]
-    idempotent: bool
-    raises: tuple[type[Exception], ...]
-    check: Callable[..., Any] | None
-    returns: Any
-    types: Types
-    task: Any = field(default_factory=current_caller)
-    """Whose code has the call. With ``gather``, another task runs it."""
-    errors: list[Exception] = field(default_factory=list)
-    """What its own code has raised in this run, as ``ctx.hw.call`` may."""
-
-    @property
-    def is_undo(self) -> bool:
-        """Whether a saga has registered it."""
-        return self.name.startswith(UNDO)
-
-    @property
-    def may_be_dropped(self) -> bool:
-        """Whether no clean-up needs it, so that a stop may interrupt it if it is a model's."""
-        site = self.site
-        return self.idempotent and not (self.check or site.precedes_undo or site.cleans_up)
-
-    def check_arguments(self) -> None:
-        """Raise a TypeError while it is certain that nothing was done."""
-        try:
-            check_arguments(self.bound)
-        except TypeError as error:
-            raise TypeError(f"{self.site.where}: {name_of(self.bound)}(): {error}") from None
-
-
 class TurnCalls:
     """The calls of one run."""
 
-    def __init__(self, replay: Replay, body: CodeType, stop: TurnStop) -> None:
-        self._stop = stop
-        self.on_plan: Callable[[PlannedCall], object] = bool
+    def __init__(
+        self, replay: Replay, body: CodeType, stop: TurnStop, on_plan: Callable[[PlannedCall], None]
+    ) -> None:
+        self._stop, self._on_plan = stop, on_plan
         self._replay, self._journal, self._body = replay, replay.journal, body
         self._uuids = TurnUuids(replay, body)
         self._keyed: dict[str, str] = {}
@@ -174,7 +139,7 @@ class TurnCalls:
             returns=returns,
             types=self._replay.session._types.including(returns),
         )
-        self.on_plan(call)
+        self._on_plan(call)
         return call
 
     def _check_callable(self, function: Any) -> None:

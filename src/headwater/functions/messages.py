@@ -24,7 +24,7 @@ from headwater.state.journal import CLOSED, NOTES, RECORDS
 from headwater.state.life import Failed
 from headwater.state.replies import CALLER, SHIFT
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import OPENING, STOPPED_REPLY
+from headwater.state.stopping import OPENING, STOPPED, STOPPED_REPLY
 from headwater.state.types import Stored, Types
 from headwater.state.values import unpack
 from headwater.text import Content
@@ -135,6 +135,8 @@ class TurnWaits:
             if replay.stopped_at and replay.was_cancelled and not replay.is_clean_up(site):
                 raise _EndOfLoop from Cancelled()
             self._stop.take_late()
+            if self._journal.stored.get(STOPPED) is not None:  # a loop is past a later message
+                self._journal.set_entry(STOPPED, None)
         record = await self.open(name, site, timeout)
         self._stop.note_opening(stem)
         if "over" not in record:

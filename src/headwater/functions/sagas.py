@@ -14,9 +14,10 @@ from headwater.agent.call_errors import causes_of
 from headwater.config.levels import EVENTUAL
 from headwater.errors import ConfigError, TooLarge
 from headwater.functions.branches import is_cancelled, pass_ticks
-from headwater.functions.calls import PlannedCall, TurnCalls
+from headwater.functions.calls import TurnCalls
 from headwater.functions.leftovers import await_leftovers
 from headwater.functions.limits import TurnLimits, lacks_permit, may_wait_for, open_blocks
+from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.saga_names import SagaNames
 from headwater.functions.sites import CallSite, awaits_in

@@ -10,12 +10,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from headwater.agent.effect_blocks import _enclosing, running_call
 from headwater.agent.tickets import Ticket
 from headwater.agent.waits import StopPoints
 from headwater.functions.journal import STOP, STREAM, VALUE
+from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay, Suspension
 from headwater.functions.sites import calls_stream
 from headwater.log.waits import is_input
@@ -23,13 +24,11 @@ from headwater.node.step_drivers import call_in
 from headwater.state.draft import StateView
 from headwater.state.inbox import StoredMessage, unread_stops
 from headwater.state.journal import JOURNAL, NOTES, RECORDS, UUIDS_OF
+from headwater.state.ledger import RecordedEffect
 from headwater.state.replies import SHIFT
 from headwater.state.runtime import runtime_of
 from headwater.state.stopping import OPENING, input_of, stops_turn
 from headwater.state.values import unpack
-
-if TYPE_CHECKING:
-    from headwater.functions.calls import PlannedCall
 
 STOPPING = timedelta(microseconds=2)
 """The halt of a run that has noticed a stop."""
@@ -84,7 +83,7 @@ class TurnStop(StopPoints):
 
     def _is_read(self, name: str) -> bool:
         is_idempotent = re.match("[^#]*~", name) and self._journal.get(name, RECORDS) is None
-        return bool(is_idempotent) and not self._has_effects(name)
+        return bool(is_idempotent) and not self.effects_in(name)
 
     def take_late(self) -> None:
         """The work on a message is over. A stop that names a later turn stays."""
@@ -120,9 +119,17 @@ class TurnStop(StopPoints):
 
     # The calls that are under way.
 
-    def _has_effects(self, name: str) -> bool:
+    def effects_in(self, name: str) -> list[RecordedEffect]:
+        """The effects within a call, such as those of a framework's models and tools."""
         effects, turn = self._replay.writer.entries().keyless(), self._journal.turn
-        return any(each.step == turn and each.name.startswith(f"{name}/") for each in effects)
+        return [each for each in effects if each.step == turn and each.name.startswith(f"{name}/")]
+
+    def unreported_tools(self, name: str) -> list[str]:
+        """What has taken effect within an interrupted call. The function cannot learn of it."""
+        entries = self._replay.writer.entries()
+        effects = [] if self._journal.finished_call(name) else self.effects_in(name)
+        names = (e.name.split("/")[1] for e in effects if not entries.call_of(e).idempotent)
+        return [each.rpartition("call_tool:")[2] for each in names]  # Pydantic AI's prefix
 
     def _streams(self, call: PlannedCall) -> bool:
         key, drafts = self._journal.key(call.name), self._session._document["data"].get(STREAM, ())
@@ -131,7 +138,7 @@ class TurnStop(StopPoints):
     def drops(self, call: PlannedCall) -> bool:
         """Whether the clean-up does without a call that has begun: a model's, or a framework's."""
         may_drop = bool(self._replay.stopped_at) and call.may_be_dropped
-        return may_drop and (self._streams(call) or self._has_effects(call.name))
+        return may_drop and bool(self._streams(call) or self.effects_in(call.name))
 
     def _awaits_effects(self) -> bool:
         """Whether an effect within a call has to finish first, such as a ``durable_tool``."""

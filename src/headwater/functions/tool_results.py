@@ -10,8 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-_STOPPED = "The user stopped the turn during this tool call."
-_UNKNOWN = "It has no result; if it had begun, it may have taken effect."
+_STOPPED = "The user stopped the turn."
+_UNKNOWN = "This call has no result; if it had begun, it may have taken effect."
 _LONGEST_RESULT = 4000
 
 
@@ -24,8 +24,12 @@ class FinishedCall(NamedTuple):
     follows: object
 
 
-def add_missing_results(messages: list[Any], calls: Sequence[FinishedCall]) -> None:
-    """The function may have had a result, and not appended it yet, as under ``asyncio.gather``."""
+def add_missing_results(
+    messages: list[Any], calls: Sequence[FinishedCall], *, is_in_doubt: bool
+) -> None:
+    """The function may have had a result, and not appended it yet, as under ``asyncio.gather``.
+    ``is_in_doubt``: an idempotent call has no result, and nothing records whether it began.
+    """
     # From the last reply with tool calls on: the provider has accepted all before it.
     asking = [index for index, each in enumerate(messages) if _requests(each)]
     if not asking:
@@ -38,10 +42,19 @@ def add_missing_results(messages: list[Any], calls: Sequence[FinishedCall]) -> N
     unused, names = list(made), ", ".join(each.name for each in made)
     summary = f" Calls that have finished since the request: {names}." if made else ""
     requests = [each for message in later for each in _requests(message)]
-    texts = {_id(each): _outcome(each, unused) + summary for each in requests}
+    found = {_id(each): _outcome(each, unused) for each in requests}
+    default = _UNKNOWN if is_in_doubt or unused else "This call was not run."
+    texts = {id_: f"{_STOPPED} {text or default}{summary}" for id_, text in found.items()}
     answered = {id_ for message in later for id_ in _answered_by(message)}
     if missing := {id_: text for id_, text in texts.items() if id_ not in answered}:
         _insert(messages, last + 1, _field(requests[0], "type"), missing)
+
+
+def report_tools(messages: list[Any], tools: Sequence[str]) -> None:
+    """Name the finished tools of a framework's run, so that the next run does not repeat them."""
+    if tools and any(_field(each, "role") for each in messages):
+        text = f"The turn was stopped. These tool calls had finished: {', '.join(tools)}."
+        messages.append({"role": "assistant", "content": text})
 
 
 def _field(item: Any, name: str) -> Any:
@@ -74,8 +87,8 @@ def _outcome(request: Any, unused: list[FinishedCall]) -> str:
     for index, call in enumerate(unused):
         if _serves(call, request):
             del unused[index]
-            return f"{_STOPPED} {call.name} had returned: {str(call.result)[:_LONGEST_RESULT]}."
-    return f"{_STOPPED} {_UNKNOWN}"
+            return f"{call.name} had returned: {str(call.result)[:_LONGEST_RESULT]}."
+    return ""
 
 
 def _serves(call: FinishedCall, request: Any) -> bool:

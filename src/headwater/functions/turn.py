@@ -22,13 +22,14 @@ from headwater.agent.waits import stop_points
 from headwater.client import Client
 from headwater.errors import ConfigError, EffectUnknown, HeadwaterError, describe
 from headwater.functions.branches import pass_ticks
-from headwater.functions.calls import PlannedCall, TurnCalls
+from headwater.functions.calls import TurnCalls
 from headwater.functions.children import TurnChildren
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.leftovers import expect_leftovers
 from headwater.functions.limits import TurnLimits
 from headwater.functions.messages import TurnWaits
+from headwater.functions.planned import PlannedCall
 from headwater.functions.preview import TurnPreview
 from headwater.functions.replay import (
     PARALLEL,
@@ -42,7 +43,7 @@ from headwater.functions.sagas import TurnSagas
 from headwater.functions.sites import CallSite, awaits_in, runs_in
 from headwater.functions.stopping import STOPPING, TurnStop
 from headwater.functions.task_bugs import TaskBugs
-from headwater.functions.tool_results import FinishedCall, add_missing_results
+from headwater.functions.tool_results import FinishedCall, add_missing_results, report_tools
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -91,11 +92,9 @@ class FunctionTurn:
         self.client, self.code = client, code
         self.copies = TurnCopies(replay)
         self.stop = TurnStop(replay)
-        self.calls = TurnCalls(replay, code, self.stop)
+        self.calls = TurnCalls(replay, code, self.stop, self._note_plan)
         self._planned: list[tuple[PlannedCall, object]] = []
         """In a stopped turn: each call, and the last of the messages at that time."""
-        if replay.stopped_at:
-            self.calls.on_plan = self._note_plan
         self._limits = TurnLimits(replay)
         self.sagas = TurnSagas(replay, self.calls, self._limits, self.stop)
         self._preview = TurnPreview(replay, self.copies)
@@ -391,7 +390,8 @@ class FunctionTurn:
         self._journal.edit(partial(self._next_turn, outcome))
 
     def _note_plan(self, call: PlannedCall) -> None:
-        self._planned.append((call, next(reversed(self.copies.messages), None)))
+        if self.replay.stopped_at:
+            self._planned.append((call, next(reversed(self.copies.messages), None)))
 
     def _end_stopped(self) -> None:
         finished = [
@@ -402,7 +402,15 @@ class FunctionTurn:
             if (found := self._journal.finished_call(call.name)) and not is_refusal(found.result)
         ]
         self.copies.messages = list(self.copies.messages)
-        add_missing_results(self.copies.messages, finished)
+        repeatable = (
+            call.name for call, _ in self._planned if call.idempotent and not call.is_undo
+        )
+        is_in_doubt = not all(map(self._journal.finished_call, repeatable))
+        add_missing_results(self.copies.messages, finished, is_in_doubt=is_in_doubt)
+        tools = [
+            each for call, _ in self._planned for each in self.stop.unreported_tools(call.name)
+        ]
+        report_tools(self.copies.messages, tools)
         self._end_of_clean_up()  # logs what it could not undo
         self.waits.refuse_callers()
         self._journal.set_entry(STOPPED, self._journal.turn)

@@ -193,3 +193,23 @@ def test_two_equal_runs_of_a_framework_each_pay_once(model, framework, everywher
     else:
         with Harness(desk, faults=["error after call 7"]) as h:  # after the second run
             scenario(h)
+
+
+@pytest.mark.parametrize("framework", [on_openai_agents, on_pydantic_ai])
+def test_a_stopped_run_of_a_framework_names_its_finished_tool(model, framework):
+    async def pay(invoice: int) -> str:
+        h.stop_turn("d", run=False)
+        return "paid"
+
+    consult = framework(pay)
+
+    @headwater.function(deadline="30s")
+    async def desk(ctx):
+        ctx.messages.append({"role": "user", "content": (await ctx.receive()).payload})
+        return await ctx.run(consult, "Pay 7", idempotent=True)
+
+    with Harness(desk) as h:
+        h.start("d", kind=desk)
+        with pytest.raises(headwater.TurnStopped):
+            h.hw.call("d", "Pay 7")
+        assert h.state("d").messages[-1]["content"].lower().endswith("had finished: pay.")

@@ -220,6 +220,21 @@ def test_a_back_off_is_cut_short(function, error):
         check_stopped(h)
 
 
+def test_a_failed_model_in_a_saga_is_not_repeated():
+    async def model(ctx):
+        await ctx.stream("a")
+        raise ConnectionError
+
+    async def work(ctx):
+        async with ctx.saga():
+            await ctx.run(model, ctx, idempotent=True)
+
+    with Harness(chat := chat_of(headwater.function, work), retry=True) as h:
+        begin(h, chat)
+        h.stop_turn("c")
+        check_stopped(h)
+
+
 def test_a_payment_with_a_lost_reply_is_repeated_with_its_key(function):
     keys = []
 
@@ -317,6 +332,7 @@ def test_a_loop_keeps_its_messages_and_the_children_of_earlier_ones(function):
         assert h.stop_turn("c")
         assert not h.stop_turn("c")
         assert h.state("c").messages == ["first", "go"]
+        assert not was_stopped(h.hw.recover("c").agent.document)
         assert list(map(h.status, children.values())) == ["waiting", "cancelled", "waiting"]
 
 
@@ -400,6 +416,41 @@ def test_an_event_during_the_clean_up_repeats_nothing(function, shop, event):
     assert shop.log == ["book room", "refund room"]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_parallel_handlers_keep_their_order_at_any_crash(shop, is_cancelled):
+    async def work(ctx):
+        async def stay(item):
+            await shop.reserve(ctx, saga, item)
+            try:
+                await ctx.run(shop.book, "down", idempotent=True, check=shop.find_booking)
+            finally:
+                handled.append(item)
+                await ctx.run(shop.book, "+".join(handled), check=shop.find_booking)
+
+        handled = ["mail"]
+        try:
+            async with ctx.saga() as saga:
+                await asyncio.gather(stay("room"), stay("car"))
+        finally:
+            await ctx.sleep("1h")
+
+    def scenario(h):
+        shop.log.clear()
+        begin(h, chat)
+        h.advance("1s")
+        h.stop_turn("c")
+        if is_cancelled:
+            h.cancel("c")
+        h.advance("2h")
+        assert h.status("c") == ("cancelled" if is_cancelled else "waiting")
+        assert sorted(shop.log[-2:]) == ["refund car", "refund room"]
+        assert len(shop.log) == 6
+
+    shop.is_down.add("book down")
+    crash_at_every_point(scenario, chat := chat_of(headwater.function, work), retry=True)
+
+
 def requests_of(api, items):
     if api == "anthropic":
         uses = [{"type": "tool_use", "id": i, "name": "book", "input": {"item": i}} for i in items]
@@ -434,3 +485,18 @@ def test_open_tool_calls_get_results_that_name_finished_work(shop, api):
     assert "no result" in str(car)
     assert "had returned: book room" in str(room)
     assert "secret" not in str(messages)
+
+
+@pytest.mark.parametrize("is_approved", [False, True])
+def test_a_tool_result_says_whether_its_call_may_have_begun(shop, is_approved):
+    async def work(ctx):
+        ctx.messages.extend(requests_of("completions", ["room"]))
+        if is_approved or await ctx.ask("approval"):
+            await ctx.run(shop.book, "room", idempotent=True)
+
+    shop.is_down.add("book room")
+    with Harness(chat := chat_of(headwater.function, work), retry=True) as h:
+        begin(h, chat)
+        h.stop_turn("c")
+        text = h.state("c").messages[-1]["content"]
+    assert ("may have taken effect" if is_approved else "was not run") in text

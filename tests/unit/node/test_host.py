@@ -56,7 +56,9 @@ class FakeSession:
     _effects = SimpleNamespace()
     _blocked = _state_version = _code_version = None
     # It is never loaded, so that no real step runs beside those whose end a test reports.
-    _inbox = SimpleNamespace(feed=SimpleNamespace(arrived=list, is_ready=lambda: False))
+    _inbox = SimpleNamespace(
+        feed=SimpleNamespace(arrived=list, is_ready=lambda: False), is_used=False
+    )
     effect = SimpleNamespace(_returned_in_step=list, pending=list)
 
     def __init__(self, agent_id: str, epoch: int) -> None:
