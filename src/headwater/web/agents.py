@@ -233,7 +233,9 @@ class CallerAgents:
             check_cancelled()
             try:
                 return self._hw.client._stop_turn(name, key and self._key(STOP_TOPIC, key), step)
-            except ConfigError:
+            except ConfigError as error:
+                if type(error) is not ConfigError:  # such as a missing permission
+                    raise
                 detail = "only a turn that begins with ctx.receive() can be stopped"
                 raise RequestRefused(409, "NotStoppable", detail) from None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Mapping
-from contextlib import suppress
 from typing import Any, cast
 
 from ag_ui import core as ag
@@ -29,7 +28,7 @@ from headwater.state.runtime import runtime_of
 from headwater.state.stopping import STOP_TOPIC, STOPPED_REPLY, was_stopped
 from headwater.state.values import unpack
 from headwater.text import Content
-from headwater.threads import in_thread
+from headwater.threads import WakeUp, in_thread
 from headwater.web.agents import reading_places, tagged, topic_of
 from headwater.web.chat_events import ClientMessages
 from headwater.web.conversation import Conversation
@@ -64,7 +63,7 @@ class ChatRun:
         """Whether it has sent something, or seen the agent work."""
         self._states = cast("AsyncGenerator[WatchedState]", hw.watch(agent_id, until_finished=True))
         self._arriving: asyncio.Future[WatchedState] | None = None
-        self._loop, self._news = asyncio.get_running_loop(), asyncio.Event()
+        self._news = WakeUp()
         self._thread: Subscription | None = None
         self._thread_read_at: object = None
 
@@ -91,7 +90,7 @@ class ChatRun:
     async def events(self, limit_s: float) -> AsyncGenerator[ag.BaseEvent]:
         """All that follow ``RUN_STARTED``."""
         client = ClientMessages(each.id for each in self._given.messages)
-        ends_s = self._loop.time() + limit_s
+        ends_s = asyncio.get_running_loop().time() + limit_s
         try:
             for event in client.begin(*self._shown()):
                 yield event
@@ -127,9 +126,8 @@ class ChatRun:
         """Wait for the next version of the agent, or of a graph's thread."""
         if self._arriving is None:
             self._arriving = asyncio.ensure_future(anext(self._states))
-            self._arriving.add_done_callback(lambda _: self._news.set())
-        await self._news.wait()
-        self._news.clear()
+            self._arriving.add_done_callback(self._news.set)
+        await self._news.wait_async()
         if self._arriving.done():
             self.state, self._arriving, self.is_live = self._arriving.result(), None, True
         if not self._exposed.is_graph:
@@ -155,8 +153,7 @@ class ChatRun:
 
     def _notify(self) -> None:
         self._thread_read_at = None
-        with suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(self._news.set)
+        self._news.set()
 
     def _last_event(self) -> ag.BaseEvent | None:
         """None while the agent works, or has a message that will end its wait."""
@@ -181,6 +178,8 @@ class ChatRun:
 
     def _end_at_wait(self, wait: StoredWait, is_idle: bool) -> ag.BaseEvent | None:
         result, refusals = self._replies()
+        if is_idle and (STOPPED_REPLY in refusals or (self.is_live and was_stopped(self.document))):
+            return self._finished(ag.RunFinishedCancelledOutcome())
         if self.is_live and self._exposed.is_graph and "failed" in (data := self.document["data"]):
             refusals.append(data["failed"])
         if failures := [e for e in refusals if e not in (NO_REPLY.reason, STOPPED_REPLY)]:
@@ -189,8 +188,6 @@ class ChatRun:
             return self._finished(ag.RunFinishedInterruptOutcome(interrupts=interrupts))
         if not is_idle:
             return self._waiting(wait) if self.is_live else None
-        if STOPPED_REPLY in refusals or (self.is_live and was_stopped(self.document)):
-            return self._finished(ag.RunFinishedCancelledOutcome())
         return self._finished(ag.RunFinishedSuccessOutcome(), result)
 
     def _finished(self, outcome: Any, result: Any = None) -> ag.BaseEvent:
