@@ -33,6 +33,7 @@ async def arrange(ctx: AsyncFunctionContext, city: str) -> str:
         return "No supplier made an offer in time."
     if not await ctx.ask("approval", offers, timeout="1d", default=False, answer_type=bool):
         return "The trip was not approved."
+    bookings = []
     try:
         async with ctx.saga() as saga:
             for offer in offers:
@@ -40,8 +41,10 @@ async def arrange(ctx: AsyncFunctionContext, city: str) -> str:
                     suppliers.book, ctx.uuid(), offer, raises=SoldOut, check=suppliers.find_booking
                 )
                 saga.undo(suppliers.refund, booking, check=suppliers.find_refund)
+                bookings.append(booking)
     except SoldOut as error:
         return f"The {error} is sold out, so all other bookings were refunded."
+    ctx.messages.extend(model.as_tool_calls(bookings))
     return f"Booked for {city}: {', '.join(offer.item for offer in offers)}."
 
 

@@ -24,6 +24,18 @@ def travel_agent(messages: list[Json]) -> Json:
     return {"role": "assistant", "content": json.dumps({"city": city and city[1]})}
 
 
+def slow_travel_agent(messages: list[Json]) -> Json:
+    """The same, slowly enough that a person can stop an answer or reload the page."""
+
+    def words() -> Iterator[str]:
+        for word in re.findall(r"\s*\S+", reply["content"]):
+            time.sleep(0.4)
+            yield word
+
+    reply = travel_agent(messages)
+    return reply | {"content": words()} if messages[-1]["role"] == "system" else reply
+
+
 class MockSuppliers(ThreadingHTTPServer):
     """Cars are sold out in Venice, and slow to find in Oslo. ``ledger`` has each booking and refund
     that took effect, including any duplicate.

@@ -1,11 +1,14 @@
 """The two model calls, with the `openai` SDK."""
 
+import json
 import os
+from collections.abc import Iterator
 
 from openai import AsyncOpenAI
 from openai.types.chat import ChatCompletionMessageParam
 from pydantic import BaseModel
 
+from examples.travel.suppliers import Receipt
 from headwater import AsyncFunctionContext
 
 MODEL = os.getenv("OPENAI_MODEL") or "gpt-4o-mini"
@@ -35,3 +38,12 @@ async def answer(ctx: AsyncFunctionContext, messages: Messages, outcome: str) ->
             await ctx.stream(token)
             text += token
     return text
+
+
+def as_tool_calls(bookings: list[Receipt]) -> Iterator[ChatCompletionMessageParam]:
+    """The messages that show bookings to the model and to the page."""
+    for each in bookings:
+        function = {"name": "book", "arguments": json.dumps({"item": each.item, "city": each.city})}
+        call = {"id": each.reference, "type": "function", "function": function}
+        yield {"role": "assistant", "content": None, "tool_calls": [call]}
+        yield {"role": "tool", "tool_call_id": each.reference, "content": f"paid {each.euros} EUR"}

@@ -18,7 +18,7 @@ import pytest
 
 import headwater
 from examples.mock_server import mock_server
-from examples.travel.mocks import MockSuppliers, travel_agent
+from examples.travel.mocks import EUROS, MockSuppliers, travel_agent
 from examples.travel.suppliers import Offer
 from headwater.local import LocalKafka
 from tests.support.clusters import fresh_config
@@ -151,7 +151,8 @@ class Agency:
         for trip in trips:
             assert self.answers[trip].result() == text.format(trip)
             said = [each["content"] for each in self.hw.get(trip, level="strong").state.messages]
-            assert said == [f"To {trip}", text.format(trip)]
+            assert (said[0], said[-1]) == (f"To {trip}", text.format(trip))
+            assert len(said) == 2 + 2 * sum(item in text.partition(":")[2] for item in EUROS)
 
     def owners(self, trips):
         return {each.agent_id: each.head.node_id for each in self.hw.recover_many(trips)}

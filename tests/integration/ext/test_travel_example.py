@@ -60,7 +60,9 @@ def test_a_trip_is_booked_whole_or_not_at_all(kinds, suppliers, city, is_approve
     with Harness(*kinds) as harness:
         assert harness.hw.call("chat-1", is_approved, topic=ask(harness, city)["id"]) == answer
         assert harness.hw.call("chat-1", "Thanks.", topic="user") == "A trip needs a destination."
-        assert len(harness.state("chat-1").messages) == 4
+        bookings = ["assistant", "tool"] * 3 if calls == BOOKED else []
+        roles = [each["role"] for each in harness.state("chat-1").messages]
+        assert roles == ["user", *bookings, "assistant", "user", "assistant"]
     assert ledger(suppliers) == calls
 
 
