@@ -35,6 +35,16 @@ parameters = {{ id = "a-{operations.split("|")[0]}", question = "QUESTION", wait
 """
     for operations in ("read|start", "send", "call", "answer", "cancel", "result|events")
 )
+CHAT = """
+[[operations]]
+include-operation-id = "function_stop_turn"
+parameters = { id = "stopped" }
+
+[[operations]]
+include-operation-id = "function_ag_ui"
+checks.allow_header_conformance.enabled = false  # GET on this path reads the agent "ag-ui"
+checks.positive_data_acceptance.enabled = false  # the longest threadId depends on the caller
+"""
 LISTEN = """() => {
     window.seen = {opened: 0, events: [], end: null};
     window.source = new EventSource("/agents/desk/browsed/events");
@@ -56,27 +66,39 @@ def run(config, tmp_path_factory):
         yield run
 
 
+def served_to_schemathesis(web, folder, operations, more_settings):
+    """The URLs that have succeeded, as one text. It must find no fault."""
+    settings, report = folder / "schemathesis.toml", folder / "report.har"
+    settings.write_text(SETTINGS + more_settings)
+    command = [sys.executable, "-m", "schemathesis.cli", "--config-file", settings, "run"]
+    command += [f"{web.origin}/agents/openapi.json", "-H", f"Authorization: Bearer {TOKEN}"]
+    command += ["--include-operation-id-regex", operations, "--report-har-path", report]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    entries = json.loads(report.read_text())["log"]["entries"]
+    return " ".join(each["request"]["url"] for each in entries if each["response"]["status"] < 300)
+
+
 @pytest.mark.parametrize("agents", ["existing", pytest.param("generated", marks=pytest.mark.long)])
 def test_schemathesis_finds_no_fault(run, tmp_path, agents):
-    settings, report = tmp_path / "schemathesis.toml", tmp_path / "report.har"
     with site(run, stream_time="10ms") as web:
-        text = SETTINGS
         if agents == "existing":
             web.all_routes("a", wait_s=0)
             [question] = web.reply("a-answer/calls/ask", "May I?")["__interrupt__"]
-            text += EXISTING.replace("QUESTION", question["id"])
+            text = EXISTING.replace("QUESTION", question["id"])
         else:  # the longest id depends on the caller's name, which no schema can express
-            text += "checks.positive_data_acceptance.enabled = false"
-        settings.write_text(text)
-        command = [sys.executable, "-m", "schemathesis.cli", "--config-file", settings, "run"]
-        command += [f"{web.origin}/agents/openapi.json", "-H", f"Authorization: Bearer {TOKEN}"]
-        command += ["--report-har-path", report]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    entries = json.loads(report.read_text())["log"]["entries"]
-    served = [each["request"]["url"] for each in entries if each["response"]["status"] < 300]
+            text = "checks.positive_data_acceptance.enabled = false"
+        served = served_to_schemathesis(web, tmp_path, "^desk_", text)
     for route in ("/messages/", "/calls/", "/answers/", "/cancel", "/result", "/events"):
-        assert agents == "generated" or any(route in url for url in served), route
+        assert agents == "generated" or route in served, route
+
+
+@pytest.mark.long
+def test_schemathesis_finds_no_fault_in_a_chat(run, tmp_path):
+    with site(run, stream_time="10ms") as web:
+        web.chat_events("function", "stopped", "Pay nothing")
+        served = served_to_schemathesis(web, tmp_path, "_(ag_ui|stop_turn)$", CHAT)
+    assert "/ag-ui" in served and "/stop-turn" in served
 
 
 def listening(browser, web):

@@ -16,13 +16,18 @@ def test_a_caller_serves_every_route_and_a_reader_accepts_no_write(tmp_path):
         programs(company.config("node", lease="30s"), tmp_path) as run,
     ):
         company.carry_out_plan()
-        start_node(run, **company.credentials("node"))
+        start_node(run, graph=True, **company.credentials("node"))
         run.compactor(**company.credentials("compactor"))
-        with site(run, env=company.credentials("caller")) as caller:
-            routes = caller.all_routes("a", wait_s=30)
-            with site(run, env=company.credentials("reader")) as reader:
+        with site(run, graph=True, env=company.credentials("caller")) as caller:
+            routes = caller.all_routes("a", wait_s=30) | caller.chat_routes()
+            with site(run, graph=True, env=company.credentials("reader")) as reader:
                 assert reader.state("a-cancel")["messages"] == ["first"]
+                for kind in reader.chats:
+                    *_, attached = reader.chat_events(kind, "resume")
+                    assert attached["outcome"]["type"] == "interrupt"
                 for refused in (
+                    *(reader.chat(kind, "resume", "Say refused") for kind in reader.chats),
+                    *(reader.stop_turn(kind, "resume") for kind in reader.chats),
                     reader.write("a-cancel/cancel", {}),
                     reader.write("a-send/messages/note", "refused"),
                     reader.write("a-call/calls/note", "refused", wait=0),
@@ -34,3 +39,4 @@ def test_a_caller_serves_every_route_and_a_reader_accepts_no_write(tmp_path):
             for verb, (request, *statuses) in [*routes.items()] * 2:
                 assert request().status_code in statuses, (verb, caller.server.tail())
             caller.check_one_effect("a")
+            caller.check_one_turn(tmp_path)

@@ -93,12 +93,13 @@ def run_ci(folder, system, **variables):
 
 
 @pytest.mark.parametrize(
-    ("system", "first"),
-    [("Darwin", "brew install prometheus"), ("Linux", "sudo apt-get update -qq")],
+    ("system", "first", "node"),
+    [("Darwin", "brew install prometheus", "node"), ("Linux", "sudo apt-get update -qq", "npm")],
 )
-def test_the_script_uses_the_systems_package_manager(tmp_path, system, first):
+def test_the_script_uses_the_systems_package_manager(tmp_path, system, first, node):
     lines = run_ci(tmp_path, system).splitlines()
     assert (lines[0], lines[-1]) == (first, "test --all CI=true data= histories=")
+    assert node in lines[1].split()
 
 
 @pytest.mark.parametrize("own", ["", "/own"])

@@ -4,16 +4,17 @@ import asyncio
 import json
 import os
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 from fastapi import FastAPI
 from pydantic import BaseModel, Field
 
 import headwater
 from headwater import web
+from tests.support.http_chat import BANK, FUNCTION
 
-BANK = Path(os.environ.get("BANK", ""))
 TOKEN = "only-for-these-tests-0123456789ab"
+OTHER_TOKEN = "only-for-a-second-user-0123456789"
+ADA = web.bearer(TOKEN, web.Caller("ada", labels={"user": "ada"}))
 
 
 class Visitor(BaseModel):
@@ -65,8 +66,12 @@ async def lifespan(api):
         yield
 
 
-api = FastAPI(lifespan=lifespan)
-api.get("/pid")(lambda: os.getpid())  # noqa: PLW0108
-authorize = web.bearer(TOKEN, web.Caller("ada", labels={"user": "ada"}))
-limits = web.WebLimits(**json.loads(os.environ.get("LIMITS", "{}")))
-api.mount("/agents", web.app(lambda: api.state.hw, [DESK], authorize=authorize, limits=limits))
+def build_api(authorize, *more):
+    api, kinds = FastAPI(lifespan=lifespan), [DESK, FUNCTION, *more]
+    api.get("/pid")(lambda: os.getpid())  # noqa: PLW0108
+    limits = web.WebLimits(**json.loads(os.environ.get("LIMITS", "{}")))
+    api.mount("/agents", web.app(lambda: api.state.hw, kinds, authorize=authorize, limits=limits))
+    return api
+
+
+api = build_api(ADA)

@@ -17,19 +17,21 @@ from tests.support.pages import applied
 from tests.support.processes import eventually
 
 PATIENCE_S = 90
+ONE_PAYMENT = ["begun", "ended"]
 LOGIN = {"Authorization": f"Bearer {TOKEN}"}
 
 
 class DeskClient(httpx.Client):
     """Its paths begin with an agent's id."""
 
-    def __init__(self, server, origin):
+    def __init__(self, server, origin, chats=()):
         url = f"{origin}/agents/desk"
         kept = httpx.Limits(keepalive_expiry=None)
         super().__init__(
             base_url=url, headers=LOGIN, timeout=PATIENCE_S, limits=kept, trust_env=False
         )
         self.server, self.origin, self.process = server, origin, psutil.Process(server.pid)
+        self.chats = chats
 
     def start(self, name):
         return self.put(name, json={"name": "Ada"})
@@ -47,6 +49,46 @@ class DeskClient(httpx.Client):
     def head_of_stream(self, name):
         with self.stream("GET", f"{name}/events") as response:
             return response
+
+    def chat(self, kind, name, text=None, **more):
+        """An AG-UI run. The text is also its message's id."""
+        return self.post(f"{self.origin}/agents/{kind}/ag-ui", json=run_input(name, text, **more))
+
+    def chat_events(self, *words):
+        return events_in(repeated(partial(self.chat, *words), 200).iter_lines())
+
+    def stop_turn(self, kind, name, token=TOKEN):
+        url = f"{self.origin}/agents/{kind}/{name}/stop-turn"
+        return self.post(url, json={}, headers={"Authorization": f"Bearer {token}"})
+
+    def chat_routes(self):
+        """As `all_routes`, for each kind of chat."""
+        routes = {}
+        for kind in self.chats:
+            for name in ("stop", "resume"):
+                *_, asked = self.chat_events(kind, name, f"Pay {kind}")
+            answer = {"interruptId": asked["outcome"]["interrupts"][0]["id"], "payload": True}
+            resume = [answer | {"status": "resolved"}]
+            routes |= {
+                f"{kind} say": (partial(self.chat, kind, "say", "Say first"), 200),
+                f"{kind} resume": (partial(self.chat, kind, "resume", resume=resume), 200),
+                f"{kind} stop": (partial(self.stop_turn, kind, "stop"), 202),
+            }
+        return routes
+
+    def check_one_turn(self, bank):
+        """Of each write of `chat_routes`."""
+        answers = {
+            "say": ["It is said"],
+            "resume": ["Checking", "It is paid"],
+            "stop": ["Checking"],
+        }
+        for kind in self.chats:
+            for name, expected in answers.items():
+                *_, snapshot, _ = self.chat_events(kind, name, "Say last")
+                found = [each["content"] for each in snapshot["messages"] if each["role"] != "tool"]
+                assert found[1:] == [*expected, "Say last", "It is said"], (kind, name, found)
+            assert (bank / f"{kind}.payments").read_text().split() == ONE_PAYMENT
 
     def all_routes(self, stem, wait_s):
         """A request for each route, with the statuses of its success. Each has its own agent."""
@@ -101,6 +143,15 @@ class PatchedPage:
                 self.add(event["id"], event["data"])
 
 
+def run_input(thread_id, text=None, **more):
+    messages = [{"id": text, "role": "user", "content": text}] if text else []
+    return {"threadId": thread_id, "runId": "1", "messages": messages, **more}
+
+
+def events_in(lines):
+    return (json.loads(line[5:]) for line in lines if line.startswith("data:"))
+
+
 def repeated(request, *statuses):
     """The response with one of these statuses. Only 202, 429 and 503 may precede it."""
     responses = []
@@ -114,23 +165,25 @@ def repeated(request, *statuses):
     return responses[-1]
 
 
-def start_node(run, name="node", **env):
-    words = ["-v", "node", "run", "tests.support.http_app:desk", "--no-supervise"]
+def start_node(run, name="node", *, graph=False, **env):
+    kinds = ["http_app:desk", "http_chat:cashier"] + ["http_graph:CashierGraph"] * graph
+    words = ["-v", "node", "run", *(f"tests.support.{each}" for each in kinds), "--no-supervise"]
     folder = str(run.directory)
     return run.start(name, "headwater", words, BANK=folder, XDG_DATA_HOME=folder, **env)
 
 
 @contextmanager
-def site(run, *, workers=1, env=None, **limits):
+def site(run, *, workers=1, env=None, graph=False, **limits):
     """Yields a `DeskClient`. The server must log no traceback."""
     port = str(choose_nodes(1)[0].port)
-    words = ["tests.support.http_app:api", "--port", port, "--workers", str(workers)]
+    module, chats = ("http_graph", ["function", "graph"]) if graph else ("http_app", ["function"])
+    words = [f"tests.support.{module}:api", "--port", port, "--workers", str(workers)]
     words += ["--no-access-log", "--timeout-keep-alive", "600"]
     words += ["--timeout-worker-healthcheck", "30"]
     limits.setdefault("timeout", "60s")
     env = {"LIMITS": json.dumps(limits), "XDG_DATA_HOME": str(run.directory), **(env or {})}
     server = run.start(f"web-{port}", "uvicorn", words, **env)
-    with DeskClient(server, f"http://127.0.0.1:{port}") as client:
+    with DeskClient(server, f"http://127.0.0.1:{port}", chats) as client:
 
         def all_listen():
             assert server.running, server.tail()

@@ -1,13 +1,14 @@
 """The example chat service: its agents in memory, and the whole over HTTP while nodes fail."""
 
-import json
+import re
+import shutil
 import signal
 import socket
+import subprocess
 import threading
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from itertools import takewhile
 from uuid import uuid4
 
 import httpx
@@ -21,10 +22,11 @@ from examples.mock_server import echo, mock_server
 from headwater.recovery.replay import history
 from headwater.testing import crash_at_every_point
 from tests.support.clusters import fresh_config
-from tests.support.processes import eventually, programs
+from tests.support.http_site import events_in, repeated, run_input
+from tests.support.processes import ROOT, eventually, programs
 
 AGENTS = "examples.chat_service.agents"
-RESEARCHED = "About: Argue against: tabs About: Argue for: tabs"
+RESEARCHED = "About: Research tabs About: Argue against: tabs About: Argue for: tabs"
 PATIENCE_S = 120
 
 
@@ -33,19 +35,21 @@ def texts(messages):
 
 
 def test_a_conversation_survives_a_crash_at_every_point(monkeypatch):
-    def ask(harness, text):
-        return harness.send("chat", {"text": text, "research": True}, topic="user")
+    def open_question(harness):
+        return harness.state("chat").data["interrupts"][0]["id"]
 
     def scenario(harness):
         client = httpx.AsyncClient(verify=False, trust_env=False)  # loading certificates is slow
         monkeypatch.setattr(agents, "llm", AsyncOpenAI(http_client=client))
-        harness.start("chat", kind=agents.Chat)
-        expired, question = ask(harness, "vim"), ask(harness, "tabs")
+        harness.start("chat", kind=agents.chat)
+        for subject in ("vim", "tabs"):
+            harness.send("chat", f"Research {subject}", topic="user")
+        expired = open_question(harness)
         harness.advance("1d")
-        harness.send("chat", {"question": expired, "approved": True}, topic="approval")
+        harness.send("chat", True, topic=expired)
         assert harness.agents() == ["chat"]
-        harness.send("chat", {"question": question, "approved": True}, topic="approval")
-        assert texts(harness.state("chat").messages) == ["vim", "1", "tabs", "2"]
+        harness.send("chat", True, topic=open_question(harness))
+        assert texts(harness.state("chat").messages) == ["Research vim", "1", "Research tabs", "2"]
 
     def count_notes(messages):
         notes = sum(each["role"] == "system" for each in messages)
@@ -55,47 +59,39 @@ def test_a_conversation_survives_a_crash_at_every_point(monkeypatch):
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
         agents = import_module(AGENTS)
-        assert crash_at_every_point(scenario, agents.Chat, agents.Researcher) > 30
+        assert crash_at_every_point(scenario, agents.chat, agents.researcher) > 30
 
 
 class Conversation:
     def __init__(self, http, user):
-        self.http, self.id = http, str(uuid4())
-        self.path = f"/chats/{self.id}"
-        assert http.put(f"/users/{user}{self.path}").json() == {"created": True}
+        self.http, self.id, self.login = http, str(uuid4()), {"X-User": user}
+        self.path, self.agent_id = f"/agents/chat/{self.id}", f"web:chat:{user}:{self.id}"
+        repeated(partial(http.put, self.path, json={}, headers=self.login), 200, 201)
 
-    def say(self, text, **more):
-        body, headers = {"text": text, **more}, {"Idempotency-Key": text}
-        sent = self.http.post(f"{self.path}/messages", json=body, headers=headers)
-        return sent.raise_for_status().json()["question"]
+    def post(self, path, body, status=200):
+        headers = self.login | {"Idempotency-Key": str(body)}
+        request = partial(self.http.post, f"{self.path}/{path}", json=body, headers=headers)
+        return repeated(request, status).json()
 
     def ask(self, text):
-        body, headers = {"text": text, "wait": True}, {"Idempotency-Key": text}
-        sent = self.http.post(f"{self.path}/messages", json=body, headers=headers)
-        return sent.raise_for_status().json()["answer"]
+        return self.post("calls/user", text)["reply"]
 
-    def approve(self, question):
-        body = {"question": question, "approved": True}
-        self.http.post(f"{self.path}/approvals", json=body).raise_for_status()
+    def get(self, path):
+        return repeated(partial(self.http.get, path, headers=self.login), 200).json()
 
-    def until(self, status, messages):
-        def has_arrived():
-            found.update(self.http.get(self.path).raise_for_status().json())
-            return found["status"] == status and len(found["messages"]) >= messages
+    def until(self, messages):
+        def said():
+            return texts(self.get(self.path)["state"]["messages"])
 
-        found = {}
-        eventually(has_arrived, PATIENCE_S, f"{status} with {messages} messages", 0.2)
-        return texts(found["messages"])
+        eventually(lambda: len(said()) >= messages, PATIENCE_S, f"{messages} messages", 0.2)
+        return said()
 
-    def events(self, after, until):
-        """The updates up to the first that has a text."""
-        headers = {"Last-Event-ID": str(after)}
-        with self.http.stream("GET", f"{self.path}/events", headers=headers) as stream:
-            for line in stream.iter_lines():
-                if line.startswith("data: "):
-                    yield json.loads(line.removeprefix("data: "))
-                    if until in line:
-                        return
+    def stream(self, method, path, **options):
+        with self.http.stream(method, path, headers=self.login, **options) as stream:
+            yield from events_in(stream.raise_for_status().iter_lines())
+
+    def run(self, text):
+        return self.stream("POST", "/agents/chat/ag-ui", json=run_input(self.id, text))
 
 
 def free_port():
@@ -107,7 +103,7 @@ def free_port():
 def connected(port):
     def answers():
         with suppress(httpx.TransportError):
-            return http.get("/users/u1/chats").is_success
+            return http.get("/agents/chat").status_code == 401
 
     url, limits = f"http://127.0.0.1:{port}", httpx.Limits(max_keepalive_connections=0)
     with httpx.Client(base_url=url, timeout=PATIENCE_S, limits=limits, trust_env=False) as http:
@@ -132,7 +128,7 @@ def shut_down(worker):
 
 @pytest.mark.kafka
 @pytest.mark.timeout(300)
-def test_a_stream_ends_with_its_chat_and_does_not_block_a_shutdown(headwater_kafka, tmp_path):
+def test_streams_an_erasure_and_a_shutdown(headwater_kafka, tmp_path):
     config = fresh_config(headwater_kafka, partitions=1, lease="30s")
     with (
         mock_server(echo) as model,
@@ -142,12 +138,18 @@ def test_a_stream_ends_with_its_chat_and_does_not_block_a_shutdown(headwater_kaf
     ):
         cancelled, idle = Conversation(http, "u1"), Conversation(http, "u1")
         assert idle.ask("hello") == idle.ask("hello") == "About: hello"
-        streams = [each.events(0, until="the end") for each in (cancelled, idle)]
-        assert [next(each)["version"] for each in streams] == [1, 1]
-        hw.cancel(cancelled.id)
-        assert list(streams[0])[-1]["outcome"]["status"] == "cancelled"
-        with closing(streams[1]):
-            shut_down(worker)
+        streams = [each.stream("GET", f"{each.path}/events") for each in (cancelled, idle)]
+        assert all(next(each)["reset"] for each in streams)
+        hw.cancel(cancelled.agent_id)
+        assert list(streams[0])[-1]["status"] == "cancelled"
+
+        erased = Conversation(http, "u2")
+        assert http.get(erased.path, headers=idle.login).status_code == 404
+        assert http.delete("/me").status_code == 401
+        assert http.delete("/me", headers=erased.login).status_code == 204
+        assert set(hw.agents()) == {cancelled.agent_id, idle.agent_id}
+        shut_down(worker)
+        streams[1].close()
 
 
 @pytest.mark.kafka
@@ -178,57 +180,56 @@ def test_over_http_through_a_kill_and_a_rolling_restart(headwater_kafka, tmp_pat
         with ExitStack() as stack:
             first, http = worker("a")
             chat, other = Conversation(http, "u1"), Conversation(http, "u2")
-            assert chat.say("hello") == chat.say("hello")
-            seen = list(chat.events(0, until="Half"))
+            assert any(event.get("delta") == "Half" for event in chat.run("hello"))
             second, chat.http = worker("b")
+            other.http = chat.http
             first.kill()
             killed.set()
-            assert chat.ask("hello") == "About: hello"
-            question = chat.say("tabs", research=True)
-            seen += chat.events(seen[-1]["version"], until='"approval"')
-            assert [each["version"] for each in seen] == list(range(1, len(seen) + 1))
-            assert chat.http.get("/users/u1/chats?waiting_for=approval").json() == [chat.id]
-            assert chat.http.get("/users/u2/chats?waiting_for=approval").json() == []
+            *_, snapshot, _ = chat.run("hello")
+            assert texts(snapshot["messages"]) == ["hello", "About: hello"]
+            [question] = chat.ask("Research tabs")["__interrupt__"]
+            assert chat.get("/agents/chat?waiting_for=approval")["ids"] == [chat.id]
+            assert other.get("/agents/chat?waiting_for=approval")["ids"] == []
 
             third, _ = worker("c")
             shut_down(second)
             http = chat.http = worker("d")[1]
-            chat.approve(question)
-            chat.say("thanks")
+            chat.post("messages/user", "thanks", 202)
+            approval = f"{chat.path}/answers/approval/{question['id']}?wait=0"
+            repeated(partial(http.post, approval, json=True, headers=chat.login), 200, 202)
             shut_down(third)
-            assert chat.until("idle", 6) == [
-                *("hello", "About: hello"),
-                *("tabs", f"About: tabs {RESEARCHED}"),
-                *("thanks", "About: thanks"),
-            ]
+            assert chat.until(6)[2:] == ["Research tabs", RESEARCHED, "thanks", "About: thanks"]
 
-            assert http.get("/users/u1/chats").json() == [chat.id]
-            assert len(list(hw.agents())) == 4
-            http.delete("/users/u1").raise_for_status()
-            assert http.get("/users/u1/chats").json() == []
-            assert http.get(chat.path).status_code == 404
-            assert list(hw.agents()) == [other.id]
+            assert chat.get("/agents/chat")["ids"] == [chat.id]
+            researcher, _ = hw.agents(kind="researcher")
+            http.delete("/me", headers=chat.login).raise_for_status()
+            assert chat.get("/agents/chat")["ids"] == []
+            assert http.get(chat.path, headers=chat.login).status_code == 404
+            assert list(hw.agents()) == [other.agent_id]
             with pytest.raises(headwater.errors.AgentNotFound, match="erased"):
-                hw.at(f"{chat.id}/{question}/for", 1)
+                hw.at(researcher, 1)
 
 
 @pytest.mark.kafka
 @pytest.mark.long
 @pytest.mark.timeout(300)
-def test_one_command_starts_everything_and_an_approval_expires(tmp_path):
+def test_one_command_starts_everything_for_the_requests_of_the_readme(tmp_path):
+    if not (shutil.which("curl") and shutil.which("jq")):
+        pytest.skip("no curl and jq on PATH")
+    readme = (ROOT / "examples/chat_service/README.md").read_text()
+    _, requests = re.findall(r"```sh\n(.*?)```", readme, re.DOTALL)
     port = free_port()
     unset = dict.fromkeys(
         ["HEADWATER_BOOTSTRAP_SERVERS", "HEADWATER_NODE_ID", "OPENAI_API_KEY", "OPENAI_BASE_URL"],
         "",
     )
     with programs(headwater.Config(bootstrap_servers="unused", partitions=1), tmp_path) as run:
-        service = run.start(
-            "all", "examples.chat_service", [], PORT=port, APPROVAL_SECONDS="1", **unset
-        )
-        with connected(port) as http:
-            chat = Conversation(http, "u1")
-            assert chat.say("tabs", research=True) == 100
-            assert chat.until("idle", 2)[1] == "About: tabs The research was not approved."
+        service = run.start("all", "examples.chat_service", [], PORT=port, **unset)
+        with connected(port):
+            script = requests.replace("localhost:8000", f"127.0.0.1:{port}")
+            printed = subprocess.check_output(["sh", "-ec", script], text=True)
+        for text in ('"ids":["7"]', RESEARCHED, '"About: Thanks"', "RUN_FINISHED", "no turn"):
+            assert text in printed
         children = psutil.Process(service.pid).children(recursive=True)
         service.end()
         assert not psutil.wait_procs(children, timeout=30)[1]
@@ -243,15 +244,10 @@ def test_an_answer_costs_bytes_in_proportion_to_its_tokens(headwater_kafka, monk
     def cost(tokens):
         """Bytes in the log, and in the server-sent events."""
         chat = Conversation(http, "u1")
-        with http.stream("GET", f"{chat.path}/events") as stream:
-            chat.say(str(tokens))
-            lines = list(takewhile(lambda line: '"assistant"' not in line, stream.iter_lines()))
-        assert sum('"/data/draft"' in line for line in lines) == tokens
-        assert sum('"op":"text"' in line for line in lines) == tokens - 2
-        stored = sum(
-            each.size_bytes for each in history(api.app.state.hw.client._recovery, chat.id)
-        )
-        return stored, sum(map(len, lines))
+        events = list(chat.run(str(tokens)))
+        assert "".join(each.get("delta", "") for each in events) == " tökën" * tokens
+        changes = history(api.app.state.hw.client._recovery, chat.agent_id)
+        return sum(each.size_bytes for each in changes), len(str(events))
 
     config, port = fresh_config(headwater_kafka, partitions=1, lease="30s"), free_port()
     with mock_server(reply) as model, ExitStack() as stack:
