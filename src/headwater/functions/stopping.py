@@ -144,6 +144,8 @@ class TurnStop(StopPoints):
         """Whether an effect within a call has to finish first, such as a ``durable_tool``."""
         running = self._session._effects.running()
         inner = running.keys() - map(self._journal.key, self._calls.copy())
+        if running_call.get() in self.interrupted:  # these may be the next turn's
+            return False
         return any(running[key] or key not in self._streaming for key in inner)
 
     def note_call(self, call: PlannedCall) -> None:
@@ -154,7 +156,7 @@ class TurnStop(StopPoints):
     def _is_unwanted(self, name: str) -> bool:
         """A thread or task of an interrupted call may outlive its turn."""
         call = self._calls.get(name)
-        return name in self.interrupted or bool(call and call.may_be_dropped and self.is_due())
+        return bool(call and call.may_be_dropped and self.is_due()) or name in self.interrupted
 
     def _interrupt_caller(self) -> None:
         self.interrupted.add(running_call.get())

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import threading
 from contextlib import suppress
 
 import pytest
@@ -218,6 +219,30 @@ def test_a_back_off_is_cut_short(function, error):
         h.advance("2s")
         h.stop_turn("c")
         check_stopped(h)
+
+
+def test_the_thread_of_an_interrupted_call_ends_during_the_next_turn():
+    may_stream, has_ended, tokens = threading.Event(), threading.Event(), []
+
+    def model(ctx):
+        try:
+            press_stop(h)
+            may_stream.wait(20)
+            tokens.append(ctx.stream("late"))
+        finally:
+            has_ended.set()
+
+    def release():
+        may_stream.set()
+        assert has_ended.wait(20)
+
+    async def work(ctx):
+        await (ctx.run(release) if ctx.messages[1:] else ctx.run(model, ctx, idempotent=True))
+
+    with Harness(chat := chat_of(headwater.function, work)) as h:
+        begin(h, chat)
+        assert h.hw.call("c", "go", topic="user") == "GO"
+    assert not tokens
 
 
 def test_a_failed_model_in_a_saga_is_not_repeated():
