@@ -140,7 +140,6 @@ CALLS = {
     "inbox": MeasuredCall(waiting, Client.inbox),
     "redeliver": MeasuredCall(waiting, Client.redeliver),
     "wake": MeasuredCall(waiting, Client.wake),
-    "stop_turn": MeasuredCall(_queued_turn, Client.stop_turn),
     "stop": MeasuredCall(waiting, Client.stop),
     "labels": MeasuredCall(waiting, Client.labels),
     "set_labels": MeasuredCall(waiting, lambda hw, name: hw.set_labels(name, {"team": "a"})),
@@ -188,6 +187,7 @@ CALLS = {
     ),
     "repair": MeasuredCall(_plain, Client.repair),
     "reconstruct": MeasuredCall(_plain, _reconstruct),
+    "stop_turn": MeasuredCall(_queued_turn, Client.stop_turn),
 }
 
 COMMANDS: dict[str, tuple[Preparation, str]] = {
