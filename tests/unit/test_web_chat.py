@@ -8,6 +8,9 @@ from typing import Annotated
 import pytest
 from anthropic.types import TextBlock, ThinkingBlock, ToolUseBlock
 from fastapi.testclient import TestClient
+from langchain.agents import create_agent
+from langchain.agents.middleware import SummarizationMiddleware
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, ToolMessage
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -44,6 +47,8 @@ async def clerk(ctx):
     if text == "fail":
         ctx.reply(message, Failed("SECRET"))
         return headwater.AGAIN
+    for each in ctx.messages:
+        each["cache_control"] = len(ctx.messages)
     ctx.messages += [{"role": "system", "content": "SECRET"}, {"role": "user", "content": text}]
     if text == "pay":
         ctx.messages.append({"role": "assistant", "content": None, "tool_calls": [CALL]})
@@ -88,6 +93,36 @@ class Graph(HostedGraph):
     graph = StateGraph(MessagesState).add_sequence([plan, act]).add_edge(START, "plan").compile()
     follow_up = stream_tokens = True
     turn_attempts = 1
+
+
+@headwater.function
+async def looping(ctx):
+    while True:
+        ctx.messages.append({"role": "user", "content": (await ctx.receive("user")).payload})
+        await ctx.receive("user", timeout="1s")
+        ctx.messages += ["SECRET", {"role": "assistant", "content": ""}]
+        ctx.messages[-1]["content"] = await ctx.run(str, "ok\ud83d")
+        del ctx.messages[:-3]
+
+
+async def consult(state):
+    await FakeListChatModel(responses=["SECRET"]).ainvoke("a tool's own prompt")
+
+
+class Nested(Graph):
+    builder = StateGraph(MessagesState).add_sequence([("tools", consult), ("inner", Graph.graph)])
+    graph = builder.add_edge(START, "tools").compile()
+
+
+class Summarizing(Graph):
+    summarizer = FakeListChatModel(responses=["SECRET"])
+    middleware = SummarizationMiddleware(summarizer, trigger=("messages", 3), keep=("messages", 1))
+    graph = create_agent(FakeListChatModel(responses=["ok"]), middleware=[middleware])
+
+
+class Twice(Graph):
+    builder = StateGraph(MessagesState).add_node("a", act).add_node("b", act)
+    graph = builder.add_edge(START, "a").add_edge(START, "b").compile()
 
 
 class Page:
@@ -157,14 +192,15 @@ class Page:
 @pytest.fixture
 def harness():
     paid.clear()
-    with Harness(clerk, terse, Graph, retry=True) as harness:
+    with Harness(clerk, terse, looping, Graph, Nested, Summarizing, Twice, retry=True) as harness:
         yield harness
 
 
 @pytest.fixture
 def page(harness):
     def make(kind=clerk, authorize=lambda *_: Caller("a"), limits=None, **options):
-        usual = {"chat": "input" if kind is Graph else "user", "answers": {"interrupt": bool}}
+        topic = "input" if issubclass(kind, Graph) else "user"
+        usual = {"chat": topic, "answers": {"interrupt": bool}}
         kinds = [Exposed(kind, name="chat", **usual | options)]
         api = app(lambda: harness.hw, kinds, authorize=authorize, limits=limits)
         return Page(stack.enter_context(TestClient(api)))
@@ -201,7 +237,7 @@ def test_a_known_message_is_not_sent_again_even_after_its_key_expired(page, kind
     assert chat.texts == ["tea", "You said tea", "milk", "You said milk"]
 
 
-@both
+@pytest.mark.parametrize("kind", [clerk, Graph, Nested])
 def test_an_approval_survives_a_reload_and_pays_once(page, kind):
     first, chat = page(kind), page(kind)
     assert first.run("pay") == chat.run() == "interrupt"
@@ -344,6 +380,53 @@ def test_a_function_may_append_bare_texts_at_its_end(page):
         before = list(chat.messages.items())
         chat.run(resume=chat.answer(True))
         assert list(chat.messages.items()) == before
+
+
+def test_a_loop_shows_its_messages_as_they_are_at_each_wait(page):
+    chat = page(looping)
+    for text in "abc":
+        assert (chat.run(text), chat.texts) == ("success", [text, "ok?"])
+
+
+def test_a_summary_stays_on_the_server(page):
+    chat = page(Summarizing)
+    assert (chat.run("a"), chat.run("b"), chat.texts) == ("success", "success", ["b", "ok"])
+
+
+def test_each_of_several_answers_must_count(page):
+    (chat := page(Twice)).run("pay")
+    ids = [each["id"] for each in chat.last["outcome"]["interrupts"]]
+    a, b = ({"interruptId": each, "status": "resolved", "payload": True} for each in ids)
+    assert chat.run(resume=[a, b | {"status": "cancelled"}]) == 422
+    assert chat.run(resume=[a, b]) == chat.run(resume=[a, b]) == "success"
+    assert (chat.run(resume=[a, b | {"payload": False}]), paid) == (409, [5, 5])
+
+
+@both
+def test_a_manager_does_not_send_a_queued_message_again(page, kind):
+    chat, manager = page(kind), page(kind, lambda *_: Caller("b", all_agents=True))
+    assert chat.run("pay") == chat.run("tea") == manager.run(threadId="web:chat:a:1")
+    manager.run(resume=manager.answer(True), threadId="web:chat:a:1")
+    assert manager.texts.count("You said tea") == 1
+
+
+@both
+def test_a_stop_that_found_no_turn_can_be_repeated(page, kind):
+    chat = page(kind)
+    for text, outcome in [("tea", "success"), ("pay", "interrupt")]:
+        chat.run(text)
+        chat.web.post("/chat/1/stop-turn", json={}, headers={"Idempotency-Key": "k"})
+        assert chat.run() == outcome
+
+
+def test_a_message_that_a_restore_has_undone_is_no_success(page, harness):
+    (chat := page()).run("tea")
+    version = harness.hw.get(name := "web:chat:a:1").version
+    chat.post(body := chat.request("milk"))
+    harness.stop(name)
+    harness.hw.restore(name, version)
+    harness.start(name, kind=clerk)
+    assert (chat.post(body), len(chat.texts)) == ("CallFailed", 2)
 
 
 def test_a_wrong_topic_and_the_time_limit_are_errors(page):

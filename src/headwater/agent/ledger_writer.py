@@ -11,16 +11,16 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
-from typing import Any, Protocol
+from typing import Protocol
 from weakref import WeakValueDictionary
 
 from headwater.agent.attempt import StepAttempt
 from headwater.agent.change import Change
 from headwater.agent.pending import Pending
 from headwater.agent.turns import Turn
+from headwater.agent.waits import stop_points
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.config.levels import WEAK, Level
@@ -54,11 +54,6 @@ _MAKE_ROOM = (
 
 OutcomeId = tuple[str, str, Token]
 LedgerEdit = Callable[[LedgerEntries, StateView], None]
-
-effect_gate: ContextVar[Callable[[Any], None]] = ContextVar(
-    "headwater_gate", default=lambda _: None
-)
-"""Gets each block that is about to make its call, and may raise."""
 
 
 class EffectOwner(Protocol):
@@ -233,7 +228,7 @@ class SessionEffects:
 
     def admit_call(self, block: object, turn: KeyTurn, *, idempotent: bool) -> None:
         """Before a call's intent. Unless it is idempotent, the host may end the session here."""
-        effect_gate.get()(block)
+        stop_points.get().before_intent(block)
         if idempotent:
             return
         with self._lock:

@@ -78,7 +78,10 @@ class AgentWait(WakeUp):
 
 
 class StopPoints:
-    """Where a stopped turn ends besides its context. Each run of a function sets `stop_points`."""
+    """Where effects and limits end a stopped turn. A function or a graph sets `stop_points`."""
+
+    def before_intent(self, block: Any) -> None:
+        """Gets each effect that is about to make its call, and may raise."""
 
     def pauses_before_effect(self, session: object) -> Iterator[float]:
         """How long to sleep each time, before a new effect. Raises if that must not begin."""

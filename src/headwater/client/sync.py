@@ -622,7 +622,7 @@ class Client:
     def stop_turn(self, agent_id: IdLike, *, key: IdLike | int | None = None) -> bool:
         """End a chat's current turn; the chat then waits for its next message. Returns once the
         request is stored, or False if no turn is under way or queued. The turn's open calls raise
-        :class:`TurnStopped`. Once a ``key`` is stored, repeating it never stops a later turn.
+        :class:`TurnStopped`. A repeated ``key`` never stops a later turn.
 
         Raises :class:`AgentNotFound`, and :class:`ConfigError` if the state shows that the agent is
         not a chat. After any other error, call it again with the same key.
@@ -631,9 +631,7 @@ class Client:
 
     def _stop_turn(self, agent_id: IdLike, key: object, step: int | None = None) -> int:
         self._check()
-        if stop_id := send_stop(self._context, name := check_not_own(agent_id), key, step):
-            self._life.lives.wake(name)
-        return stop_id
+        return send_stop(self._life, check_not_own(agent_id), key, step)
 
     def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT

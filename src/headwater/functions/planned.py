@@ -9,9 +9,7 @@ from typing import Any
 
 from headwater.agent.effect_blocks import check_arguments
 from headwater.functions.journal import UNDO
-from headwater.functions.signatures import (
-    name_of,
-)
+from headwater.functions.signatures import name_of
 from headwater.functions.sites import CallSite
 from headwater.state.types import Types
 from headwater.threads import current_caller

@@ -172,7 +172,7 @@ class FunctionTurn:
         async def operation() -> T:
             self._unstarted.pop(begun, None)
             self.replay.note_caller()
-            self._preview.update()
+            self._preview.update(is_wait=is_wait)
             await self.sagas.proceed(site)
             return await work()
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from headwater.agent.context import Context
 from headwater.agent.inboxes import message_key
 from headwater.errors import ConfigError
 from headwater.life.confirming import ask_again
+from headwater.life.lifecycle import Lifecycle
 from headwater.log.inboxes import inbox_id, messages_of
 from headwater.log.waits import is_input
 from headwater.recovery import Recovered
@@ -21,9 +21,9 @@ from headwater.state.runtime import runtime_of
 from headwater.state.stopping import OPENING, STOP_TOPIC, input_of
 
 
-def send_stop(context: Context, agent_id: str, key: object, step: int | None) -> int:
-    """Returns the stop's id, or 0 if there is no turn to stop. The caller then wakes the agent."""
-    recovery, name = context.recovery, message_key(key)
+def send_stop(life: Lifecycle, agent_id: str, key: object, step: int | None) -> int:
+    """Returns the stop's id, or 0 if there is no turn to stop."""
+    context, recovery, name = life.context, life.recovery, message_key(key)
 
     def read() -> tuple[list[StoredMessage], Recovered]:
         inbox = recovery.look(inbox_id(agent_id, recovery.partitions))  # first, to miss no message
@@ -33,17 +33,21 @@ def send_stop(context: Context, agent_id: str, key: object, step: int | None) ->
     document = found.agent.document
     if outcome_of(document) or is_cleaning(document):
         return 0
-    if not (_is_under_way(agent_id, document) or _is_queued(document, messages)):
+    has_turn = _is_under_way(agent_id, document) or _is_queued(document, messages)
+    if not (has_turn or name):  # a key is stored all the same, for its repetition
         return 0
     context.inboxes.note_agent(agent_id, document)
-    return context.inboxes.send(
+    step = document["step"] if step is None else step
+    stop_id = context.inboxes.send(
         agent_id,
-        document["step"] if step is None else step,
+        step if has_turn else None,
         topic=STOP_TOPIC,
         key=name and f"{STOP_TOPIC}:{name}",  # it may also be the key of the turn's message
         unlimited=True,
         life=found.version,
     )
+    life.lives.wake(agent_id)
+    return stop_id if has_turn else 0
 
 
 def _is_under_way(agent_id: str, document: Document) -> bool:

@@ -13,8 +13,9 @@ detour    True once the restored function has passed a wait, and so may skip tho
 outcome   in a fork of a function that had returned: its task and its outcome
 task      the digest of a task that came as JSON, and the object that it was converted to
 ids       by the id that a browser has given a message, the digest of its text
-stopped   the last turn that was stopped
 ========= ============================================================================
+
+`headwater.state.stopping` adds the entries of a stopped turn.
 
 A restore rewinds the journal, but not the ledger; see also `keep_for_calls`.
 """
@@ -32,8 +33,9 @@ JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
 TASK, MESSAGE_IDS = "task", "ids"
-APPENDED, REPLACED = "appended messages", "replaced drafts"
-"""Notes for browsers: the turn's new messages, each packed, and the drafts that preceded them."""
+APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
+"""Notes for browsers: the turn's new messages, each packed, the drafts that preceded them, and a
+list with the id of the last input that did."""
 LINE_OF, HAS_LINES = "line of ", "has lines"
 """Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
 BLOCK_OF = "block of "

@@ -12,7 +12,7 @@ STOP_TOPIC = "headwater.stop-turn"
 """The payload of a stop is the agent's ``step``, as its sender has read it."""
 STOPPED_REPLY = "headwater: the turn was stopped"
 """The refusal that the callers of a stopped turn get."""
-STOPPED = "stopped"
+STOPPED = "turn_stopped"
 """In a function's journal: the last turn that was stopped. In a hosted graph's ``data``: True from
 the end of a stopped turn to the start of the next."""
 OPENING = "opening"

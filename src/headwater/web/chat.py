@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from typing import Any
@@ -11,8 +12,9 @@ from ag_ui import core as ag
 from pydantic import BaseModel, Field
 
 from headwater.errors import AgentFailed, AgentNotFound, CallFailed, ReplyExpired, ResultTimeout
-from headwater.functions.preview import CHAT_KEY
+from headwater.functions.preview import CHAT_KEY, id_in_key
 from headwater.log.inboxes import id_of_key, inbox_id, messages_of
+from headwater.log.waits import INTERRUPT
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
@@ -59,7 +61,10 @@ def _text_of(content: object) -> str:
 
 
 def _encoded(event: ag.BaseEvent) -> bytes:
-    return f"data: {as_json(event.model_dump(by_alias=True, exclude_none=True))}\n\n".encode()
+    """Without lone surrogates: a client sends its history back, which would be invalid JSON."""
+    if "\\ud" in (line := as_json(fields := event.model_dump(by_alias=True, exclude_none=True))):
+        line = as_json(json.loads(json.dumps(fields, ensure_ascii=False).encode(errors="replace")))
+    return f"data: {line}\n\n".encode()
 
 
 class ChatType(BodyType):
@@ -176,9 +181,10 @@ class ChatRequest(CallerAgents):
             await self._allow("answer", topic)
         if message is not None:
             key = f"{CHAT_KEY}{self._key()[-12:]}:{message[0]}"
+            queued = {id_in_key(each.key) for each in run.unread}  # perhaps by another caller
             if (known := id_of_key(self._inbox, key)) is not None:
                 run.calls.append(known)
-            elif message[0] not in run.conversation.ids:
+            elif message[0] not in run.conversation.ids and message[0] not in queued:
                 await self._allow("call", self._topic)
                 calls.append((self._topic, self._topic, key, message[1]))
         if abandoned is not None:
@@ -198,19 +204,26 @@ class ChatRequest(CallerAgents):
         return self._run.document["step"] if "cancelled" in asked else None
 
     def _topic_of(self, question: str) -> str | None:
+        """While a graph runs on one answer, it does not show its other open questions."""
+        if self._exposed.is_graph and INTERRUPT in self._types.answers:
+            data = self._run.document["data"]
+            others = (e["id"] for e in data.get("questions", ()) if not (e["answers"] or e["used"]))
+            if question in others and question != data.get("answer", [question])[0]:
+                return INTERRUPT
         return next((e for e in self._types.answers if asks(self._run.state, e, question)), None)
 
     def _new_answers(self) -> Iterator[tuple[str, str, str, Any]]:
         """Topic, question, key and payload of each. The keys are those of :meth:`answer`."""
-        cursor, is_closed = InboxCursor.of(runtime_of(self._run.document)), False
+        cursor = InboxCursor.of(runtime_of(self._run.document))
         for number, entry in enumerate(self._given.resume or ()):
             if entry.status == "cancelled":
                 continue
             question, text = entry.interrupt_id, msgspec.json.encode(entry.payload)
             if (topic := self._topic_of(question)) is None:
                 sent = (self._last_sent(e, question, entry.payload)[0] for e in self._types.answers)
-                self._run.calls += filter(None, sent)
-                is_closed = True
+                if not (known := list(filter(None, sent))):
+                    raise question_closed()
+                self._run.calls += known
                 continue
             body = self._types.answers[topic].parse(text, "body", "resume", number, "payload")
             last, key = self._last_sent(topic, question, entry.payload)
@@ -218,9 +231,6 @@ class ChatRequest(CallerAgents):
                 self._run.calls.append(last)
             else:
                 yield topic, question, key, body.stored
-        # A graph hides its other questions while it runs on the first answer of a repeated request.
-        if is_closed and not self._run.calls:
-            raise question_closed()
 
     def _last_sent(self, topic: str, question: str, answer: Any) -> tuple[int, str]:
         """The id under which this answer was last sent, or 0; and its next key."""

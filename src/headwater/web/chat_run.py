@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import AsyncGenerator, Mapping
 from typing import Any, cast
 
@@ -36,6 +37,8 @@ from headwater.web.declarations import Exposed
 
 log = logging.getLogger("headwater.web")
 
+_PAUSE_MS = 30_000
+"""A function that waits so briefly for another message has yet to answer the last one."""
 RECONNECT = ag.RunErrorEvent(code="Reconnect", message="the turn continues; repeat the request")
 
 
@@ -161,7 +164,7 @@ class ChatRun:
             return self._end_of_agent(self.state.outcome)
         if (wait := wait_of(self.document)) is None:
             return None
-        is_idle = _wants(wait, self._exposed.chat)
+        is_idle = _wants(wait, self._exposed.chat) and not self.document["data"].get(QUESTIONS)
         ends_wait = (
             not is_idle if e.topic == STOP_TOPIC else _wants(wait, e.topic) for e in self.unread
         )
@@ -188,6 +191,9 @@ class ChatRun:
             return self._finished(ag.RunFinishedInterruptOutcome(interrupts=interrupts))
         if not is_idle:
             return self._waiting(wait) if self.is_live else None
+        due_in_ms = (wait.due_at or math.inf) - self._hw.client._context.now_ms()
+        if due_in_ms < _PAUSE_MS and [e["role"] for e in self._shown()[0][-1:]] == ["user"]:
+            return None
         return self._finished(ag.RunFinishedSuccessOutcome(), result)
 
     def _finished(self, outcome: Any, result: Any = None) -> ag.BaseEvent:
@@ -200,12 +206,11 @@ class ChatRun:
         """The last reply to the request's messages, and the reasons of any refusals."""
         runtime, result, refusals = runtime_of(self.document), None, []
         for id_ in sorted(self.calls):
-            if (reply := reply_to(runtime, id_)) is None:
-                if str(id_) in runtime.get(UNDONE, ()) or id_ in InboxCursor.of(runtime).aside:
-                    refusals.append("the message was set aside, or undone by a restore")
-            elif reply.is_refusal:
+            if str(id_) in runtime.get(UNDONE, ()) or id_ in InboxCursor.of(runtime).aside:
+                refusals.append("the message was set aside, or undone by a restore")
+            elif (reply := reply_to(runtime, id_)) and reply.is_refusal:
                 refusals.append(unpack(reply.value))
-            elif self._exposed.sends_results:
+            elif reply and self._exposed.sends_results:
                 result = json_value(unpack(reply.value))
         return None if isinstance(result, dict) and "__interrupt__" in result else result, refusals
 

@@ -13,7 +13,15 @@ from typing import Any
 from headwater.functions.journal import STREAM
 from headwater.functions.preview import id_in_key, text_digest
 from headwater.state.inbox import StoredMessage
-from headwater.state.journal import APPENDED, MESSAGE_IDS, NOTES, RECORDS, REPLACED, journal_of
+from headwater.state.journal import (
+    APPENDED,
+    COVERED,
+    MESSAGE_IDS,
+    NOTES,
+    RECORDS,
+    REPLACED,
+    journal_of,
+)
 from headwater.state.json_patch import json_value
 from headwater.state.model import Document
 from headwater.state.values import unpack
@@ -45,10 +53,11 @@ class Conversation:
 
     def read_graph(self, document: Document, thread: list[Any]) -> None:
         """The input of a new turn may not be in the thread yet."""
-        self.ids = {_first(each, "id") for each in thread}
+        self.ids = ids = {_first(each, "id") for each in thread}
         match document["data"].get("input"):
-            case {"messages": [{"id": str(id_)} as given]} if id_ not in self.ids:
+            case {"messages": [{"id": str(id_)} as given]} if id_ not in ids:
                 thread = [*thread, given]
+                ids.add(id_)
         self._finished = _numbered(each for each in self._converted(thread) if each["role"])
 
     def read_function(self, document: Document) -> None:
@@ -61,7 +70,8 @@ class Conversation:
         self._source, self.ids = source, (digests := journal.get(MESSAGE_IDS, {}))
         appended = journal.get(NOTES, {}).get(APPENDED, ())
         new = _with_roles(self._converted(json_value(unpack(e)) for e in appended), digests)
-        inputs = list(self._received(journal))[sum(each["role"] == "user" for each in new) :]
+        [covered] = journal[NOTES][COVERED] if any(e["role"] == "user" for e in new) else [0]
+        inputs = list(self._received(journal, covered))
         ids: dict[str, list[str]] = {}
         for id_, digest in digests.items():
             if all(id_ != each["id"] for each in inputs):
@@ -72,9 +82,9 @@ class Conversation:
             each["id"] = own.pop() if own else None
         self._finished = _numbered(messages + inputs)
 
-    def _received(self, journal: Mapping[str, Any]) -> Iterator[ChatMessage]:
+    def _received(self, journal: Mapping[str, Any], after: int) -> Iterator[ChatMessage]:
         for name, record in journal.get(RECORDS, {}).items():
-            if name.startswith("receive(") and record.get("over"):
+            if name.startswith("receive(") and (record.get("over") or [0])[0] > after:
                 yield from self._inputs([StoredMessage(*record["over"])])
 
     def _inputs(self, messages: Iterable[StoredMessage]) -> Iterator[ChatMessage]:
@@ -90,11 +100,16 @@ class Conversation:
         journal, messages, drafts = journal_of(document), list(self._finished), set()
         replaced = journal.get(NOTES, {}).get(REPLACED, ()) if journal else self.ids
         for key, draft in document["data"].get(STREAM, {}).items():
-            last = messages[-1] if messages else {}
-            is_copy = (last.get("role"), last.get("content")) == ("assistant", draft["text"])
-            if key not in replaced and not is_copy:
+            if key in replaced or draft.get("internal"):
+                continue
+            text = json_value(draft["text"])
+            said = messages and messages[-1]["role"] == "assistant" and messages[-1]["content"]
+            # Outside of calls, a function has one draft for all of its turn. A graph may store a
+            # draft under another id, and its thread may be read before the last token.
+            is_own = draft["node"] == "turn"
+            if not (said and (text.endswith(said) if is_own else said.startswith(text))):
                 drafts.add(id_ := f"{OWN_ID}{len(messages)}" if journal else key)
-                messages.append({"id": id_, "role": "assistant", "content": draft["text"]})
+                messages.append({"id": id_, "role": "assistant", "content": text})
         queued = [e for e in self._inputs(unread) if e["id"] and e["id"] not in self.ids]
         return messages + queued, drafts
 
@@ -117,14 +132,12 @@ def _numbered(messages: Iterable[ChatMessage]) -> list[ChatMessage]:
 
 def _with_roles(messages: list[ChatMessage], digests: Mapping[str, str]) -> list[ChatMessage]:
     """A bare text is the user's if a browser has sent it, and the assistant's if it follows one."""
-    found, sent, role = [], set(digests.values()), ""
+    found, sent, is_answer = [], set(digests.values()), False
     for each in messages:
-        if each["role"] or role == "user":
-            role = each["role"] or ("user" if text_digest(each["content"]) in sent else "assistant")
-        else:
-            role = "user" if text_digest(each["content"]) in sent else ""
-        if role:
+        is_sent = not each["role"] and text_digest(each["content"]) in sent
+        if role := each["role"] or ("user" if is_sent else "assistant" * is_answer):
             found.append({**each, "role": role})
+        is_answer = is_sent
     return found
 
 
@@ -169,7 +182,8 @@ def _as_text(value: Any) -> str:
 
 
 def _kind(value: Any) -> str:
-    return str(_first(value, "role", "part_kind", "type", "kind"))
+    kind = _first(value, "role", "part_kind", "type", "kind")
+    return str(_first(kind, "value") or kind)  # of an enum
 
 
 def _listed(value: Any) -> list[Any]:

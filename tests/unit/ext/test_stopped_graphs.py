@@ -484,7 +484,7 @@ def test_an_entrypoint_within_a_step_of_a_subclass_is_stopped(host):
 
     async def step(self, agent):
         result = await super(world.kind, self).step(agent)
-        if agent.state.data.get("stopped"):
+        if agent.state.data.get("turn_stopped"):
             await as_effect(pay, 1)
         return result
 

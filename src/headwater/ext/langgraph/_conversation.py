@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from langgraph.pregel import Pregel
+from langgraph.types import StateSnapshot
 
 from headwater import CodeMismatch
 from headwater.ext.graph_threads.history import ThreadHistory
@@ -68,7 +69,7 @@ def _messages(graph: Pregel[Any, Any, Any, Any], saver: HeadwaterSaver, id_: str
     config: Any = {"configurable": {"thread_id": id_}}
     while True:
         try:
-            values = graph.get_state(config).values
+            state = graph.get_state(config, subgraphs=True)
         except Exception as error:
             # A failed turn may have left a bad update, in its writes or in its last state.
             is_bad = is_turn_error(error) and not isinstance(error, _PageMissing)
@@ -77,13 +78,28 @@ def _messages(graph: Pregel[Any, Any, Any, Any], saver: HeadwaterSaver, id_: str
             if not (config := saved.parent_config if config == saved.config else saved.config):
                 raise
         else:
-            found = as_data(values.get("messages")) if isinstance(values, dict) else None
-            return [m for m in found if not _is_report(m)] if isinstance(found, list) else []
+            return [m for m in as_data(_with_subgraphs(graph, state)) if not _is_internal(m)]
 
 
-def _is_report(message: Any) -> bool:
-    """That of a stopped turn is only for the model: it has the raw results of effects."""
+def _with_subgraphs(graph: Any, state: Any) -> list[Any]:
+    """A subgraph that is a node returns its messages only at its end, which a question delays."""
+    found = state.values.get("messages") if isinstance(state.values, dict) else None
+    messages = list(found) if isinstance(found, list) else []
+    for task in state.tasks:
+        inner = getattr(graph.nodes.get(task.name), "bound", None)
+        is_shared = isinstance(inner, Pregel) and "messages" in inner.output_channels
+        if is_shared and task.result is None and isinstance(task.state, StateSnapshot):
+            known = {None, *(getattr(each, "id", None) for each in messages)}
+            more = _with_subgraphs(inner, task.state)
+            messages += [each for each in more if getattr(each, "id", None) not in known]
+    return messages
+
+
+def _is_internal(message: Any) -> bool:
+    """A summary and a stopped turn's report are for the model, and can quote any result."""
     match message:
+        case {"additional_kwargs": {"lc_source": "summarization"}}:
+            return True
         case {"tool_call_id": str(id_)} | {"tool_calls": [{"id": str(id_)}]}:
             return id_.startswith(REPORT_ID)
     return False

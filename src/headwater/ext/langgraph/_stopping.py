@@ -14,7 +14,7 @@ from langgraph.errors import GraphBubbleUp
 
 from headwater import AsyncSession, Message
 from headwater.agent.effect_blocks import _enclosing
-from headwater.agent.ledger_writer import effect_gate
+from headwater.agent.waits import StopPoints, stop_points
 from headwater.ext.langgraph._questions import Questionnaire
 from headwater.state.stopping import STOP_TOPIC, stops_turn
 from headwater.threads import WakeUp
@@ -44,7 +44,7 @@ def ends_turn(state: Any, stops: list[Message]) -> bool:
     return any(stops_turn(each.id, each.payload, 0, first_step) for each in stops)
 
 
-class StopGate(BaseCallbackHandler):
+class StopGate(BaseCallbackHandler, StopPoints):
     """Follows one run's graph nodes, tools and effects, on any thread. After a stop, it also bars
     the threads that outlast the run.
 
@@ -90,7 +90,7 @@ class StopGate(BaseCallbackHandler):
             cancel.reschedule(0)
 
         unlisten = self._agent._session._inbox.listen(arrival.set)
-        token = effect_gate.set(self._on_effect)
+        token = stop_points.set(self)
         try:
             async with asyncio.timeout(None) as cancel:
                 watcher = asyncio.create_task(watch())
@@ -102,7 +102,7 @@ class StopGate(BaseCallbackHandler):
             if not self.has_stop():
                 raise
         finally:
-            effect_gate.reset(token)
+            stop_points.reset(token)
             unlisten()
         if self.has_stop():
             await self._calls_ended()  # a ToolNode abandons the siblings of a tool that raises
@@ -136,7 +136,7 @@ class StopGate(BaseCallbackHandler):
             if not (tools or self._enclosing(of_middleware=False)):
                 raise TurnEnded("the turn was stopped")
 
-    def _on_effect(self, block: Any) -> None:
+    def before_intent(self, block: Any) -> None:
         """An idempotent effect without a key of the program's counts as a model call."""
         if block._session is self._agent._session and (block._explicit or not block._idempotent):
             self._blocks[block._key] = block

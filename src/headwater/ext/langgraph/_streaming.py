@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import aclosing
 from types import SimpleNamespace
 from typing import Any
@@ -12,7 +13,9 @@ from langgraph.pregel import Pregel
 from headwater import WEAK, AsyncSession
 
 STREAM = "stream"
-"""The key in ``state.data``: by the id of a message, its ``node`` and its ``text`` so far."""
+"""The key in ``state.data``: by the id of a message, its ``node`` and its ``text`` so far.
+A model within a tool or a middleware's hook is marked as ``internal``."""
+_INTERNAL = re.compile(r"(^|\|)tools:|\.(before|after)_(model|agent):")
 
 
 async def begin_stream(agent: AsyncSession) -> None:
@@ -45,4 +48,6 @@ async def _append(agent: AsyncSession, message: object, metadata: dict[str, Any]
     if isinstance(message, AIMessage) and (token := str(message.text)):
         async with agent.change(level=WEAK) as state:
             empty = {"node": metadata.get("langgraph_node"), "text": ""}
+            if _INTERNAL.search(metadata.get("langgraph_checkpoint_ns", "")):
+                empty["internal"] = True
             state.data[STREAM].setdefault(str(message.id), empty)["text"] += token
