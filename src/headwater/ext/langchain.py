@@ -272,6 +272,8 @@ class _LedgerCall:
             for each in ledger.unused()
             if each.step is None
         }
+        # This call's own subagent can only ask for its results once this call has begun.
+        places |= {key: None for key, place in places.items() if place and self.task.id in place[1]}
         with suppress(NotImplementedError):  # a saver without synchronous methods cannot tell
             places = dict.fromkeys(stored_calls(self.task.saver, places))
         for key in places:

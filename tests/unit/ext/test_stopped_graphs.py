@@ -474,7 +474,6 @@ def test_a_graph_without_follow_up_ignores_a_stop():
         world.bank = []
         world.harness.start(ID, kind=kind, task={"messages": ["1"]})
         assert world.harness.result(ID)["messages"][-1]["content"] == "ok"
-        assert world.harness.inbox(ID) == []
 
 
 def test_an_entrypoint_within_a_step_of_a_subclass_is_stopped(host):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 from langgraph.pregel import Pregel
-from langgraph.types import StateSnapshot
 
 from headwater import CodeMismatch
 from headwater.ext.graph_threads.history import ThreadHistory
@@ -17,7 +17,7 @@ from headwater.ext.graph_threads.store import _PageMissing
 from headwater.ext.langgraph._failed_turns import is_turn_error
 from headwater.ext.langgraph._questions import as_data
 from headwater.ext.langgraph._saver import HeadwaterSaver
-from headwater.ext.langgraph._stopped_turns import REPORT_ID
+from headwater.ext.langgraph._stopped_turns import REPORT_ID, messages_of, subgraph_updates
 from headwater.ext.langgraph._travel import next_mark
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
@@ -78,21 +78,8 @@ def _messages(graph: Pregel[Any, Any, Any, Any], saver: HeadwaterSaver, id_: str
             if not (config := saved.parent_config if config == saved.config else saved.config):
                 raise
         else:
-            return [m for m in as_data(_with_subgraphs(graph, state)) if not _is_internal(m)]
-
-
-def _with_subgraphs(graph: Any, state: Any) -> list[Any]:
-    """A subgraph that is a node returns its messages only at its end, which a question delays."""
-    found = state.values.get("messages") if isinstance(state.values, dict) else None
-    messages = list(found) if isinstance(found, list) else []
-    for task in state.tasks:
-        inner = getattr(graph.nodes.get(task.name), "bound", None)
-        is_shared = isinstance(inner, Pregel) and "messages" in inner.output_channels
-        if is_shared and task.result is None and isinstance(task.state, StateSnapshot):
-            known = {None, *(getattr(each, "id", None) for each in messages)}
-            more = _with_subgraphs(inner, task.state)
-            messages += [each for each in more if getattr(each, "id", None) not in known]
-    return messages
+            more = (value for key, value in subgraph_updates(graph, state) if key == "messages")
+            return [m for m in as_data([*chain(messages_of(state), *more)]) if not _is_internal(m)]
 
 
 def _is_internal(message: Any) -> bool:

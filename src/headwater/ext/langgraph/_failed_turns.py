@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from langchain_core.messages import (
-    AIMessage,
-    BaseMessage,
-    ToolMessage,
-    convert_to_messages,
-    convert_to_openai_messages,
-)
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import merge_configs
 from langgraph.checkpoint.base import CheckpointTuple, empty_checkpoint
@@ -56,12 +49,13 @@ async def close_turn(
     saver: HeadwaterSaver,
     config: RunnableConfig,
     run_id: str,
-    stopped: Callable[[list[Any]], list[Any]] | None = None,
+    stopped: Callable[[list[Any], bool], Awaitable[None]] | None = None,
 ) -> None:
     """End a failed run in its thread; may be repeated. The state keeps the run's finished work, so
     that a model knows of it. A run that has changed nothing is undone, with its input.
 
-    A ``stopped`` run keeps its input; that function returns what to add to the messages.
+    A ``stopped`` run keeps its input. That function makes the last update; it gets the messages,
+    and whether all updates so far were valid.
     """
     run = {"run_id": run_id}
     config = merge_configs(config, {"configurable": {"checkpoint_ns": ""}, "metadata": run})
@@ -82,7 +76,9 @@ async def close_turn(
                 break
             found = values.get("messages") if isinstance(values, dict) else None
             messages = found if isinstance(found, list) else []
-            if results := _in_kind(stopped, messages) if stopped else missing_results(messages):
+            if stopped:
+                await stopped(messages, fallback is None)
+            elif results := missing_results(messages):
                 await graph.aupdate_state(config, {"messages": results}, as_node=START)
         except Exception as error:
             if not is_turn_error(error):
@@ -131,16 +127,6 @@ async def continue_from(
         if saved.parent_config:
             config = merge_configs(config, saved.parent_config)
     await saver.aput(config, checkpoint, metadata | config["metadata"] | {"source": "fork"}, {})
-
-
-def _in_kind(results: Callable[[list[Any]], list[Any]], messages: list[Any]) -> list[Any]:
-    """A graph that keeps plain dicts gets dicts. One that keeps other values gets nothing."""
-    if any(isinstance(each, BaseMessage) for each in messages):
-        return results(messages)
-    if messages and isinstance(messages[-1], dict):
-        with suppress(ValueError, KeyError, NotImplementedError):
-            return convert_to_openai_messages(results(convert_to_messages(messages)))
-    return []
 
 
 def missing_results(messages: list[Any], text: str = _UNFINISHED) -> list[ToolMessage]:

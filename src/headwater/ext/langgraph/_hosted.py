@@ -182,8 +182,6 @@ class HostedGraph(HostedAgent):
             await begin_stream(agent)
         questions = Questionnaire(plain(agent.state.data), self.identify)
         gate = StopGate(agent, questions) if self.follow_up else None
-        if gate and gate.has_stop():
-            return await self._stop(agent, questions, gate)
         try:
             output = await self._run(agent, questions, gate, is_repeated, ends_s)
             result = None if questions.shown else self.result(output.value)
@@ -238,6 +236,8 @@ class HostedGraph(HostedAgent):
 
     def _take_stale_stops(self, state: Any) -> bool:
         """Take the stops, unless one of them means the current turn; whether one does."""
+        if state.status in ("done", "failed"):
+            return False  # a graph that asks nothing never reads its inbox
         stops = state.inbox.peek(STOP_TOPIC)
         is_stopped = self.follow_up and state.status != "idle" and ends_turn(state, stops)
         state.inbox.take(STOP_TOPIC, limit=0 if is_stopped else len(stops))
@@ -259,11 +259,14 @@ class HostedGraph(HostedAgent):
         """Whether to run the graph. After a wake, an interrupted one runs without an answer."""
         is_late = _take_late_answers(state)
         if state.status == "interrupted":
+            is_late |= bool(state.inbox.peek(STOP_TOPIC))  # its wake must not run the graph
             if self._take_stale_stops(state):
-                return True
-            self._take_answer(state)
+                state.status = "running"
+            else:
+                self._take_answer(state)
             return state.status == "running" or not is_late
-        messages, stops = [], state.inbox.peek(STOP_TOPIC)  # first, so that they precede any input
+        # The stops are read first, so that they precede any input.
+        messages, stops = [], state.inbox.peek(STOP_TOPIC) if self.follow_up else []
         if self.follow_up and (state.status == "idle" or state.task is None):
             messages = state.inbox.take(_INPUT, limit=1)
             inputs = [message.payload for message in messages]
@@ -323,7 +326,7 @@ class HostedGraph(HostedAgent):
     ) -> Any:
         graph, saver, config = await self._take_thread(agent, questions)
         data = plain(agent.state.data)
-        gated = merge_configs(config, {"callbacks": [gate]}) if gate else config
+        gated = await gate.begin(saver, config, is_repeated=is_repeated) if gate else config
 
         async def invoke(value: Any) -> Any:
             context = self.context(agent)

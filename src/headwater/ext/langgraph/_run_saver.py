@@ -48,7 +48,7 @@ BREAKPOINTS = (
     "interrupt() in a node instead"
 )
 LEDGER_TIME = "headwater_ledger_time"
-"""In the metadata of a chat's root checkpoints: later effects have a greater start and version."""
+"""In the metadata of a chat's checkpoints: later effects have a greater start and version."""
 _SEARCHED = 200
 """The newest checkpoints of a thread, among which its open questions are."""
 
@@ -208,8 +208,8 @@ class RunSaver(HeadwaterSaver):
         self._check()
         if is_in_run(config) and self._is_own(config) and not place_of(config)[1]:
             self.questions.root = checkpoint["id"]
-            if self.ledger_time is not None:
-                metadata = metadata | {LEDGER_TIME: self.ledger_time()}
+        if self.ledger_time is not None and is_in_run(config):
+            metadata = metadata | {LEDGER_TIME: self.ledger_time()}
         return super()._putting(config, checkpoint, metadata, *more)
 
     def _putting_writes(

@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from traceback import walk_stack
 from typing import Any
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphBubbleUp
 
 from headwater import AsyncSession, Message
 from headwater.agent.effect_blocks import _enclosing
 from headwater.agent.waits import StopPoints, stop_points
+from headwater.ext.langgraph._checkpoints import place_of
 from headwater.ext.langgraph._questions import Questionnaire
+from headwater.ext.langgraph._stopped_turns import unfinished_payer
 from headwater.state.stopping import STOP_TOPIC, stops_turn
-from headwater.threads import WakeUp
+from headwater.threads import WakeUp, current_caller
 
 TURN = "turn_start"
 """In a chat's ``data``: the id of a turn's run, and its first step."""
@@ -44,6 +50,15 @@ def ends_turn(state: Any, stops: list[Message]) -> bool:
     return any(stops_turn(each.id, each.payload, 0, first_step) for each in stops)
 
 
+def _tool_liveness() -> Callable[[], bool]:
+    """At a tool's start. It may outlast its node, and reports no end if a callback refuses it."""
+    if isinstance(task := current_caller(), asyncio.Task):
+        return lambda: not task.done()
+    thread = threading.get_ident()
+    own = next((f for f, _ in walk_stack(sys._getframe()) if f.f_code.co_name == "run"), None)
+    return lambda: own in dict(walk_stack(sys._current_frames().get(thread)))
+
+
 class StopGate(BaseCallbackHandler, StopPoints):
     """Follows one run's graph nodes, tools and effects, on any thread. After a stop, it also bars
     the threads that outlast the run.
@@ -55,11 +70,15 @@ class StopGate(BaseCallbackHandler, StopPoints):
 
     def __init__(self, agent: AsyncSession, questions: Questionnaire) -> None:
         self._agent, self._questions = agent, questions
-        self.is_closed = self._has_called = False
+        self.is_closed = False
+        self._called_at: str | None = None
+        """The root graph's checkpoint when the last tool or effect began."""
+        self._finishing: tuple[str, int] | None = None
+        """Namespace and number of the superstep that is repeated in spite of the stop."""
         self.results: dict[str, list[Any]] = {}
         """What tools have returned, by the root graph's checkpoint."""
-        self._tools: dict[object, UUID | None] = {}
-        """The running tools, with their callers."""
+        self._tools: dict[object, Callable[[], bool]] = {}
+        """For each tool that has reported no end: whether it is running."""
         self._blocks: dict[str, Any] = {}
         self._within: dict[UUID | None, frozenset[object]] = {}
         """For each running chain and tool: the tools that it is part of."""
@@ -75,6 +94,21 @@ class StopGate(BaseCallbackHandler, StopPoints):
             self.is_closed = True
         return self.is_closed
 
+    async def begin(self, saver: Any, config: Any, *, is_repeated: bool) -> Any:
+        """The run's config. A stopped run only begins for the update of a node that has paid."""
+        if self.has_stop():
+            if not (is_repeated and (saved := await unfinished_payer(self._agent, saver))):
+                raise TurnEnded
+            self._finishing = place_of(saved.config)[1], saved.metadata["step"] + 1
+        return merge_configs(config, {"callbacks": [self]})
+
+    def _is_finishing(self, node: dict[str, Any]) -> bool:
+        if self._finishing is None or node["langgraph_path"][-1] is True:  # a @task
+            return False
+        ns = node["langgraph_checkpoint_ns"]
+        place = ns.rpartition("|")[0], node["langgraph_step"]
+        return place == self._finishing or self._finishing[0].startswith(ns)
+
     @asynccontextmanager
     async def racing(self) -> AsyncIterator[None]:
         """Surrounds the run. After a stop, it raises `TurnEnded` once no call is running."""
@@ -83,7 +117,8 @@ class StopGate(BaseCallbackHandler, StopPoints):
         async def watch() -> None:
             while not self.has_stop():
                 await arrival.wait_async()
-            if await self._calls_ended() or self._has_called:
+            await self._calls_ended()
+            if self._finishing or self._called_at == self._questions.root:
                 await asyncio.sleep(_GRACE_S)
                 await self._calls_ended()
             subagents.update(self._delegating())
@@ -111,19 +146,16 @@ class StopGate(BaseCallbackHandler, StopPoints):
                     await self._agent.effect.withdraw(effect.key)
             raise TurnEnded
 
-    async def _calls_ended(self) -> bool:
-        """Wait for the running calls; whether there were any."""
-        has_waited = False
-        while (self._tools | self._open_blocks()).keys() - self._delegating():
-            has_waited = True
+    async def _calls_ended(self) -> None:
+        while self._calls() - self._delegating():  # noqa: ASYNC110 - a block reports no end
             await asyncio.sleep(_POLL_S)
-        return has_waited
 
     def _delegating(self) -> set[object]:
         return set().union(*self._nodes.copy().values())
 
-    def _open_blocks(self) -> dict[str, Any]:
-        return {k: b for k, b in self._blocks.copy().items() if b._turn.is_held_by(b._held)}
+    def _calls(self) -> set[object]:
+        tools = {id_ for id_, is_running in self._tools.copy().items() if is_running()}
+        return tools | {k for k, b in self._blocks.copy().items() if b._turn.is_held_by(b._held)}
 
     def _enclosing(self, *, of_middleware: bool) -> set[str]:
         found = ((key, self._blocks.get(key)) for _, key in _enclosing.get())
@@ -141,49 +173,46 @@ class StopGate(BaseCallbackHandler, StopPoints):
         if block._session is self._agent._session and (block._explicit or not block._idempotent):
             self._blocks[block._key] = block
             self._check()
-            self._has_called = True
+            self._called_at = self._questions.root
 
     def on_chain_start(self, *_: Any, run_id: UUID, **run: Any) -> None:
         """Bar a new graph node or ``@task``."""
         within = self._within.get(run.get("parent_run_id"), frozenset())
         if any(tag.startswith("graph:step:") for tag in run.get("tags") or ()):
-            self._check()
+            if not self._is_finishing(run.get("metadata") or {}):
+                self._check()
             self._nodes[run_id] = within | self._enclosing(of_middleware=True)
         self._within[run_id] = within
 
     def on_tool_start(self, *_: Any, run_id: UUID, **run: Any) -> None:
         """Bar a new tool call."""
-        self._tools[run_id] = parent = run.get("parent_run_id")
+        self._tools[run_id], parent = _tool_liveness(), run.get("parent_run_id")
         try:
             self._check(parent)
         except BaseException:
             self._tools.pop(run_id, None)
             raise
         self._within[run_id] = self._within.get(parent, frozenset()) | {run_id}
-        self._has_called = True
+        self._called_at = self._questions.root
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **_: Any) -> None:
         """Keep a result, which its graph node may never return."""
         self.results.setdefault(self._questions.root, []).append(output)
         self._on_end(output, run_id=run_id)
 
-    def _on_end(self, outcome: Any, /, *, run_id: UUID, **_: Any) -> None:
-        for tool, caller in self._tools.copy().items():
-            # A tool that another callback has refused reports no end of its own.
-            if tool == run_id or (caller == run_id and not isinstance(outcome, GraphBubbleUp)):
-                self._tools.pop(tool, None)
+    def _on_end(self, *_: Any, run_id: UUID, **__: Any) -> None:
+        self._tools.pop(run_id, None)
         self._within.pop(run_id, None)
         self._nodes.pop(run_id, None)
 
     def _on_model(self, *_: Any, **run: Any) -> None:
         self._check(run.get("parent_run_id"))
-        self._has_called = False
 
     def _on_output(self, *_: Any, **run: Any) -> None:
         if self.is_closed:  # a model on a thread cannot be cancelled
             self._check(run.get("parent_run_id"))
 
     on_retriever_start = on_chain_start
-    on_chain_end = on_chain_error = on_tool_error = _on_end  # type: ignore[assignment]
+    on_chain_end = on_chain_error = on_tool_error = _on_end
     on_llm_start = on_chat_model_start = _on_model
     on_llm_new_token = on_llm_end = _on_output

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from langchain_core.messages import AIMessage
+from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from headwater import WEAK, AsyncSession
@@ -15,7 +16,7 @@ from headwater import WEAK, AsyncSession
 STREAM = "stream"
 """The key in ``state.data``: by the id of a message, its ``node`` and its ``text`` so far.
 A model within a tool or a middleware's hook is marked as ``internal``."""
-_INTERNAL = re.compile(r"(^|\|)tools:|\.(before|after)_(model|agent):")
+_INTERNAL = re.compile(r"tools|.*\.(before|after)_(model|agent)")
 
 
 async def begin_stream(agent: AsyncSession) -> None:
@@ -37,17 +38,30 @@ async def invoke_streaming(
     async with aclosing(stream) as parts:
         async for part in parts:
             if part["type"] == "messages":
-                await _append(agent, *part["data"])
+                await _append(agent, graph, *part["data"])
             elif not part["ns"]:
                 latest = part["data"]
                 interrupts += part.get("interrupts", ())
     return SimpleNamespace(value=latest, interrupts=tuple(interrupts))
 
 
-async def _append(agent: AsyncSession, message: object, metadata: dict[str, Any]) -> None:
+async def _append(
+    agent: AsyncSession, graph: Any, message: object, metadata: dict[str, Any]
+) -> None:
     if isinstance(message, AIMessage) and (token := str(message.text)):
         async with agent.change(level=WEAK) as state:
-            empty = {"node": metadata.get("langgraph_node"), "text": ""}
-            if _INTERNAL.search(metadata.get("langgraph_checkpoint_ns", "")):
-                empty["internal"] = True
-            state.data[STREAM].setdefault(str(message.id), empty)["text"] += token
+            stream, id_ = state.data[STREAM], str(message.id)
+            if id_ not in stream:
+                is_internal = _is_internal(graph, metadata.get("langgraph_checkpoint_ns", ""))
+                mark = {"internal": True} if is_internal else {}
+                stream[id_] = {"node": metadata.get("langgraph_node"), "text": "", **mark}
+            stream[id_]["text"] += token
+
+
+def _is_internal(graph: Any, ns: str) -> bool:
+    for name in (part.partition(":")[0] for part in ns.split("|")):
+        node = graph.nodes.get(name) if isinstance(graph, Pregel) else None
+        if _INTERNAL.fullmatch(name) or (node and isinstance(node.bound, ToolNode)):
+            return True
+        graph = node and next(iter(node.subgraphs), None)
+    return False
