@@ -23,7 +23,7 @@ from headwater.ext.langgraph._checkpoints import place_of
 from headwater.ext.langgraph._questions import Questionnaire
 from headwater.ext.langgraph._stopped_turns import unfinished_payer
 from headwater.state.stopping import STOP_TOPIC, stops_turn
-from headwater.threads import WakeUp, current_caller
+from headwater.threads import WakeUp, current_caller, newest_frame
 
 TURN = "turn_start"
 """In a chat's ``data``: the id of a turn's run, and its first step."""
@@ -54,9 +54,9 @@ def _tool_liveness() -> Callable[[], bool]:
     """At a tool's start. It may outlast its node, and reports no end if a callback refuses it."""
     if isinstance(task := current_caller(), asyncio.Task):
         return lambda: not task.done()
-    thread = threading.get_ident()
+    thread = threading.current_thread()
     own = next((f for f, _ in walk_stack(sys._getframe()) if f.f_code.co_name == "run"), None)
-    return lambda: own in dict(walk_stack(sys._current_frames().get(thread)))
+    return lambda: own in dict(walk_stack(newest_frame(thread)))
 
 
 class StopGate(BaseCallbackHandler, StopPoints):
