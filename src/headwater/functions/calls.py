@@ -36,7 +36,7 @@ from headwater.errors import (
 )
 from headwater.functions.journal import BOOKS, UNDO_DUE, VALUE
 from headwater.functions.limits import lacks_permit, open_blocks
-from headwater.functions.planned import PlannedCall
+from headwater.functions.planned import MOST_REPETITIONS, PlannedCall
 from headwater.functions.replay import BARRED, CANCELLED, Replay, Suspension, Unwinding
 from headwater.functions.signatures import (
     check_options,
@@ -71,8 +71,6 @@ log = logging.getLogger("headwater.effects")
 
 _ABOUT_THE_STEP = ChangesDropped, CodeMismatch, EffectUnknown, Fenced, SessionClosed
 _YIELD_EVERY = 31
-_MOST_REPETITIONS = 5
-"""How often a clean-up repeats an interrupted idempotent call, before it undoes the others."""
 _MOST_OVERDUE = 1440
 """A day of attempts. A supplier may forget an idempotency key then, and charge a second time."""
 
@@ -172,7 +170,7 @@ class TurnCalls:
         if not self._replay.is_cleaning or not call.site.precedes_undo:
             return False
         tries = self._journal.get(call.name) or 0
-        return _MOST_REPETITIONS < tries <= _MOST_OVERDUE and self._journal.call(call.name) is None
+        return MOST_REPETITIONS < tries <= _MOST_OVERDUE and self._journal.call(call.name) is None
 
     async def run(self, call: PlannedCall, is_barred: Callable[[], bool], in_saga: bool) -> Any:
         """The result of a call. If it ``is_barred``, a sibling has failed, and no call begins."""
@@ -225,6 +223,7 @@ class TurnCalls:
         replay, journal = self._replay, self._journal
         if uuids := call.idempotent and self._uuids.note_for(call.bound):
             self._uuids.check(call.name, uuids, call.site)
+            self._stop.has_key[call.name] = self._uuids.has_key(call.bound)
         while (found := journal.call(call.name)) is None or not found.finished:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = 0 if self._stop.drops(call) else journal.get(call.name) or 0
@@ -273,7 +272,7 @@ class TurnCalls:
     async def _admit(self, call: PlannedCall, tries: int, is_barred: Callable[[], bool]) -> None:
         """Returns if the call may begin."""
         replay, name = self._replay, call.name
-        repeats = 0 < tries <= _MOST_REPETITIONS or self.is_overdue(call)
+        repeats = 0 < tries <= MOST_REPETITIONS or self.is_overdue(call)
         is_over = replay.is_cleaning and not (call.site.cleans_up or repeats)
         if not (is_over and replay.has_noted_order(name, CANCELLED)):
             if replay.has_noted_order(name, BARRED):
@@ -339,7 +338,8 @@ class TurnCalls:
             text = "agent %s: its clean-up has repeated %s, which raised %s"
             log.warning(text, self._replay.session.agent_id, call.name, Content(error_text(error)))
             self._journal.put(call.name, (tries := self._journal.get(call.name)) + 1)
-            return Suspension(call.site.where, (), now_ms + 500 * 2**tries)
+            is_last = self._replay.stopped_at and tries == MOST_REPETITIONS
+            return Suspension(call.site.where, (), now_ms + (0 if is_last else 500 * 2**tries))
         return error
 
     async def _settle(self, call: PlannedCall, intent: RecordedEffect | None) -> None:

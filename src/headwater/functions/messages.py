@@ -65,7 +65,7 @@ class TurnWaits:
     """A wait's record has its deadline as ``until``, and ``over`` once it has ended."""
 
     def __init__(
-        self, replay: Replay, stop: TurnStop, on_receive: Callable[[Message | None], None]
+        self, replay: Replay, stop: TurnStop, *on_receive: Callable[[Message | None], None]
     ) -> None:
         self._stop, self._on_receive = stop, on_receive
         self._replay, self._journal, self._session = replay, replay.journal, replay.session
@@ -145,7 +145,8 @@ class TurnWaits:
             record = self.close(name, found, is_urgent=found is None)
         if (message := self._load(record["over"])) is not None and message.sender == CALLER:
             self._callers[message.id] = message.id
-        self._on_receive(message)
+        for notify in self._on_receive:
+            notify(message)
         self._stop.check()
         return message
 

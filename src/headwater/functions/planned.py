@@ -14,6 +14,9 @@ from headwater.functions.sites import CallSite
 from headwater.state.types import Types
 from headwater.threads import current_caller
 
+MOST_REPETITIONS = 5
+"""How often a clean-up repeats an interrupted idempotent call, before it undoes the others."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlannedCall:

@@ -16,14 +16,14 @@ from headwater.agent.effect_blocks import _enclosing, running_call
 from headwater.agent.tickets import Ticket
 from headwater.agent.waits import StopPoints
 from headwater.functions.journal import STOP, STREAM, VALUE
-from headwater.functions.planned import PlannedCall
+from headwater.functions.planned import MOST_REPETITIONS, PlannedCall
 from headwater.functions.replay import Replay, Suspension
 from headwater.functions.sites import calls_stream
 from headwater.log.waits import is_input
 from headwater.node.step_drivers import call_in
 from headwater.state.draft import StateView
 from headwater.state.inbox import StoredMessage, unread_stops
-from headwater.state.journal import JOURNAL, NOTES, RECORDS, UUIDS_OF
+from headwater.state.journal import ERRORS, JOURNAL, NOTES, RECORDS, UUIDS_OF
 from headwater.state.ledger import RecordedEffect
 from headwater.state.replies import SHIFT
 from headwater.state.runtime import runtime_of
@@ -32,7 +32,10 @@ from headwater.state.values import unpack
 
 STOPPING = timedelta(microseconds=2)
 """The halt of a run that has noticed a stop."""
-_POLL_S = 0.02
+_POLL_S, _LONGEST_POLL_S = 0.02, 1.0
+_BEGUN = "under way "
+"""Begins the note of an idempotent call that a change has preceded anyway."""
+_is_idempotent = re.compile("[^#]*~").match
 
 
 class TurnStop(StopPoints):
@@ -44,10 +47,13 @@ class TurnStop(StopPoints):
         self._streaming: set[str] = set()
         """The keys of the effects within which ``ctx.stream`` was called."""
         self.interrupted: set[str] = set()
+        self.has_key: dict[str, bool] = {}
+        """A call with an idempotency key is not a model's, even if it streams."""
 
     # The messages.
 
-    def _unread(self) -> list[StoredMessage]:
+    def unread(self) -> list[StoredMessage]:
+        """The stops that have arrived, for any turn."""
         session = self._session
         if session.ended or not session._inbox.is_used:
             return []
@@ -65,7 +71,7 @@ class TurnStop(StopPoints):
 
     def is_due(self) -> bool:
         """Whether a stop for this turn has arrived, and is not recorded yet."""
-        return bool(self._journal.get(OPENING)) and any(map(self._means_turn, self._unread()))
+        return bool(self._journal.get(OPENING)) and any(map(self._means_turn, self.unread()))
 
     def check(self) -> None:
         """Unwind the function if a stop :meth:`is_due`."""
@@ -82,35 +88,40 @@ class TurnStop(StopPoints):
             journal.put(OPENING, stem if is_chat else "", is_urgent=False)
 
     def _is_read(self, name: str) -> bool:
-        is_idempotent = re.match("[^#]*~", name) and self._journal.get(name, RECORDS) is None
+        is_idempotent = _is_idempotent(name) and self._journal.get(name, RECORDS) is None
         return bool(is_idempotent) and not self.effects_in(name)
 
     def take_late(self) -> None:
         """The work on a message is over. A stop that names a later turn stays."""
-        for stop in self._unread():
+        for stop in self.unread():
             if type(step := unpack(stop.payload)) is not int or step <= self._journal.turn:
                 self._journal.take(stop)
 
     def take_stale(self, wait: Suspension) -> None:
         """Before a wait. A stop may have arrived just now, and so may the message that it means."""
-        for stop in self._unread():
+        for stop in self.unread():
             coming = self._journal.unread(wait.topics) if wait.topics else ()
             ids = (each.id for each in coming if is_input(each.topic))
             if not (self._means_turn(stop) or next(ids, stop.id) < stop.id):
                 self._journal.take(stop)
 
     def record(self) -> None:
-        """Add the stop to the next change. The clean-up repeats a call that has begun with an
-        idempotency key, since only its reply may be lost.
+        """Add the stop to the next change. The clean-up repeats a call that has begun, since only
+        its reply may be lost. Without a ``ctx.uuid()`` it may be a model's, and gets one attempt.
         """
-        journal = self._journal
-        for stop in filter(self._means_turn, self._unread()):
-            journal.take(stop)
-        for note in journal.stored.get(NOTES, ()):
-            if (name := note.removeprefix(UUIDS_OF)) != note and journal.call(name) is None:
-                journal.put(name, 1 if journal.get(name) is None else journal.get(name))
+        journal, notes = self._journal, self._journal.stored.get(NOTES, ())
         for name in self.interrupted:
             journal.put(name, 0)
+        if self._replay.stopped_at:  # a repeated call has turned out to be a model's
+            return
+        for stop in filter(self._means_turn, self.unread()):
+            journal.take(stop)
+        keyed = [each.removeprefix(UUIDS_OF) for each in notes if each.startswith(UUIDS_OF)]
+        begun = [each.removeprefix(_BEGUN) for each in notes if each.startswith(_BEGUN)]
+        failed = [key.rpartition("@")[0] for key, *_ in journal.stored.get(ERRORS, ())]
+        for name in filter(_is_idempotent, (*keyed, *begun, *failed)):
+            if journal.call(name) is None and journal.get(name) is None:
+                journal.put(name, 1 if name in keyed else MOST_REPETITIONS)
 
         def write(_: object, state: StateView) -> None:
             state.tool_contexts[JOURNAL][RECORDS][STOP] = self._replay.stamp() + 1
@@ -133,7 +144,8 @@ class TurnStop(StopPoints):
 
     def _streams(self, call: PlannedCall) -> bool:
         key, drafts = self._journal.key(call.name), self._session._document["data"].get(STREAM, ())
-        return key in self._streaming or key in drafts or calls_stream(call.bound.func)
+        streams = key in self._streaming or key in drafts or calls_stream(call.bound.func)
+        return streams and not self.has_key.get(call.name)
 
     def drops(self, call: PlannedCall) -> bool:
         """Whether the clean-up does without a call that has begun: a model's, or a framework's."""
@@ -152,11 +164,14 @@ class TurnStop(StopPoints):
         """Before a call's intent."""
         if self._journal.get(OPENING):
             self._calls[call.name] = call
+            if call.may_be_dropped and self._journal.is_urgent:
+                self._journal.put(_BEGUN + call.name, True)
 
     def _is_unwanted(self, name: str) -> bool:
         """A thread or task of an interrupted call may outlive its turn."""
         call = self._calls.get(name)
-        return bool(call and call.may_be_dropped and self.is_due()) or name in self.interrupted
+        is_stopped = call and call.may_be_dropped and (self._replay.stopped_at or self.is_due())
+        return bool(is_stopped) or name in self.interrupted
 
     def _interrupt_caller(self) -> None:
         self.interrupted.add(running_call.get())
@@ -165,7 +180,8 @@ class TurnStop(StopPoints):
     def before_stream(self) -> None:
         """Raises in a call that has to end, on any thread."""
         self._streaming.update(key for _, key in _enclosing.get())
-        if self._is_unwanted(running_call.get()) and not self._awaits_effects():
+        name = running_call.get()
+        if not self.has_key.get(name) and self._is_unwanted(name) and not self._awaits_effects():
             self._interrupt_caller()
 
     def pauses_before_effect(self, session: object) -> Iterator[float]:
@@ -178,7 +194,9 @@ class TurnStop(StopPoints):
 
     def waits_for_permit(self, ticket: Ticket) -> Iterator[None]:
         """See `StopPoints`."""
-        with self._listening(ticket.notify):
+        notify: Callable[[], Any] = ticket.notify
+        with ExitStack() as stack:
+            stack.callback(self._session._on_message(notify))
             while ticket.is_waiting and ticket.error is None:
                 if not (name := running_call.get()):
                     self.check()
@@ -187,14 +205,7 @@ class TurnStop(StopPoints):
                 yield
 
     def _may_interrupt(self, name: str) -> bool:
-        call = self._calls[name]
-        return call.may_be_dropped and self._streams(call) and not self._awaits_effects()
-
-    @contextmanager
-    def _listening(self, notify: Callable[[], Any]) -> Iterator[None]:
-        with ExitStack() as stack:
-            stack.callback(self._session._on_message(notify))
-            yield
+        return self._streams(self._calls[name]) and not self._awaits_effects()
 
     @contextmanager
     def cancellable(self, call: PlannedCall) -> Iterator[None]:
@@ -204,19 +215,20 @@ class TurnStop(StopPoints):
             return
         loop, task, is_running = asyncio.get_running_loop(), asyncio.current_task(), True
 
-        def look() -> None:
-            if not (task and is_running and self.is_due()) or task.cancelling():
+        def look(pause_s: float = _POLL_S) -> None:
+            if not (task and is_running and self._is_unwanted(call.name)) or task.cancelling():
                 return
             if call.name in self.interrupted or self._may_interrupt(call.name):
                 self.interrupted.add(call.name)
                 self._replay.note_halt(STOPPING)
                 task.cancel()
             else:
-                loop.call_later(_POLL_S, look)
+                loop.call_later(pause_s, look, min(2 * pause_s, _LONGEST_POLL_S))
 
+        stop_listening = self._session._on_message(partial(call_in, loop, look))
         try:
-            with self._listening(partial(call_in, loop, look)):
-                loop.call_soon(look)
-                yield
+            loop.call_soon(look)
+            yield
         finally:
+            stop_listening()
             is_running = False

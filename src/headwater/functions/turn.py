@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import re
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -29,7 +28,6 @@ from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.leftovers import expect_leftovers
 from headwater.functions.limits import TurnLimits
 from headwater.functions.messages import TurnWaits
-from headwater.functions.planned import PlannedCall
 from headwater.functions.preview import TurnPreview
 from headwater.functions.replay import (
     PARALLEL,
@@ -43,7 +41,7 @@ from headwater.functions.sagas import TurnSagas
 from headwater.functions.sites import CallSite, awaits_in, runs_in
 from headwater.functions.stopping import STOPPING, TurnStop
 from headwater.functions.task_bugs import TaskBugs
-from headwater.functions.tool_results import FinishedCall, add_missing_results, report_tools
+from headwater.functions.tool_results import StopReport
 from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
@@ -54,7 +52,6 @@ from headwater.state.journal import (
     REPORTS,
     WAITS_AT,
     clear_turn,
-    is_refusal,
 )
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, unknown_effects
 from headwater.state.life import Done, Failed, is_failing
@@ -92,13 +89,14 @@ class FunctionTurn:
         self.client, self.code = client, code
         self.copies = TurnCopies(replay)
         self.stop = TurnStop(replay)
-        self.calls = TurnCalls(replay, code, self.stop, self._note_plan)
-        self._planned: list[tuple[PlannedCall, object]] = []
-        """In a stopped turn: each call, and the last of the messages at that time."""
+        self._report = StopReport(replay, self.copies, self.stop)
+        self.calls = TurnCalls(replay, code, self.stop, self._report.note_plan)
         self._limits = TurnLimits(replay)
         self.sagas = TurnSagas(replay, self.calls, self._limits, self.stop)
         self._preview = TurnPreview(replay, self.copies)
-        self.waits = TurnWaits(replay, self.stop, self._preview.note_received)
+        self.waits = TurnWaits(
+            replay, self.stop, self._preview.note_received, self._report.note_received
+        )
         self.children = TurnChildren(replay, self.waits, client)
         self._task_bugs = TaskBugs(replay, self.sagas.is_bug)
         self._last_site = CallSite(f"{code.co_filename}:{code.co_firstlineno}")
@@ -216,7 +214,7 @@ class FunctionTurn:
         session._effects.cleans_up = replay.ends_agent
         if self._journal.get(OPENING) and not replay.is_cleaning:
             session._inbox.load()  # after a takeover, no call may begin before a stop is seen
-        halt: object = None if self.stop.is_due() else self.children.keep_waiting()
+        halt: object = None if self.stop.unread() else self.children.keep_waiting()
         outcome = self._inherited()
         if halt is None and outcome is None:
             self._journal.load()
@@ -249,7 +247,8 @@ class FunctionTurn:
 
     async def _record_stop(self) -> None:
         if not self.replay.is_outdated:
-            self.waits.close_for_stop()
+            if not self.replay.stopped_at:
+                self.waits.close_for_stop()
             self.stop.record()
             await self.replay.write(self._journal.write)
 
@@ -389,28 +388,8 @@ class FunctionTurn:
         self.waits.end(result, continues=outcome is AGAIN)
         self._journal.edit(partial(self._next_turn, outcome))
 
-    def _note_plan(self, call: PlannedCall) -> None:
-        if self.replay.stopped_at:
-            self._planned.append((call, next(reversed(self.copies.messages), None)))
-
     def _end_stopped(self) -> None:
-        finished = [
-            FinishedCall(
-                re.split("[#~]", call.name)[0], call.bound, call.types.load(found.result), last
-            )
-            for call, last in self._planned
-            if (found := self._journal.finished_call(call.name)) and not is_refusal(found.result)
-        ]
-        self.copies.messages = list(self.copies.messages)
-        repeatable = (
-            call.name for call, _ in self._planned if call.idempotent and not call.is_undo
-        )
-        is_in_doubt = not all(map(self._journal.finished_call, repeatable))
-        add_missing_results(self.copies.messages, finished, is_in_doubt=is_in_doubt)
-        tools = [
-            each for call, _ in self._planned for each in self.stop.unreported_tools(call.name)
-        ]
-        report_tools(self.copies.messages, tools)
+        self._report.write()
         self._end_of_clean_up()  # logs what it could not undo
         self.waits.refuse_callers()
         self._journal.set_entry(STOPPED, self._journal.turn)

@@ -51,6 +51,11 @@ class TurnUuids:
         pattern = name_of(call) + digest_of_call(call, self._body, partial(self._leave_out, used))
         return UuidNote(pattern, used[:_MOST_NOTED], self._round()) if used else None
 
+    def has_key(self, call: partial[Any]) -> bool:
+        """Whether a call gets a UUID other than in a list, such as a prompt."""
+        given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
+        return self.note_for(partial(call.func, *given)) is not None
+
     def _leave_out(self, used: list[int], data: bytes) -> bytes:
         """Also a UUID that was shortened for a supplier."""
         kept, end = [], 0

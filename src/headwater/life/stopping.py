@@ -46,7 +46,8 @@ def send_stop(life: Lifecycle, agent_id: str, key: object, step: int | None) -> 
         unlimited=True,
         life=found.version,
     )
-    life.lives.wake(agent_id)
+    if InboxCursor.of(runtime_of(document)).is_unread(stop_id):  # else its key is repeated
+        life.lives.wake(agent_id)
     return stop_id if has_turn else 0
 
 
