@@ -428,10 +428,12 @@ class TurnCalls:
 
     def _name_of_value(self, stem: str, site: CallSite) -> str:
         """After a restore, the next numbers belong to the lines that `Cancelled` has skipped. A
-        ``finally`` block may have run before, and then needs its own values again.
+        ``finally`` block may have run before, and then needs its own values again. A stopped turn
+        may be restored later, so its handlers always have their own numbers.
         """
         journal = self._journal
-        is_apart = LATER in journal.stored and self._replay.handles_cancelled()
+        may_be_restored = LATER in journal.stored or self._replay.stopped_at
+        is_apart = may_be_restored and self._replay.handles_cancelled()
         if not is_apart or (site.in_finally and not journal.get(HAS_LINES)):
             return journal.numbered(stem)
         drawn = (each for each in journal.spare if each.startswith(f"{stem}."))

@@ -176,3 +176,22 @@ def test_a_turn_of_an_older_release_sees_a_stop_that_comes_with_a_report(monkeyp
         h.stop_turn("c")
         h.resume("c")
         assert (h.state("c").messages, h.status(children[1])) == (["go"], "cancelled")
+
+
+def test_a_handlers_payment_keeps_its_key_after_a_restore(function, shop):
+    async def work(ctx):
+        try:
+            await sleep(ctx)
+        except headwater.Cancelled:
+            await ctx.run(shop.book, ctx.uuid(), idempotent=True)
+
+    with Harness(chat := chat_of(function, work)) as h:
+        begin(h, chat)
+        version = h.hw.get("c").version
+        h.stop_turn("c")
+        h.advance("1h")  # it sleeps
+        h.hw.restore("c", version)
+        h.stop_turn("c")
+        h.advance("1h")
+        check_stopped(h)
+    assert len(set(shop.log)) == 1
