@@ -5,6 +5,7 @@ import signal
 
 import pytest
 
+import headwater
 from headwater.local.ports import choose_nodes
 from tests.support.ag_ui import CashierChat, ag_ui_tabs
 from tests.support.clusters import fresh_config
@@ -61,6 +62,19 @@ def test_tokens_a_tool_call_and_its_approval(chat):
     assert tab.values("TOOL_CALL_RESULT", "toolCallId") == [call["id"]]
     assert (tab.repeat().outcome(), tab.texts()) == ("success", chat.paid)
     assert chat.payments() == ONE_PAYMENT
+
+
+@pytest.mark.long
+def test_a_run_reports_an_agent_that_needs_an_operator(chat, run):
+    tab = chat.tab()
+    assert tab.say(chat.say).outcome() == "success"
+    with headwater.connect(run.config) as hw:
+        [name] = [each for each in hw.agents(status="waiting") if each.endswith(chat.name)]
+        hw.stop(name)
+        tab.say("Say more").thrown()
+        assert tab.values("RUN_ERROR", "code") == ["Waiting"]
+        hw.start(name, kind="cashier" if chat.kind == "function" else "CashierGraph")
+    assert (tab.repeat().outcome(), tab.texts()[2:]) == ("success", ["Say more", "It is said"])
 
 
 def test_messages_keep_their_order_and_ids_over_turns_with_equal_texts(chat):

@@ -6,17 +6,20 @@ import asyncio
 import logging
 import math
 from collections.abc import AsyncGenerator, Mapping
+from contextlib import suppress
 from typing import Any, cast
 
 from ag_ui import core as ag
 
 from headwater import AsyncClient
+from headwater.client.hosting import lifecycle_of
 from headwater.client.watching import WatchedState
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed, StateTooNew
+from headwater.fleet.records import RouteStatus
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.messages import NO_REPLY
 from headwater.kafka.follower import Subscription
-from headwater.life.outcomes import WatchOutcome
+from headwater.life.outcomes import WatchOutcome, read_status
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.inbox import InboxCursor, StoredMessage
@@ -37,6 +40,7 @@ from headwater.web.declarations import Exposed
 
 log = logging.getLogger("headwater.web")
 
+_QUIET_S, _HALTED = 5.0, (RouteStatus.STOPPED, RouteStatus.PAUSED)
 _PAUSE_MS = 30_000
 """A function that waits so briefly for another message has yet to answer the last one."""
 RECONNECT = ag.RunErrorEvent(code="Reconnect", message="the turn continues; repeat the request")
@@ -103,7 +107,9 @@ class ChatRun:
                 if (last := self._last_event()) is not None:
                     break
                 async with asyncio.timeout_at(ends_s):
-                    await self._advance()
+                    if not await self._advance():
+                        last = self._waiting_error("is stopped or paused, and needs an operator")
+                        break
             for event in client.finish():
                 yield event
             yield last
@@ -125,12 +131,16 @@ class ChatRun:
             ]
         return self.conversation.shown(self.document, self.unread)
 
-    async def _advance(self) -> None:
-        """Wait for the next version of the agent, or of a graph's thread."""
+    async def _advance(self) -> bool:
+        """Wait for a new version of the agent or its thread; False if none will come."""
         if self._arriving is None:
             self._arriving = asyncio.ensure_future(anext(self._states))
             self._arriving.add_done_callback(self._news.set)
-        await self._news.wait_async()
+        quiet_s = _QUIET_S
+        while not await self._news.wait_async(quiet_s):
+            quiet_s *= 2
+            if await self._is_halted():
+                return False
         if self._arriving.done():
             self.state, self._arriving, self.is_live = self._arriving.result(), None, True
         if not self._exposed.is_graph:
@@ -138,6 +148,17 @@ class ChatRun:
         elif self._thread_read_at != self._progress():
             async with reading_places():
                 await in_thread(self._read_thread)
+        return True
+
+    async def _is_halted(self) -> bool:
+        """The state does not show that an agent needs a person, as for an unknown effect."""
+        if self.unread or wait_of(self.document) is None:
+            with suppress(RetryableError):
+                async with reading_places():
+                    life, until = lifecycle_of(self._hw.client), self.state.next_offset
+                    _, route = await in_thread(read_status, life, self._agent_id, until)
+                return route is not None and route.status in _HALTED
+        return False
 
     def _progress(self) -> object:
         """A thread has its own partition, so its news may come later than the agent's."""
@@ -236,6 +257,9 @@ class ChatRun:
             why = f"waits for another topic than chat={self._exposed.chat!r}"
         else:
             return None
+        return self._waiting_error(why)
+
+    def _waiting_error(self, why: str) -> ag.BaseEvent:
         return self._error("Waiting", f"the agent {why}; repeat the request to keep waiting")
 
     def _error(self, code: str, text: str, reason: str | None = None) -> ag.BaseEvent:

@@ -463,7 +463,8 @@ def test_an_unknown_effect_is_decided_before_the_turn_ends(host):
         raise ConnectionError
 
     with pytest.raises(headwater.EffectUnknown):
-        host(agent_of(tool), "1", decide_effects=decide)
+        host(agent_of(tool), "1")
+    world.kind.decide_effects = decide
     world.harness.advance(0)
     assert (world.stopped(), world.bank) == (["1", "paid 1"], [1])
 
@@ -581,3 +582,34 @@ def test_the_conversation_and_a_stop_follow_a_fork_and_a_restore(host):
         harness.start(name, kind=world.kind, run=False)
         harness.stop_turn(name)
         assert world.said(name) == ["1 2", "paid 1", last]
+
+
+def test_a_payment_that_a_sibling_question_has_left_running_finishes(host):
+    may_end = threading.Event()
+
+    async def refund(n: int):
+        if n == 2:
+            interrupt("And this one?")
+        await asyncio.to_thread(may_end.wait, 30)
+        await asyncio.sleep(0.3)  # the turn would be closed first
+        return pay(n)
+
+    async def model(state):
+        return {"messages": [await Model(tool="refund").ainvoke(state["messages"])]}
+
+    refund.__doc__ = "A tool."
+    host(graph_of(model, ToolNode([refund])), "1 2")
+    may_end.set()
+    world.stop()
+    assert (world.stopped(), world.bank) == (["1 2", "paid 1", CUT], [1])
+
+
+def test_decide_effects_gets_a_payment_whose_reply_is_lost_at_the_stop(host):
+    async def lose_reply(n: int):
+        raise ConnectionError(await pay_slowly(n))
+
+    async def decide_effects(self, agent, effects):
+        await agent.effect.confirm(effects[0].key, "found")
+
+    host(agent_of(lose_reply), "1", decide_effects=decide_effects)
+    assert (world.stopped(), world.bank) == (["1", "found"], [1])

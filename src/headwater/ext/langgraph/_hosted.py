@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import traceback
 import uuid
@@ -118,6 +119,7 @@ class HostedGraph(HostedAgent):
     turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)
     max_attempts = 10
+    _asking_gate: StopGate | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
@@ -181,9 +183,11 @@ class HostedGraph(HostedAgent):
         if self.stream_tokens:
             await begin_stream(agent)
         questions = Questionnaire(plain(agent.state.data), self.identify)
-        gate = StopGate(agent, questions) if self.follow_up else None
+        gate = StopGate(agent, questions, self._asking_gate) if self.follow_up else None
+        self._asking_gate = None
         try:
             output = await self._run(agent, questions, gate, is_repeated, ends_s)
+            self._asking_gate = gate if questions.shown else None
             result = None if questions.shown else self.result(output.value)
             async with agent.change() as state:
                 self._end_run(state, questions)
@@ -208,6 +212,9 @@ class HostedGraph(HostedAgent):
     async def _stop(self, agent: AsyncSession, questions: Questionnaire, gate: StopGate) -> None:
         """The stop stays unread until the last change, so a repeated step comes here too."""
         await agent._owner("a stop")._send_outcomes_async()
+        decision = (effects := agent.effect.pending()) and self.decide_effects(agent, effects)
+        if inspect.isawaitable(decision):
+            await decision
         await agent.flush()  # or the thread could get ahead of the ledger
         if effects := agent.effect.pending():
             raise unknown_effects(agent.agent_id, effects) from None

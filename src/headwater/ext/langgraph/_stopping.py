@@ -68,7 +68,9 @@ class StopGate(BaseCallbackHandler, StopPoints):
 
     raise_error = run_inline = True
 
-    def __init__(self, agent: AsyncSession, questions: Questionnaire) -> None:
+    def __init__(
+        self, agent: AsyncSession, questions: Questionnaire, earlier: StopGate | None
+    ) -> None:
         self._agent, self._questions = agent, questions
         self.is_closed = False
         self._called_at: str | None = None
@@ -84,6 +86,12 @@ class StopGate(BaseCallbackHandler, StopPoints):
         """For each running chain and tool: the tools that it is part of."""
         self._nodes: dict[UUID, frozenset[object]] = {}
         """For each running graph node: the calls that only wait for it, as for a subagent."""
+        if earlier is not None:  # at one tool's question, a ToolNode leaves the others running
+            self.results, self._tools, self._blocks = (
+                earlier.results,
+                earlier._tools,
+                earlier._blocks,
+            )
 
     def has_stop(self) -> bool:
         """Whether the turn is stopped. Makes no request."""
@@ -97,6 +105,7 @@ class StopGate(BaseCallbackHandler, StopPoints):
     async def begin(self, saver: Any, config: Any, *, is_repeated: bool) -> Any:
         """The run's config. A stopped run only begins for the update of a node that has paid."""
         if self.has_stop():
+            await self._calls_ended()
             if not (is_repeated and (saved := await unfinished_payer(self._agent, saver))):
                 raise TurnEnded
             self._finishing = place_of(saved.config)[1], saved.metadata["step"] + 1
