@@ -1,6 +1,7 @@
 """The travel example's page in Chromium."""
 
 import json
+import re
 import signal
 import threading
 from contextlib import ExitStack
@@ -198,7 +199,8 @@ def test_a_stop_during_a_booking_leaves_the_whole_trip_or_nothing(site, visit, i
         [] if site.calls() == BOOKED else [each.replace("book", "refund") for each in booked[::-1]]
     )
     assert f"book {item}" in booked and site.calls() == booked + refunds
-    shows(tab, "#log p", ["Rome"] if refunds else conversation("Rome")[:-1])
+    report = re.compile("^The turn was stopped.* book.* rolled back by: refund")
+    shows(tab, "#log p", ["Rome", report] if refunds else conversation("Rome")[:-1])
 
 
 @pytest.mark.long
