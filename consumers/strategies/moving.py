@@ -212,7 +212,10 @@ class AgentMover:
         back = suspended_clock() - process.read_s <= process.lease_s
         if before is not None and route.epoch <= before.epoch:
             return route.node_id if self._context.cleared and back else ""
-        # The failed node's own route may have been read only now.
+        # The failed node's own route and last heartbeats may have been read only now.
+        failed = self._context.failure.context
+        if failed.get("incarnation") == process.incarnation.hex():
+            back &= process.beat.sequence > failed.get("sequence", -1)
         return route.node_id if back or route.node_id not in self._excluded else ""
 
     def _has_failed_again(self, route: Route, before: Origin | None) -> bool:

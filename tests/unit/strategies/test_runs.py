@@ -202,6 +202,18 @@ def test_an_agent_that_its_isolated_node_claims_again_has_not_moved() -> None:
     assert waiting.elsewhere("x") == "a", "nobody asks a node that is back to release it"
 
 
+@pytest.mark.parametrize(("sequence", "place"), [(5, ""), (6, "a")])
+def test_a_heartbeat_from_before_a_failure_does_not_show_that_its_node_is_back(sequence, place):
+    route = Route(agent_id="x", kind="K", node_id="a", epoch=2, status=RouteStatus.RUNNING)
+    beat = SimpleNamespace(sequence=sequence)
+    process = SimpleNamespace(incarnation=b"a", read_s=suspended_clock(), lease_s=600, beat=beat)
+    shared = shared_with(route=lambda _: route, process=lambda _: process)
+    failure = msgspec.structs.replace(FAILURE, context={"incarnation": b"a".hex(), "sequence": 5})
+    journal = RecoveryJournal(shared.sender, first_result(failure, 1), node_id="h")
+    context = RecoveryContext(shared, failure, journal, 1, lambda _: None)
+    assert AgentMover(context, {"x": Origin("K", 1)}, excluded={"a"}).elsewhere("x") == place
+
+
 @pytest.mark.parametrize("how", ["move", "move_one_by_one", "move_away"])
 @pytest.mark.parametrize(
     ("error", "tried", "place"),
