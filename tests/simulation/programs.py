@@ -471,6 +471,8 @@ class NodeStage:
         call = hw.call(DESK, [key, statement.is_deferred], key=key, timeout=20)
         reply = await attempt.result_of(call)
         self.say(f"the desk replies: {reply}")
+        if self.world.disaster and self.world.disaster.is_partial:  # it may have lost the key
+            self._replies.pop(key, None)
         if not reply.startswith(f"{key} has") or reply != self._replies.setdefault(key, reply):
             raise BrokenPromise(f"the call {key} got {reply!r}; all replies: {self._replies}")
 
