@@ -146,6 +146,7 @@ class Page:
             return response.status_code
         self.messages = {each["id"]: dict(each) for each in body["messages"]}
         self.events = [json.loads(e[6:]) for e in response.text.strip().split("\n\n")]
+        assert "SECRET" not in "".join(self.of("TEXT_MESSAGE_CONTENT", "delta"))
         for event in self.events:
             self.apply(event)
         self.last = self.events[-1]
@@ -310,6 +311,21 @@ def test_each_part_of_a_run_is_authorized(page, harness, verb):
         assert (limited.run(), limited.texts) == ("interrupt", ["pay", ""])
     else:
         assert (limited.run("tea"), harness.hw.agents()) == (401, [])
+
+
+def test_a_caller_with_all_agents_reaches_only_its_kind_and_labels(page):
+    page().run("tea")
+    for kind, labels in [(clerk, {"team": "b"}), (terse, {})]:
+        other = page(kind, lambda *_, own=labels: Caller("b", labels=own, all_agents=True))
+        assert (other.run(threadId="web:chat:a:1"), other.texts) == ("success", [])
+        assert other.run("milk", threadId="web:chat:a:1") in (403, 409)
+
+
+def test_a_text_from_python_is_not_sent_again(page, harness):
+    harness.hw.send("web:chat:a:1", "pay", topic="user", start=clerk)
+    chat = page()
+    assert (chat.run(), chat.run(), chat.texts) == ("interrupt", "interrupt", ["pay"])
+    assert harness.inbox("web:chat:a:1") == []
 
 
 def test_a_right_to_read_all_agents_is_no_right_to_write(page):

@@ -163,7 +163,12 @@ class ChatRun:
     def _progress(self) -> object:
         """A thread has its own partition, so its news may come later than the agent's."""
         data = self.document["data"]
-        return self.document["step"], data.get("input"), list(data.get(STREAM, ()))
+        return (
+            self.document["step"],
+            data.get("input"),
+            data.get("answer"),
+            list(data.get(STREAM, ())),
+        )
 
     def _read_thread(self) -> None:
         client, kind = self._hw.client, cast("Any", self._exposed.kind)
