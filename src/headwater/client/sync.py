@@ -631,7 +631,7 @@ class Client:
 
     def _stop_turn(self, agent_id: IdLike, key: object, step: int | None = None) -> int:
         self._check()
-        return send_stop(self._life, check_not_own(agent_id), key, step)
+        return send_stop(self._context, check_not_own(agent_id), key, step)
 
     def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT

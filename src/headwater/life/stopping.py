@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from headwater.agent.context import Context
 from headwater.agent.inboxes import message_key
-from headwater.errors import ConfigError
+from headwater.errors import AgentNotFound, ConfigError
 from headwater.life.confirming import ask_again
-from headwater.life.lifecycle import Lifecycle
-from headwater.log.inboxes import inbox_id, messages_of
+from headwater.log.inboxes import InboxRequest, inbox_id, messages_of
 from headwater.log.waits import is_input
 from headwater.recovery import Recovered
 from headwater.state.belongings import ATTACHED, THREAD_PREFIX
@@ -21,15 +21,17 @@ from headwater.state.runtime import runtime_of
 from headwater.state.stopping import OPENING, STOP_TOPIC, input_of
 
 
-def send_stop(life: Lifecycle, agent_id: str, key: object, step: int | None) -> int:
+def send_stop(context: Context, agent_id: str, key: object, step: int | None) -> int:
     """Returns the stop's id, or 0 if there is no turn to stop."""
-    context, recovery, name = life.context, life.recovery, message_key(key)
+    newest, name = context.replica.newest, message_key(key)
 
     def read() -> tuple[list[StoredMessage], Recovered]:
-        inbox = recovery.look(inbox_id(agent_id, recovery.partitions))  # first, to miss no message
-        return messages_of(inbox.agent.document), recovery.recover(agent_id)
+        inbox = newest(inbox_id(agent_id, context.recovery.partitions))  # first, to miss none
+        return messages_of(inbox.agent.document), newest(agent_id)
 
     messages, found = ask_again(context, [agent_id], read)
+    if not found.head.exists:
+        raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
     document = found.agent.document
     if outcome_of(document) or is_cleaning(document):
         return 0
@@ -47,7 +49,7 @@ def send_stop(life: Lifecycle, agent_id: str, key: object, step: int | None) -> 
         life=found.version,
     )
     if InboxCursor.of(runtime_of(document)).is_unread(stop_id):  # else its key is repeated
-        life.lives.wake(agent_id)
+        context.inboxes.request(agent_id, InboxRequest.to_wake(newest(agent_id).version))
     return stop_id if has_turn else 0
 
 
