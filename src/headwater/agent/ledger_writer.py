@@ -265,7 +265,7 @@ class SessionEffects:
                     yield _DRAIN_POLL_S
 
     def running(self) -> dict[str, bool]:
-        """The keys of the effects that are being made; True for those that are not idempotent."""
+        """The keys of the effects that are being made; True for the non-idempotent ones."""
         with self._lock:
             return {k: t.is_calling for k, t in self._turns.items() if t.token or t.is_calling}
 

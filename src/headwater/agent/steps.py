@@ -25,7 +25,7 @@ from headwater.errors import ConfigError, HeadwaterError, SessionClosed, describ
 from headwater.log.lives import SleepNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.state.ids import SCHEDULE_KIND
-from headwater.state.inbox import WakeRequest, as_topics
+from headwater.state.inbox import WakeRequest, as_topics, unread_stops
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, RecordedEffect
 from headwater.state.life import (
     BLOCKS,
@@ -152,11 +152,13 @@ class StepCycle:
     to the code's version and marks it `STRICT`, in place of the first step that is due. The state
     gets the runtime entries ``marks``, which say what clean-ups its kind has. Unless the kind
     ``continues`` after an ``on_failure`` that made effects, its next step waits for a decision.
+    If it ``takes_stops``, a request to stop the turn ends any wait.
     """
 
     __slots__ = (
         "_called", "_continues", "_empty_steps", "_failure", "_idle", "_marks", "_pause", "_seen",
-        "_session", "_upgrade", "_version", "_wait", "_woken_by", "calls_on_failure",
+        "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
+        "calls_on_failure",
     )  # fmt: skip
 
     def __init__(
@@ -168,9 +170,10 @@ class StepCycle:
         *,
         marks: Collection[str] = (),
         continues: bool = False,
+        takes_stops: bool = False,
     ) -> None:
         self._upgrade = upgrade
-        self._marks, self._continues = marks, continues
+        self._marks, self._continues, self._takes_stops = marks, continues, takes_stops
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = failure
@@ -230,10 +233,14 @@ class StepCycle:
         return max(0.0, (wait.due_at - now_ms) / 1000)
 
     def _unread(self) -> object:
-        if self._wait is None or self._wait.topics == ():
+        if self._wait is None:
             return None
-        ids = tuple(self._session._unread_ids(self._wait.topics or ()))
-        return ids and (self._wait.topics, ids)
+        session, topics = self._session, self._wait.topics
+        ids = [] if topics == () else session._unread_ids(topics or ())
+        if self._takes_stops:
+            stops = unread_stops(session._inbox.feed.arrived(), session._document)
+            ids += [(each.id, 0) for each in stops]
+        return (topics, ids) if ids else None
 
     def sleep_note(self, shortest_s: float) -> SleepNote | None:
         """The note that lets the agent sleep after its release; None if a step may be due within

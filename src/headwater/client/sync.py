@@ -116,6 +116,7 @@ from headwater.state.life import (
     kind_name,
     state_version_of,
 )
+from headwater.state.stopping import TurnPlace
 from headwater.state.types import Types
 from headwater.waves import Staged, alone, apart
 
@@ -625,13 +626,14 @@ class Client:
         :class:`TurnStopped`. A repeated ``key`` never stops a later turn.
 
         Raises :class:`AgentNotFound`, and :class:`ConfigError` if the state shows that the agent is
-        not a chat. After any other error, call it again with the same key.
+        not a chat. After any other error, call it again with the same key. Only a turn's further
+        stops with new keys can raise :class:`InboxFull`.
         """
         return bool(self._stop_turn(agent_id, key))
 
-    def _stop_turn(self, agent_id: IdLike, key: object, step: int | None = None) -> int:
+    def _stop_turn(self, agent_id: IdLike, key: object, seen: TurnPlace | None = None) -> int:
         self._check()
-        return send_stop(self._context, check_not_own(agent_id), key, step)
+        return send_stop(self._context, check_not_own(agent_id), key, seen)
 
     def stop(
         self, agent_id: IdLike, *, reason: str = "", timeout: DurationLike = CLAIM_TIMEOUT

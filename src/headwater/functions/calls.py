@@ -223,7 +223,7 @@ class TurnCalls:
         replay, journal = self._replay, self._journal
         if uuids := call.idempotent and self._uuids.note_for(call.bound):
             self._uuids.check(call.name, uuids, call.site)
-            self._stop.has_key[call.name] = self._uuids.has_key(call.bound)
+            self._stop.has_uuid[call.name] = self._uuids.has_key(call.bound)
         while (found := journal.call(call.name)) is None or not found.finished:
             # An idempotent call has no intent. If it may need an undo, a note says it has begun.
             tries = 0 if self._stop.drops(call) else journal.get(call.name) or 0

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, ParamSpec, Self, TypedDict, TypeVar, TypeVarTuple, Unpack, cast, overload
 from uuid import UUID, uuid4
 
@@ -258,7 +258,7 @@ class BaseFunctionContext:
         return turn.start(site, work, is_wait=True)
 
     def _stream(self, text: str | None) -> None:
-        self._turn.stop.before_stream()
+        self._turn.stop.before_stream(sys._getframe(2).f_code, text)
         if text and self._turn.may_stream(text):
             with self._turn.replay.session.change(level=WEAK) as state:
                 self._turn.add_draft(text, state)
@@ -399,10 +399,10 @@ class AsyncFunctionContext(BaseFunctionContext):
         if asyncio._get_running_loop() is None:
             self._stream(text)
             return cast("Awaitable[None]", None)
-        return self._stream_async(text)
+        return self._stream_async(sys._getframe(1).f_code, text)
 
-    async def _stream_async(self, text: str | None) -> None:
-        self._turn.stop.before_stream()
+    async def _stream_async(self, caller: CodeType, text: str | None) -> None:
+        self._turn.stop.before_stream(caller, text)
         if text and self._turn.may_stream(text):
             async with self._turn.replay.session.change(level=WEAK) as state:
                 self._turn.add_draft(text, state)

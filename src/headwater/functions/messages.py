@@ -131,7 +131,8 @@ class TurnWaits:
         """See ``ctx.receive``. A replay finds the same message, so its change can wait."""
         replay, stem = self._replay, f"receive({','.join(topics)})"
         name = self._journal.numbered(stem)
-        if stem == self._journal.get(OPENING) and self._journal.get(name, RECORDS) is None:
+        is_next = stem == self._journal.get(OPENING) and self._journal.get(name, RECORDS) is None
+        if is_next:
             if replay.stopped_at and replay.was_cancelled and not replay.is_clean_up(site):
                 raise _EndOfLoop from Cancelled()
             self._stop.take_late()
@@ -142,7 +143,8 @@ class TurnWaits:
         if "over" not in record:
             wait = Suspension(site.where, topics, record["until"])
             found = await self._next(wait, record, _if_for_function)
-            record = self.close(name, found, is_urgent=found is None)
+            # The caller of a stop must see that a loop has come to its next message.
+            record = self.close(name, found, is_urgent=found is None or is_next)
         if (message := self._load(record["over"])) is not None and message.sender == CALLER:
             self._callers[message.id] = message.id
         for notify in self._on_receive:

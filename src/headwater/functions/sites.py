@@ -6,14 +6,12 @@ from __future__ import annotations
 
 import ast
 import dis
-import inspect
 import linecache
 import re
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache, lru_cache
-from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any, NamedTuple
 from zlib import crc32
@@ -25,7 +23,7 @@ UNDO_LINE_AHEAD = "an undo line"
 OWES_FINALLY = "owes finally"
 """For `awaits_in`: a ``try`` statement whose ``finally`` block makes a call."""
 _MOST_PARSES = 10
-_CONTEXTS = frozenset({"ctx", "context"})
+CONTEXT_NAMES = frozenset({"ctx", "context"})
 _LIBRARIES = ("asyncio.", "headwater.")
 _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 
@@ -67,22 +65,6 @@ class CallSite(NamedTuple):
 def runs_in(frame: FrameType | None, clause: str) -> bool:
     """Whether a user's frame, or a caller of it, is in a clause such as ``finally``."""
     return any(_is_in(each, clause) for each in _users_frames(frame))
-
-
-def calls_stream(function: Any) -> bool:
-    """Whether a function's own code has ``ctx.stream``, which it may not have come to yet."""
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return code is not None and _has_stream(code)
-
-
-@lru_cache(256)
-def _has_stream(code: CodeType) -> bool:
-    # From Python 3.13 on, one instruction may name two variables.
-    names = (
-        each.argrepr.rpartition(", ")[2] if "FAST" in each.opname else each.argval
-        for each in dis.get_instructions(code)
-    )
-    return any(name == "stream" and str(owner) in _CONTEXTS for owner, name in pairwise(names))
 
 
 def _users_frames(frame: FrameType | None) -> Iterator[FrameType]:
@@ -292,7 +274,7 @@ def _clean_up_of(node: Any) -> list[Any]:
 def _is_operation(call: ast.Call) -> bool:
     """Whether it makes a call or waits, as a helper that gets the context probably does."""
     method, given = _method_of(call), (getattr(each, "id", "") for each in call.args)
-    return method in _OPERATIONS or (method != "undo" and not _CONTEXTS.isdisjoint(given))
+    return method in _OPERATIONS or (method != "undo" and not CONTEXT_NAMES.isdisjoint(given))
 
 
 def _method_of(call: ast.Call) -> str:

@@ -10,15 +10,21 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import timedelta
 from functools import partial
+from types import CodeType
 from typing import Any
 
 from headwater.agent.effect_blocks import _enclosing, running_call
 from headwater.agent.tickets import Ticket
 from headwater.agent.waits import StopPoints
 from headwater.functions.journal import STOP, STREAM, VALUE
+from headwater.functions.model_calls import (
+    gets_conversation,
+    gets_named_key,
+    is_progress,
+    will_relay,
+)
 from headwater.functions.planned import MOST_REPETITIONS, PlannedCall
 from headwater.functions.replay import Replay, Suspension
-from headwater.functions.sites import calls_stream
 from headwater.log.waits import is_input
 from headwater.node.step_drivers import call_in
 from headwater.state.draft import StateView
@@ -33,8 +39,8 @@ from headwater.state.values import unpack
 STOPPING = timedelta(microseconds=2)
 """The halt of a run that has noticed a stop."""
 _POLL_S, _LONGEST_POLL_S = 0.02, 1.0
-_BEGUN = "under way "
-"""Begins the note of an idempotent call that a change has preceded anyway."""
+_BEGUN, _WITH_KEY = "under way ", "with a key"
+"""The start of the note that an idempotent call has begun, and its value for a payment."""
 _is_idempotent = re.compile("[^#]*~").match
 
 
@@ -45,10 +51,9 @@ class TurnStop(StopPoints):
         self._replay, self._journal, self._session = replay, replay.journal, replay.session
         self._calls: dict[str, PlannedCall] = {}
         self._streaming: set[str] = set()
-        """The keys of the effects within which ``ctx.stream`` was called."""
+        """The keys of the effects that have streamed a model's text."""
         self.interrupted: set[str] = set()
-        self.has_key: dict[str, bool] = {}
-        """A call with an idempotency key is not a model's, even if it streams."""
+        self.has_uuid: dict[str, bool] = {}
 
     # The messages.
 
@@ -64,10 +69,10 @@ class TurnStop(StopPoints):
         journal, shift = self._journal, runtime_of(self._session._document).get(SHIFT, 0)
         if self._replay.is_cleaning or not (opening := journal.get(OPENING)):
             return False
-        first = input_of(opening, lambda name: journal.get(name, RECORDS))
-        return bool(
-            first and stops_turn(stop.id + shift, unpack(stop.payload), first, journal.turn)
-        )
+        number, first = input_of(opening, partial(journal.get, part=RECORDS))
+        if (step := unpack(stop.payload)) == journal.turn and stop.sender not in ("", str(number)):
+            return False
+        return bool(first and stops_turn(stop.id + shift, step, first, journal.turn))
 
     def is_due(self) -> bool:
         """Whether a stop for this turn has arrived, and is not recorded yet."""
@@ -92,10 +97,13 @@ class TurnStop(StopPoints):
         return bool(is_idempotent) and not self.effects_in(name)
 
     def take_late(self) -> None:
-        """The work on a message is over. A stop that names a later turn stays."""
+        """The work on a message is over. A stop that names a later one stays."""
+        journal = self._journal
         for stop in self.unread():
-            if type(step := unpack(stop.payload)) is not int or step <= self._journal.turn:
-                self._journal.take(stop)
+            number, first = input_of(journal.get(OPENING), partial(journal.get, part=RECORDS))
+            is_next = stop.sender == str(number + bool(first))
+            if type(step := unpack(stop.payload)) is not int or step + is_next <= journal.turn:
+                journal.take(stop)
 
     def take_stale(self, wait: Suspension) -> None:
         """Before a wait. A stop may have arrived just now, and so may the message that it means."""
@@ -107,7 +115,7 @@ class TurnStop(StopPoints):
 
     def record(self) -> None:
         """Add the stop to the next change. The clean-up repeats a call that has begun, since only
-        its reply may be lost. Without a ``ctx.uuid()`` it may be a model's, and gets one attempt.
+        its reply may be lost. Without a known key it may be a model's, and gets one attempt.
         """
         journal, notes = self._journal, self._journal.stored.get(NOTES, ())
         for name in self.interrupted:
@@ -118,6 +126,7 @@ class TurnStop(StopPoints):
             journal.take(stop)
         keyed = [each.removeprefix(UUIDS_OF) for each in notes if each.startswith(UUIDS_OF)]
         begun = [each.removeprefix(_BEGUN) for each in notes if each.startswith(_BEGUN)]
+        keyed += [each for each in begun if notes[_BEGUN + each] == _WITH_KEY]
         failed = [key.rpartition("@")[0] for key, *_ in journal.stored.get(ERRORS, ())]
         for name in filter(_is_idempotent, (*keyed, *begun, *failed)):
             if journal.call(name) is None and journal.get(name) is None:
@@ -142,10 +151,15 @@ class TurnStop(StopPoints):
         names = (e.name.split("/")[1] for e in effects if not entries.call_of(e).idempotent)
         return [each.rpartition("call_tool:")[2] for each in names]  # Pydantic AI's prefix
 
+    def _has_key(self, call: PlannedCall) -> bool:
+        """A call with an idempotency key is not a model's, even if it streams."""
+        return self.has_uuid.get(call.name) or gets_named_key(call.bound)
+
     def _streams(self, call: PlannedCall) -> bool:
         key, drafts = self._journal.key(call.name), self._session._document["data"].get(STREAM, ())
-        streams = key in self._streaming or key in drafts or calls_stream(call.bound.func)
-        return streams and not self.has_key.get(call.name)
+        has_draft = key in drafts and gets_conversation(call.bound)
+        streams = key in self._streaming or has_draft or will_relay(call.bound)
+        return streams and not self._has_key(call)
 
     def drops(self, call: PlannedCall) -> bool:
         """Whether the clean-up does without a call that has begun: a model's, or a framework's."""
@@ -161,11 +175,15 @@ class TurnStop(StopPoints):
         return any(running[key] or key not in self._streaming for key in inner)
 
     def note_call(self, call: PlannedCall) -> None:
-        """Before a call's intent."""
+        """Before a call. A payment's start is stored, so that a stop after a crash finishes it."""
         if self._journal.get(OPENING):
             self._calls[call.name] = call
-            if call.may_be_dropped and self._journal.is_urgent:
-                self._journal.put(_BEGUN + call.name, True)
+            if call.may_be_dropped and (self._journal.is_urgent or self.may_pay(call)):
+                self._journal.put(_BEGUN + call.name, _WITH_KEY if self._has_key(call) else True)
+
+    def may_pay(self, call: PlannedCall) -> bool:
+        """Whether nothing shows that a call is a model's."""
+        return self._has_key(call) or not (self._streams(call) or gets_conversation(call.bound))
 
     def _is_unwanted(self, name: str) -> bool:
         """A thread or task of an interrupted call may outlive its turn."""
@@ -177,11 +195,14 @@ class TurnStop(StopPoints):
         self.interrupted.add(running_call.get())
         self._replay.stop(STOPPING)
 
-    def before_stream(self) -> None:
+    def before_stream(self, caller: CodeType, text: object) -> None:
         """Raises in a call that has to end, on any thread."""
-        self._streaming.update(key for _, key in _enclosing.get())
-        name = running_call.get()
-        if not self.has_key.get(name) and self._is_unwanted(name) and not self._awaits_effects():
+        name, keys = running_call.get(), {key for _, key in _enclosing.get()}
+        if (call := self._calls.get(name)) and not keys <= self._streaming:
+            if is_progress(call.bound, caller, text):
+                return
+            self._streaming |= keys
+        if self._is_unwanted(name) and self._may_interrupt(name):
             self._interrupt_caller()
 
     def pauses_before_effect(self, session: object) -> Iterator[float]:

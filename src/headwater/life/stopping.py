@@ -8,21 +8,22 @@ from headwater.agent.context import Context
 from headwater.agent.inboxes import message_key
 from headwater.errors import AgentNotFound, ConfigError
 from headwater.life.confirming import ask_again
-from headwater.log.inboxes import InboxRequest, inbox_id, messages_of
+from headwater.log.inboxes import inbox_id, messages_of
 from headwater.log.waits import is_input
 from headwater.recovery import Recovered
 from headwater.state.belongings import ATTACHED, THREAD_PREFIX
 from headwater.state.ids import prefixed_id
-from headwater.state.inbox import InboxCursor, StoredMessage, has_taken
-from headwater.state.journal import NOTES, RECORDS, is_function, journal_of
+from headwater.state.inbox import InboxCursor, StoredMessage, has_taken, unread_stops
+from headwater.state.journal import RECORDS, is_function, journal_of
 from headwater.state.life import is_cleaning, outcome_of, wait_of
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import OPENING, STOP_TOPIC, input_of
+from headwater.state.stopping import STOP_TOPIC, TurnPlace, input_of, opening_of
+from headwater.state.values import pack
 
 
-def send_stop(context: Context, agent_id: str, key: object, step: int | None) -> int:
-    """Returns the stop's id, or 0 if there is no turn to stop."""
+def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | None) -> int:
+    """Returns the stop's id, or 0 if there is no turn to stop. A turn's first fits any inbox."""
     newest, name = context.replica.newest, message_key(key)
 
     def read() -> tuple[list[StoredMessage], Recovered]:
@@ -39,27 +40,29 @@ def send_stop(context: Context, agent_id: str, key: object, step: int | None) ->
     if not (has_turn or name):  # a key is stored all the same, for its repetition
         return 0
     context.inboxes.note_agent(agent_id, document)
-    step = document["step"] if step is None else step
+    step, number = (seen or TurnPlace.of(document)) if has_turn else (None, 0)
+    last_input = max((each.id for each in messages if is_input(each.topic)), default=0)
+    unread = (each for each in unread_stops(messages, document) if each.id > last_input)
+    same = [each for each in unread if (each.payload, each.sender) == (pack(step), str(number))]
+    if same and not name:
+        return same[0].id
     stop_id = context.inboxes.send(
         agent_id,
-        step if has_turn else None,
+        step,
         topic=STOP_TOPIC,
         key=name and f"{STOP_TOPIC}:{name}",  # it may also be the key of the turn's message
-        unlimited=True,
+        sender=str(number),
+        unlimited=not same,
         life=found.version,
     )
-    if InboxCursor.of(runtime_of(document)).is_unread(stop_id):  # else its key is repeated
-        context.inboxes.request(agent_id, InboxRequest.to_wake(newest(agent_id).version))
     return stop_id if has_turn else 0
 
 
 def _is_under_way(agent_id: str, document: Document) -> bool:
     """Raises `ConfigError` if the state shows that the agent is no chat."""
     if is_function(document):
-        records = (journal := journal_of(document)).get(RECORDS, {})
-        first = next(iter(records), "receive(").rsplit(".", 1)[0]
-        if (opening := journal.get(NOTES, {}).get(OPENING, first)).startswith("receive("):
-            return input_of(opening, records.get) is not None
+        if (opening := opening_of(document)).startswith("receive("):
+            return input_of(opening, journal_of(document).get(RECORDS, {}).get)[1] is not None
     elif _is_graph(agent_id, document):
         return document["status"] in ("running", "interrupted")
     elif not (has_taken(document) or ((wait := wait_of(document)) and wait.topics != ())):

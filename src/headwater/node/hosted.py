@@ -92,6 +92,8 @@ class HostedAgent:
     hw: Client
     """The node's connection, set after the constructor. For tasks: ``AsyncClient(self.hw)``."""
 
+    _takes_stops = False
+
     def step(self, agent: Any) -> Any:
         """Do one step of the agent's work."""
         raise NotImplementedError(f"{type(self).__name__} has no step")
@@ -123,6 +125,7 @@ class ReplayedAgent(HostedAgent):
     """
 
     slot: ref[Any] | None = None
+    _takes_stops = True
 
 
 class StepStatistics:
@@ -212,7 +215,13 @@ class AgentKind:
             control.use_code_version(migrations.current)
             upgrade = partial(_upgrade, migrations)
         return StepCycle(
-            session, self.pause_s, failure, upgrade, marks=self.marks, continues=self.continues
+            session,
+            self.pause_s,
+            failure,
+            upgrade,
+            marks=self.marks,
+            continues=self.continues,
+            takes_stops=self.cls._takes_stops,
         )
 
 

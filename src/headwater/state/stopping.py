@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from itertools import count, takewhile
+from typing import Any, NamedTuple
 
-from headwater.state.journal import journal_of
+from headwater.state.journal import NOTES, RECORDS, journal_of
 from headwater.state.model import Document
 
 STOP_TOPIC = "headwater.stop-turn"
-"""The payload of a stop is the agent's ``step``, as its sender has read it."""
+"""A stop's ``payload`` and ``sender`` are the two parts of the `TurnPlace` that its caller saw."""
 STOPPED_REPLY = "headwater: the turn was stopped"
 """The refusal that the callers of a stopped turn get."""
 STOPPED = "turn_stopped"
@@ -20,6 +21,26 @@ OPENING = "opening"
 preceded that, which a new turn would repeat."""
 
 
+class TurnPlace(NamedTuple):
+    """A chat's ``step``, and the number of the message within it, since a loop takes many."""
+
+    step: int
+    message: int
+
+    @classmethod
+    def of(cls, document: Document) -> TurnPlace:
+        """The message that a chat works on, or waits for."""
+        records = journal_of(document).get(RECORDS, {})
+        return cls(document["step"], input_of(opening_of(document), records.get)[0])
+
+
+def opening_of(document: Document) -> str:
+    """`OPENING`, also for a turn that has yet to note it."""
+    journal = journal_of(document)
+    first = next(iter(journal.get(RECORDS, ())), "receive(").rsplit(".", 1)[0]
+    return str(journal.get(NOTES, {}).get(OPENING, first))
+
+
 def stops_turn(stop_id: int, stop_step: object, input_id: int, first_step: int) -> bool:
     """Whether a stop means the turn that began with this message, at this step. It means neither a
     later message, nor one that was queued behind the turn which its sender saw.
@@ -27,13 +48,11 @@ def stops_turn(stop_id: int, stop_step: object, input_id: int, first_step: int) 
     return type(stop_step) is int and input_id < stop_id and first_step <= stop_step
 
 
-def input_of(opening: str, record_of: Callable[[str], Any]) -> int | None:
-    """The id of the message that a function works on. In a loop, that is the last one."""
-    count = 1
-    while record_of(f"{opening}.{count + 1}"):
-        count += 1
-    message = (record_of(f"{opening}.{count}") or {}).get("over")
-    return message[0] if message else None
+def input_of(opening: str, record_of: Callable[[str], Any]) -> tuple[int, int | None]:
+    """Number and id of the message that a function works on; no id while it waits for that."""
+    records = takewhile(bool, (record_of(f"{opening}.{number}") for number in count(1)))
+    ids = [message[0] for each in records if (message := each.get("over", [None]))] or [None]
+    return len(ids), ids[-1]
 
 
 def was_stopped(document: Document) -> bool:

@@ -43,7 +43,7 @@ from headwater.state.json_patch import json_value, replacing
 from headwater.state.life import failure_of, outcome_of, start_of
 from headwater.state.replies import UNDONE, reply_to
 from headwater.state.runtime import FAILING, runtime_of
-from headwater.state.stopping import STOP_TOPIC
+from headwater.state.stopping import STOP_TOPIC, TurnPlace
 from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION
 from headwater.text import Content
@@ -225,14 +225,14 @@ class CallerAgents:
             if life.cancel is None and not life.is_cancelled:
                 raise
 
-    async def stop_turn(self, url_id: str, key: str | None, step: int | None = None) -> int:
+    async def stop_turn(self, url_id: str, key: str | None, seen: TurnPlace | None = None) -> int:
         """The id of the stop, or 0 if there is no turn to stop."""
 
         def stop() -> int:
             name = self._reached(url_id).agent_id
             check_cancelled()
             try:
-                return self._hw.client._stop_turn(name, key and self._key(STOP_TOPIC, key), step)
+                return self._hw.client._stop_turn(name, key and self._key(STOP_TOPIC, key), seen)
             except ConfigError as error:
                 if type(error) is not ConfigError:  # such as a missing permission
                     raise

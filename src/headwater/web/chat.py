@@ -18,7 +18,7 @@ from headwater.log.waits import INTERRUPT
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import STOP_TOPIC
+from headwater.state.stopping import STOP_TOPIC, TurnPlace
 from headwater.state.types import Stored
 from headwater.state.values import pack
 from headwater.threads import in_thread
@@ -195,13 +195,13 @@ class ChatRequest(CallerAgents):
         for _, topic, key, payload in calls:
             await self._send(topic, key, payload)
 
-    def _abandoned(self) -> int | None:
-        """The agent's step, if the request cancels an open question."""
+    def _abandoned(self) -> TurnPlace | None:
+        """The turn to stop, if the request cancels an open question."""
         asked = {e.status for e in self._given.resume or () if self._topic_of(e.interrupt_id)}
         if len(asked) > 1:
             why = "a cancelled entry stops the whole turn; answer all questions, or cancel all"
             raise invalid([{"loc": ["resume"], "msg": why}], "body")
-        return self._run.document["step"] if "cancelled" in asked else None
+        return TurnPlace.of(self._run.document) if "cancelled" in asked else None
 
     def _topic_of(self, question: str) -> str | None:
         """While a graph runs on one answer, it does not show its other open questions."""

@@ -22,7 +22,7 @@ from langgraph.types import RetryPolicy, interrupt
 import headwater
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver, _stopping
-from headwater.state.stopping import STOP_TOPIC, was_stopped
+from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.graphs import AES, CHANNELS, chat, text
 from tests.support.hosting import ID, THREAD, answer, data, hosting, shown, unused
@@ -397,11 +397,13 @@ def test_two_stops_end_one_unread_turn_and_keep_its_message(host, channel):
 def test_stale_stops_are_taken_and_end_nothing(host):
     harness = host(agent_of(pay_if_approved), "hi")
     harness.send(ID, 1, topic=STOP_TOPIC)
-    harness.wake(ID)
     assert harness.inbox(ID) == []
     harness.send(ID, 1, topic=STOP_TOPIC)
     world.say("1")
-    harness.send(ID, 0, topic=STOP_TOPIC)
+    step = harness.state(ID).step
+    harness.hw._stop_turn(ID, None, TurnPlace(0, 1))
+    harness.advance("1s")
+    assert (harness.state(ID).step, harness.inbox(ID)) == (step, [])  # the graph has not run
     answer(harness, "1", True)
     assert (world.said()[2:], harness.inbox(ID)) == (["1", "paid 1", "ok"], [])
 

@@ -195,3 +195,106 @@ def test_a_handlers_payment_keeps_its_key_after_a_restore(function, shop):
         h.advance("1h")
         check_stopped(h)
     assert len(set(shop.log)) == 1
+
+
+async def literal(ctx, item, work):
+    await ctx.stream("Paying")
+    await work()
+    await ctx.stream(f"Paid for {item}")
+
+
+async def polling(ctx, _, work):
+    await work()
+    for _ in range(30):
+        await ctx.stream(".")
+
+
+async def report(ctx, text):
+    await ctx.stream(text)
+
+
+async def with_helper(ctx, item, work):
+    await report(ctx, f"Charging {item}")
+    await work()
+
+
+async def with_named_key(ctx, idempotency_key, work):
+    await ctx.stream(idempotency_key)
+    await work()
+
+
+async def relaying(ctx, prompt, work):
+    await ctx.stream("Thinking")
+    await work()
+    await ctx.stream(prompt)
+
+
+async def formatting(ctx, prompt, work):
+    await ctx.stream(f"> {prompt}")
+    await work()
+
+
+CONVERSATION = [{"role": "user", "content": "go"}]
+
+
+@pytest.mark.parametrize(
+    ("call", "given", "finishes"),
+    [
+        *((each, "order-7", True) for each in (literal, polling, with_helper, with_named_key)),
+        *((each, CONVERSATION, False) for each in (literal, polling, with_helper)),
+        *((each, "a prompt", False) for each in (relaying, formatting)),
+    ],
+)
+def test_streamed_progress_does_not_make_a_payment_a_models_call(call, given, finishes):
+    async def request():
+        press_stop(h)
+        await asyncio.sleep(0.05 if finishes else 60)  # an interruption would come now
+
+    async def work(ctx):
+        await ctx.run(call, ctx, given, request, idempotent=True)
+        ctx.messages.append("paid")
+
+    with Harness(chat := chat_of(headwater.function, work)) as h:
+        begin(h, chat)
+        check_stopped(h, *["paid"] * finishes)
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_payment_with_its_own_key_is_finished_at_any_crash(function, is_first):
+    harnesses = []
+
+    def pay(stream, order):
+        stream("Paying")
+        press_stop(harnesses[-1])
+        stream("Paid")
+        return order
+
+    async def work(ctx):
+        if not is_first:
+            await ctx.run(str.lower, "go", idempotent=True)
+        stream = getattr(ctx, "_ctx", ctx).stream
+        ctx.messages.append(await ctx.run(pay, stream, "order-7", idempotent=True, key="pay"))
+
+    def scenario(h):
+        harnesses.append(h)
+        h.start("c", kind=chat)
+        h.send("c", "go", topic="user")
+        check_stopped(h, "order-7")
+
+    crash_at_every_point(scenario, chat := chat_of(function, work))
+
+
+def test_a_payment_with_a_named_key_outlasts_a_short_outage(function, shop):
+    def pay(idempotency_key):
+        return shop.book(idempotency_key)
+
+    async def work(ctx):
+        ctx.messages.append(await ctx.run(pay, "room", idempotent=True))
+
+    shop.is_down.add("book room")
+    with Harness(chat := chat_of(function, work), retry=True) as h:
+        begin(h, chat)
+        h.stop_turn("c")
+        shop.is_down.clear()
+        h.advance("10s")
+        check_stopped(h, "book room")

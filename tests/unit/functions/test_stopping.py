@@ -11,7 +11,7 @@ import headwater
 from headwater import AGAIN, CallFailed, Cancelled, ConfigError, Limit, TurnStopped
 from headwater.agent.async_session import AsyncSession
 from headwater.agent.waits import AgentWait
-from headwater.state.stopping import was_stopped
+from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import as_plain
 
@@ -198,7 +198,7 @@ def test_a_repeated_key_and_a_stale_stop_leave_a_later_turn_alone(function):
         h.stop_turn("c", key=1)
         h.send("c", "go", topic="user")
         h.stop_turn("c", key=1)
-        h.hw._stop_turn("c", None, step=0)
+        h.hw._stop_turn("c", None, TurnPlace(0, 1))
         h.advance("1s")
         assert not h.inbox("c")
         h.advance("1d")
@@ -525,3 +525,93 @@ def test_a_tool_result_says_whether_its_call_may_have_begun(shop, is_approved):
         h.stop_turn("c")
         text = h.state("c").messages[-1]["content"]
     assert ("may have taken effect" if is_approved else "was not run") in text
+
+
+def place_of(h):
+    return TurnPlace.of(h.hw.recover("c").agent.document)
+
+
+def test_a_delayed_stop_does_not_reach_the_next_message_of_a_loop(function, shop):
+    @function
+    async def chat(ctx, _):
+        while True:
+            item = (await ctx.receive()).payload
+            await ctx.sleep("1h")
+            await ctx.run(shop.book, item)
+
+    with Harness(chat) as h:
+        begin(h, chat)
+        h.send("c", "queued")
+        seen = place_of(h)
+        h.advance("90m")
+        h.hw._stop_turn("c", None, seen)
+        h.advance("1h")
+        assert (shop.log, h.inbox("c")) == (["book go", "book queued"], [])
+
+
+def test_the_model_of_a_queued_message_in_a_loop_is_stopped():
+    def model(ctx, text):
+        if text == "queued":
+            press_stop(h)
+        ctx.stream(text)
+
+    @headwater.function
+    def chat(ctx):
+        while True:
+            ctx.run(model, ctx, text := ctx.receive().payload, idempotent=True)
+            ctx.messages.append(text)
+
+    with Harness(chat) as h:
+        begin(h, chat, run=False)
+        h.send("c", "queued")
+        assert h.state("c").messages == ["go"]
+
+
+def test_a_stop_follows_its_message_past_a_timeout_of_the_loop(function, shop):
+    @function
+    async def chat(ctx, _):
+        while True:
+            if (message := await ctx.receive(timeout="1h")) is not None:
+                await ctx.run(shop.book, message.payload)
+
+    with Harness(chat) as h:
+        begin(h, chat)
+        h.pause("c")
+        h.advance("2h")
+        h.send("c", "late")
+        assert h.stop_turn("c")
+        h.resume("c")
+        assert (shop.log, h.inbox("c")) == (["book go"], [])
+
+
+def test_a_turn_that_has_waited_for_a_second_message_can_be_stopped(function):
+    async def work(ctx):
+        await ctx.receive("user", timeout="1s")
+        await sleep(ctx)
+
+    with Harness(chat := chat_of(function, work)) as h:
+        begin(h, chat)
+        h.advance("2s")
+        assert h.stop_turn("c")
+        check_stopped(h)
+
+
+@pytest.mark.parametrize("pause", ["0s", "1h"])
+def test_the_message_alone_ends_a_wait(function, pause):
+    with Harness(chat := chat_of(function, sleep)) as h:
+        begin(h, chat)
+        h.advance(pause)
+        h.send("c", 0, topic=STOP_TOPIC)
+        check_stopped(h)
+
+
+def test_the_stops_of_a_paused_chat_are_bounded(function):
+    with Harness(chat := chat_of(function, sleep), max_inbox_messages=2) as h:
+        begin(h, chat)
+        h.pause("c")
+        assert all(h.stop_turn("c") for _ in range(50))
+        assert h.stop_turn("c", key=1)
+        with pytest.raises(headwater.InboxFull):
+            h.stop_turn("c", key=2)
+        h.resume("c")
+        check_stopped(h)

@@ -119,6 +119,7 @@ class HostedGraph(HostedAgent):
     turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)
     max_attempts = 10
+    _takes_stops = True
     _asking_gate: StopGate | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -266,7 +267,7 @@ class HostedGraph(HostedAgent):
         """Whether to run the graph. After a wake, an interrupted one runs without an answer."""
         is_late = _take_late_answers(state)
         if state.status == "interrupted":
-            is_late |= bool(state.inbox.peek(STOP_TOPIC))  # its wake must not run the graph
+            is_late |= bool(state.inbox.peek(STOP_TOPIC))  # a stale one must not run the graph
             if self._take_stale_stops(state):
                 state.status = "running"
             else:
@@ -544,7 +545,7 @@ def _take_before(state: Any, topic: str, inputs: list[Message]) -> list[Message]
 
 
 def _refuse_answers(state: Any, ids: list[str], inputs: list[Message]) -> None:
-    """Those to a stopped turn. One without a topic would answer a question of the next input."""
+    """At a stop. An answer without a topic would otherwise reach the next input's question."""
     for message in [*(state.inbox.take(*ids) if ids else ()), *_take_before(state, "", inputs)]:
         _report_unused(state, message.topic, message.payload, "the turn was stopped")
         if message.sender == CALLER:

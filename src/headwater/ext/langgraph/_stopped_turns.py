@@ -50,7 +50,7 @@ _LONGEST_RESULT = 2000
 _CLOSED = {"headwater_stopped": True}
 """In the metadata of the update that closes a turn."""
 _ANY_KEYS = ChannelWrite([ChannelWriteTupleEntry(mapper=list)])
-"""Takes pairs of key and value, also those that the graph's input schema lacks."""
+"""Takes pairs of key and value, even if the graph's input schema lacks the key."""
 
 
 def without_start_edges(graph: Any, writer: Any = None) -> Any:

@@ -44,7 +44,7 @@ logging.getLogger("langchain_core.callbacks.manager").addFilter(
 
 
 def ends_turn(state: Any, stops: list[Message]) -> bool:
-    """Whether a stop means the current turn. Those that preceded its input were taken with it."""
+    """Whether a stop means the current turn. Any stop before its input was taken with that."""
     run_id, step = state.data.get(TURN, (None, 0))
     first_step = step if run_id == state.data.get("run_id") else state.step  # an older release's
     return any(stops_turn(each.id, each.payload, 0, first_step) for each in stops)

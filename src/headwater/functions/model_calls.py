@@ -1,0 +1,72 @@
+"""Distinguishes a model's call, which a stop interrupts, from a payment that streams its progress.
+
+Both are idempotent. A model's call gets the conversation, or relays text that is not in its code.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import re
+from functools import lru_cache, partial
+from types import CodeType
+from typing import Any
+
+from headwater.functions.sites import CONTEXT_NAMES
+
+_KEY_NAME = re.compile("key|.*idempoten.*", re.IGNORECASE)
+_PHRASE = re.compile(r"[^\W\d]{2}\W")
+
+
+def _code_of(call: partial[Any]) -> CodeType | None:
+    return getattr(inspect.unwrap(call.func), "__code__", None)
+
+
+def gets_conversation(call: partial[Any]) -> bool:
+    """Whether an argument is a list of messages."""
+    given = (*call.args, *call.keywords.values())
+    items = (item for each in given if isinstance(each, list | tuple) for item in each)
+    return any(("content" in e) if isinstance(e, dict) else hasattr(e, "content") for e in items)
+
+
+def _may_get_key(call: partial[Any]) -> bool:
+    given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
+    has_value = any(not (callable(each) or hasattr(each, "stream")) for each in given)
+    return has_value and not gets_conversation(call)
+
+
+def gets_named_key(call: partial[Any]) -> bool:
+    """Whether it has a parameter such as ``idempotency_key``, and gets no conversation."""
+    code = _code_of(call)
+    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if code else ()
+    return any(map(_KEY_NAME.fullmatch, (*names, *call.keywords))) and not gets_conversation(call)
+
+
+def is_progress(call: partial[Any], caller: CodeType, text: object) -> bool:
+    """Whether streamed text is a literal of the call or its helper, or begins with a phrase of
+    theirs, as ``f"Charging {amount}"`` does.
+    """
+    if not (text and isinstance(text, str) and _may_get_key(call)) or will_relay(call):
+        return False
+    constants = (*caller.co_consts, *(_code_of(call) or caller).co_consts)
+    literals = (each for each in constants if isinstance(each, str) and text.startswith(each))
+    return any(each == text or _PHRASE.search(each) for each in literals)
+
+
+def will_relay(call: partial[Any]) -> bool:
+    """Whether its own code has a model's ``ctx.stream``, which it may not have come to yet."""
+    found = _streams_literals(code) if (code := _code_of(call)) else ()
+    return bool(found) and not (all(found) and _may_get_key(call))
+
+
+@lru_cache(256)
+def _streams_literals(code: CodeType) -> tuple[bool, ...]:
+    """For each ``ctx.stream``: whether its text begins with a literal."""
+    steps = [e for e in dis.get_instructions(code) if e.opname not in ("EXTENDED_ARG", "PUSH_NULL")]
+    # From Python 3.13 on, one instruction may name two variables.
+    names = [e.argrepr.rpartition(", ")[2] if "FAST" in e.opname else str(e.argval) for e in steps]
+    return tuple(
+        text.opname == "LOAD_CONST" and bool(text.argval)
+        for owner, name, text in zip(names, names[1:], steps[2:], strict=False)
+        if name == "stream" and owner in CONTEXT_NAMES
+    )
