@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
+from headwater.state.chat_messages import call_id, field_of, listed, name_and_arguments
 from headwater.state.previews import CUT, clipped, opened, preview
 
 _TEXT = 8000
@@ -29,7 +30,6 @@ _ROLES = {
 _CALLS = ("tool_use", "_call", "tool-call", "function", "custom")
 _RESULTS = ("tool_result", "_call_output", "tool-return", "retry-prompt")
 _MEDIA = ("image", "audio", "video", "file", "document", "binary")
-_CALL_IDS = ("call_id", "tool_call_id", "tool_use_id", "id")
 
 
 @dataclass(slots=True)
@@ -116,11 +116,10 @@ def _message_parts(message: dict[Any, Any], role: str) -> Iterator[ChatPart]:
     elif role == "tool" and "content" in message:
         yield _result(message)
     else:
-        if thought := _first(message, "reasoning_content", "reasoning"):
+        if thought := field_of(message, "reasoning_content", "reasoning"):
             yield ChatPart("thinking", _text(thought))
-        yield from _parts(_first(message, "content", "parts", "refusal", "text"))
-        calls = _first(message, "tool_calls", "function_call") or []
-        for call in map(opened, calls if type(calls) in (list, tuple) else [calls]):
+        yield from _parts(field_of(message, "content", "parts", "refusal", "text") or None)
+        for call in map(opened, listed(field_of(message, "tool_calls", "function_call") or None)):
             yield _call(call) if type(call) is dict else ChatPart("data", preview(call))
 
 
@@ -140,7 +139,7 @@ def _parts(content: Any) -> Iterator[ChatPart]:
 
 def _block(block: dict[Any, Any]) -> ChatPart:
     kind = _word(block, "part_kind", "type", "kind")
-    text = _first(block, "text", "thinking", "summary", "content", "refusal", "reasoning")
+    text = field_of(block, "text", "thinking", "summary", "content", "refusal", "reasoning")
     if kind.endswith(_RESULTS):
         return _result(block)
     if kind.endswith(_CALLS):
@@ -149,25 +148,21 @@ def _block(block: dict[Any, Any]) -> ChatPart:
         return ChatPart("thinking", _text(text or "(not readable)"))
     if any(word in kind for word in _MEDIA):
         return ChatPart("attachment", _word(block, "filename", "title", "media_type"), kind)
-    if type(text) is str and (kind or len(block) == 1):
+    if text and type(text) is str and (kind or len(block) == 1):
         return ChatPart("system" if kind == "system-prompt" else "text", _text(text))
     return ChatPart("data", preview(block, _TEXT))
 
 
 def _call(block: dict[Any, Any]) -> ChatPart:
-    inner = _first(block, "function", "custom")
-    call = inner if type(inner) is dict else block
-    given = _first(call, "arguments", "args", "input", "action", "queries", "code")
-    name = _word(call, "name", "tool_name", "type")
-    return ChatPart("call", _formatted(given or {}), name, _word(block, *_CALL_IDS))
+    name, given = name_and_arguments(block)
+    return ChatPart("call", _formatted(given), clipped(name, _NAME), call_id(block))
 
 
 def _result(block: dict[Any, Any]) -> ChatPart:
     outcome = {_word(block, name) for name in ("status", "outcome", "part_kind")}
     failed = bool(block.get("is_error") or outcome & {"error", "failed", "denied", "retry-prompt"})
     text = _formatted(opened(block.get("content", block.get("output", ""))))
-    name = _word(block, "name", "tool_name")
-    return ChatPart("result", text, name, _word(block, *_CALL_IDS), failed)
+    return ChatPart("result", text, _word(block, "name", "tool_name"), call_id(block), failed)
 
 
 def _formatted(value: Any) -> str:
@@ -186,11 +181,6 @@ def _text(value: Any) -> str:
     return clipped(value, _TEXT) if type(value) is str else preview(value, _TEXT)
 
 
-def _first(fields: dict[Any, Any], *names: str) -> Any:
-    return next((opened(fields[name]) for name in names if fields.get(name)), None)
-
-
 def _word(fields: dict[Any, Any], *names: str) -> str:
-    value = _first(fields, *names)
-    value = value.get("value") if type(value) is dict else value  # of an enum
+    value = field_of(found := field_of(fields, *names), "value") or found  # of an enum
     return clipped(value, _NAME) if type(value) is str else ""

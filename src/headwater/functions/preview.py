@@ -54,7 +54,7 @@ class TurnPreview:
         self._received = message.id
 
     def update(self, *, is_wait: bool) -> None:
-        """Before each call or wait. The next change gets the messages as they are by then."""
+        """Before each call or wait. The messages are read when the next change is written."""
         if not self._ids:
             return
         end = len(messages := self._copies.messages), next(reversed(messages), None)

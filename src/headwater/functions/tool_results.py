@@ -4,9 +4,13 @@ and results for its open tool calls, without which OpenAI and Anthropic refuse a
 
 from __future__ import annotations
 
+import inspect
 import json
 import re
+from collections import Counter
 from contextlib import suppress
+from enum import Enum
+from numbers import Number
 from typing import Any, NamedTuple
 
 from headwater.functions.copies import TurnCopies
@@ -15,14 +19,20 @@ from headwater.functions.planned import PlannedCall
 from headwater.functions.preview import id_in_key
 from headwater.functions.replay import Replay
 from headwater.functions.sagas import SagaScope, _scope
+from headwater.functions.signatures import name_of
 from headwater.functions.stopping import TurnStop
+from headwater.state import chat_messages as sdk
 from headwater.state.inbox import Message
-from headwater.state.journal import UUIDS_OF, is_refusal
+from headwater.state.journal import RECORDS, UUIDS_OF, is_refusal
 from headwater.state.ledger import RecordedEffect
 
 _STOPPED = "The user stopped the turn."
 _UNKNOWN = "This call has no result; if it had begun, it may have taken effect."
 _LONGEST_RESULT = 4000
+_is_dispatcher = re.compile("_?(run|call|execute|invoke|use|dispatch)_tool(_call)?").fullmatch
+"""Only its name distinguishes ``run_tool(call)`` from ``audit(call)``: the stop may have come
+before the function reached the other one."""
+_is_uuid = re.compile("[0-9a-f]{8}(-?[0-9a-f]{4}){6}").fullmatch
 
 
 class FinishedCall(NamedTuple):
@@ -44,7 +54,7 @@ class StopReport:
 
     def __init__(self, replay: Replay, copies: TurnCopies, stop: TurnStop) -> None:
         self._stopped_at, self._journal = replay.stopped_at, replay.journal
-        self._copies, self._stop = copies, stop
+        self._copies, self._stop, self._session = copies, stop, replay.session
         self._planned: list[tuple[PlannedCall, object, SagaScope | None]] = []
         self._input: Message | None = None
         self._before_input: object = None
@@ -71,14 +81,13 @@ class StopReport:
             for call, last, saga in self._planned
             if (found := record_of(call.name)) and not is_refusal(found.result)
         ]
-        is_in_doubt = any(c.idempotent and not (c.is_undo or record_of(c.name)) for c in calls)
-        _add_missing_results(messages, finished, is_in_doubt=is_in_doubt)
+        self._add_missing_results(messages, finished)
         is_browsers = self._input is not None and id_in_key(self._input.key)
-        if is_browsers or any(_field(each, "role") for each in messages):
+        if is_browsers or any(sdk.field_of(each, "role") for each in messages):
             messages += [*self._lost_input(calls), *self._summary(calls, finished)]
 
     def _lost_input(self, calls: list[PlannedCall]) -> list[Any]:
-        """Only if a model has got it as it is: the function may redact or reject a text first."""
+        """The input, if a model received it unchanged: the function may redact or reject it."""
         text = None if self._input is None else self._input.payload
         if not isinstance(text, str) or self._last() is not self._before_input:
             return []
@@ -100,91 +109,104 @@ class StopReport:
         text = "".join(f" {what}: {', '.join(names)}." for what, names in parts.items() if names)
         return [{"role": "assistant", "content": f"The turn was stopped.{text}"}] if text else []
 
+    def _add_missing_results(self, messages: list[Any], finished: list[FinishedCall]) -> None:
+        """The function may have a result that it has not appended yet, as under ``gather``."""
+        # From the last reply with tool calls on: the provider has accepted all before it.
+        asking = [index for index, each in enumerate(messages) if _requests(each)]
+        if not asking:
+            return
+        first = last = asking[-1]
+        while first - 1 in asking:  # the Responses API has an item for each call
+            first -= 1
+        later = messages[first:]
+        requests = {sdk.call_id(each): each for message in later for each in _requests(message)}
+        since = {c.name: c for c, follows, _ in self._planned if id(follows) in map(id, later)}
+        made = [each for each in finished if each.plan.name in since]
+        served = _served_requests(list(since.values()), requests)
+        found = {served[e.plan.name]: _outcome(e, made) for e in made if e.plan.name in served}
+        explained = {name for name, id_ in served.items() if id_ in found}
+        is_in_doubt = self._may_have_run(next(iter(requests)), set(since), explained)
+        default = _UNKNOWN if is_in_doubt else "This call was not run."
+        names = ", ".join(each.name for each in made)
+        summary = f" Calls that have finished since the request: {names}." if made else ""
+        answered = {sdk.call_id(e) for each in later for e in sdk.blocks_in(each, sdk.RESULTS)}
+        if missing := [id_ for id_ in requests if id_ not in answered]:
+            texts = {id_: f"{_STOPPED} {found.get(id_, default)}{summary}" for id_ in missing}
+            _insert(messages, last + 1, sdk.kind_of(requests[missing[0]]), texts)
 
-def _add_missing_results(
-    messages: list[Any], calls: list[FinishedCall], *, is_in_doubt: bool
-) -> None:
-    """The function may have had a result, and not appended it yet, as under ``asyncio.gather``.
-    ``is_in_doubt``: an idempotent call has no result, and nothing records whether it began.
-    """
-    # From the last reply with tool calls on: the provider has accepted all before it.
-    asking = [index for index, each in enumerate(messages) if _requests(each)]
-    if not asking:
-        return
-    first = last = asking[-1]
-    while first - 1 in asking:  # the Responses API has an item for each call
-        first -= 1
-    later = messages[first:]
-    made = [each for each in calls if any(each.follows is message for message in later)]
-    unused, names = list(made), ", ".join(each.name for each in made)
-    summary = f" Calls that have finished since the request: {names}." if made else ""
-    requests = [each for message in later for each in _requests(message)]
-    found = {_id(each): _outcome(each, unused) for each in requests}
-    default = _UNKNOWN if is_in_doubt or unused else "This call was not run."
-    texts = {id_: f"{_STOPPED} {text or default}{summary}" for id_, text in found.items()}
-    answered = {id_ for message in later for id_ in _answered_by(message)}
-    if missing := {id_: text for id_, text in texts.items() if id_ not in answered}:
-        _insert(messages, last + 1, _field(requests[0], "type"), missing)
+    def _may_have_run(self, request_id: str, since: set[str], explained: set[str]) -> bool:
+        """Whether an earlier turn, a child or an unexplained call may have run a tool."""
+        journal, mark = self._journal, repr(request_id)
+        has_child = any(isinstance(each, str) for each in journal.stored[RECORDS].values())
+        if has_child or journal.spare or mark in repr(self._session._document["messages"]):
+            return True
+        calls = [each[0] for each in self._planned]
+        for index, call in enumerate(calls):
+            if call.name in since or mark in repr(_arguments(call)):
+                break
+            if (record := journal.call(call.name)) and mark in repr(record.result):
+                del calls[: index + 1]  # this is the model's call, which no tool can precede
+                break
+        # Nothing records whether an idempotent call began.
+        begun = (c for c in calls if journal.call(c.name) or (c.idempotent and not c.is_undo))
+        return any(each.name not in explained for each in begun)
 
 
 def _arguments(call: PlannedCall) -> list[Any]:
     return [*call.bound.args, *call.bound.keywords.values()]
 
 
-def _field(item: Any, name: str) -> Any:
-    return item.get(name) if isinstance(item, dict) else getattr(item, name, None)
-
-
-def _items(message: Any, name: str) -> list[Any]:
-    return list(found) if isinstance(found := _field(message, name), list | tuple) else []
-
-
-def _id(request: Any) -> str:
-    return str(_field(request, "call_id") or _field(request, "id") or "")
-
-
 def _requests(message: Any) -> list[Any]:
-    parts = (message, *_items(message, "content"))
-    typed = (each for each in parts if _field(each, "type") in ("tool_use", "function_call"))
-    return list(filter(_id, _items(message, "tool_calls") or typed))
+    """Except for Pydantic AI's, whose results must be instances of its classes."""
+    calls = sdk.calls_in(message) + sdk.listed(sdk.field_of(message, "invalid_tool_calls"))
+    return [e for e in calls if sdk.call_id(e) and sdk.kind_of(e) != "tool-call"]
 
 
-def _answered_by(message: Any) -> set[str]:
-    is_output = _field(message, "type") == "function_call_output"
-    own = _field(message, "call_id" if is_output else "tool_call_id")
-    blocks = (_field(each, "tool_use_id") for each in _items(message, "content"))
-    return {str(each) for each in (own, *blocks) if each}
+def _outcome(call: FinishedCall, made: list[FinishedCall]) -> str:
+    result = call.plan.types.load(call.record.result)
+    if sdk.kind_of(result) == "tool" and sdk.field_of(result, "tool_call_id"):
+        result = sdk.field_of(result, "content")  # LangChain's artifact is not for the model
+    is_undone = call.saga and call.saga.is_aborted() and any(each.plan.is_undo for each in made)
+    undone = " Its transaction was then rolled back." if is_undone else ""
+    return f"{call.name} had returned: {str(result)[:_LONGEST_RESULT]}.{undone}"
 
 
-def _outcome(request: Any, unused: list[FinishedCall]) -> str:
-    """Only the tool's own result is shown: that of another call may be a secret."""
-    for index, call in enumerate(unused):
-        if not call.plan.is_undo and _serves(call, request):
-            del unused[index]
-            result = str(call.plan.types.load(call.record.result))[:_LONGEST_RESULT]
-            is_undone = call.saga and call.saga.is_aborted() and any(e.plan.is_undo for e in unused)
-            undone = " Its transaction was then rolled back." if is_undone else ""
-            return f"{call.name} had returned: {result}.{undone}"
-    return ""
+def _served_requests(calls: list[PlannedCall], requests: dict[str, Any]) -> dict[str, str]:
+    """Request ids by call name. Only one-to-one matches count: another result may be a secret."""
+    pairs = [(c.name, id_) for c in calls for id_, each in requests.items() if _serves(c, each)]
+    names, ids = Counter(name for name, _ in pairs), Counter(id_ for _, id_ in pairs)
+    return {name: id_ for name, id_ in pairs if names[name] == ids[id_] == 1}
 
 
-def _serves(call: FinishedCall, request: Any) -> bool:
-    """Whether a call has got the request, or has the tool's name and arguments."""
-    given, tool = _arguments(call.plan), _field(request, "function")
-    name = _field(tool or request, "name")
-    text = _field(tool or request, "arguments") or _field(request, "input")
+def _serves(call: PlannedCall, request: Any) -> bool:
+    """Whether the tool or a dispatcher was passed the request, or its arguments."""
+    given, (tool, text) = _arguments(call), sdk.name_and_arguments(request)
+    if (name := name_of(call.bound)) in ("invoke", "ainvoke"):  # of a LangChain tool
+        name = str(sdk.field_of(getattr(call.bound.func, "__self__", None), "name"))
+    if call.is_undo or not (name == tool or _is_dispatcher(name)):
+        return False
     with suppress(TypeError, ValueError):  # the model's JSON, or an argument's own comparison
         if request in given:
-            return True
-        arguments = json.loads(text) if isinstance(text, str) else text
-        fits = (
-            text in given or arguments in given or all(v in given for v in dict(arguments).values())
-        )
-        return fits and (call.name == name or name in given)
+            return not any(_is_data(each) and each != request for each in given)
+        arguments = dict(json.loads(text) if isinstance(text, str) else text)
+        head = [] if name == tool else [tool]
+        if not arguments:
+            return given in (head, [*head, text], [*head, {}])
+        bound = inspect.signature(call.bound.func).bind_partial(*call.bound.args)
+        named = bound.arguments | call.bound.keywords
+        if all(key in named and named[key] == value for key, value in arguments.items()):
+            return [v for k, v in named.items() if k not in arguments and _is_data(v)] == head
+        return list(filter(_is_data, given)) in ([*head, text], [*head, arguments])
     return False
 
 
-def _insert(messages: list[Any], at: int, kind: object, texts: dict[str, str]) -> None:
+def _is_data(argument: Any) -> bool:
+    """Unlike a client or an idempotency key, it may change what a call does."""
+    is_key = isinstance(argument, str) and _is_uuid(argument)
+    return isinstance(argument, str | Number | Enum | list | tuple | dict) and not is_key
+
+
+def _insert(messages: list[Any], at: int, kind: str, texts: dict[str, str]) -> None:
     if kind == "tool_use":
         blocks = [{"type": "tool_result", "tool_use_id": k, "content": v} for k, v in texts.items()]
         match messages[at : at + 1]:
@@ -197,7 +219,7 @@ def _insert(messages: list[Any], at: int, kind: object, texts: dict[str, str]) -
             {"type": f"{kind}_output", "call_id": k, "output": v} for k, v in texts.items()
         ]
     else:
-        while at < len(messages) and _answered_by(messages[at]):
+        while at < len(messages) and sdk.blocks_in(messages[at], sdk.RESULTS):
             at += 1
         messages[at:at] = [
             {"role": "tool", "tool_call_id": k, "content": v} for k, v in texts.items()

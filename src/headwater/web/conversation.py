@@ -12,6 +12,8 @@ from typing import Any
 
 from headwater.functions.journal import STREAM
 from headwater.functions.preview import id_in_key, text_digest
+from headwater.state import chat_messages as sdk
+from headwater.state.chat_messages import call_id, field_of, kind_of, listed
 from headwater.state.inbox import StoredMessage
 from headwater.state.journal import (
     APPENDED,
@@ -35,9 +37,6 @@ _ROLES = {
     **dict.fromkeys(("assistant", "ai", "AIMessageChunk", "response"), "assistant"),
 }
 _TEXTS = "text", "input_text", "output_text", "user-prompt"
-_CALLS = "tool_use", "function_call", "tool-call"
-_RESULTS = "tool", "tool_result", "function_call_output", "tool-return"
-_CALL_IDS = "tool_call_id", "tool_use_id", "call_id", "id"
 
 
 class Conversation:
@@ -53,7 +52,7 @@ class Conversation:
 
     def read_graph(self, document: Document, thread: list[Any]) -> None:
         """The input of a new turn may not be in the thread yet."""
-        self.ids = ids = {_first(each, "id") for each in thread}
+        self.ids = ids = {field_of(each, "id") for each in thread}
         match document["data"].get("input"):
             case {"messages": [{"id": str(id_)} as given]} if id_ not in ids:
                 thread = [*thread, given]
@@ -148,50 +147,29 @@ def _messages_in(message: Any) -> Iterator[ChatMessage]:
             yield {"id": None, "role": "", "content": message}
         case [str(role), content] | {"$tuple": [str(role), content]}:
             message = {"role": role, "content": content}
-    kind, id_ = _kind(message), str(_first(message, "id") or "")
-    blocks = _listed(message if kind in _CALLS + _RESULTS else _first(message, "content", "parts"))
-    for block in blocks:
-        if _kind(block) in _RESULTS:
-            result = _first(block, "content", "output")
-            text = _text(result) if any(_kind(e) in _TEXTS for e in _listed(result)) else result
-            call_id = str(_first(block, *_CALL_IDS))
-            yield {"id": "", "role": "tool", "content": _as_text(text), "toolCallId": call_id}
-    calls = _listed(_first(message, "tool_calls")) or [e for e in blocks if _kind(e) in _CALLS]
-    shown = {"id": id_, "role": _ROLES.get(kind), "content": _text(blocks)}
-    if calls and (shown["role"] == "assistant" or kind in _CALLS):
+    kind, id_ = kind_of(message), str(field_of(message, "id") or "")
+    for block in sdk.blocks_in(message, sdk.RESULTS):
+        result = field_of(block, "content", "output")
+        text = _text(result) if any(kind_of(e) in _TEXTS for e in listed(result)) else result
+        yield {"id": "", "role": "tool", "content": _as_text(text), "toolCallId": call_id(block)}
+    shown = {"id": id_, "role": _ROLES.get(kind), "content": _text(sdk.blocks_in(message))}
+    if (calls := sdk.calls_in(message)) and (shown["role"] == "assistant" or kind in sdk.CALLS):
         yield shown | {"role": "assistant", "toolCalls": list(map(_tool_call, calls))}
     elif shown["role"] and shown["content"]:
         yield shown
 
 
 def _tool_call(block: Any) -> dict[str, Any]:
-    call = _first(block, "function") or block
-    arguments = _as_text(_first(call, "arguments", "args", "input") or {})
-    function = {"name": str(_first(call, "name", "tool_name")), "arguments": arguments}
-    return {"id": str(_first(block, *_CALL_IDS)), "type": "function", "function": function}
+    name, arguments = sdk.name_and_arguments(block)
+    function = {"name": name, "arguments": _as_text(arguments)}
+    return {"id": call_id(block), "type": "function", "function": function}
 
 
 def _text(content: Any) -> str:
-    blocks = _listed(content)
-    texts = (_text(_first(e, "text", "content")) if _kind(e) in _TEXTS else e for e in blocks)
+    blocks = listed(content)
+    texts = (_text(field_of(e, "text", "content")) if kind_of(e) in _TEXTS else e for e in blocks)
     return "".join(each for each in texts if isinstance(each, str))
 
 
 def _as_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-
-
-def _kind(value: Any) -> str:
-    kind = _first(value, "role", "part_kind", "type", "kind")
-    return str(_first(kind, "value") or kind)  # of an enum
-
-
-def _listed(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [] if value is None else [value]
-
-
-def _first(value: Any, *names: str) -> Any:
-    if not isinstance(value, dict):
-        return None
-    fields = value["fields"] if "$object" in value else value
-    return next((fields[name] for name in names if fields.get(name) is not None), None)
