@@ -29,7 +29,8 @@ def gets_conversation(call: partial[Any]) -> bool:
     return any(("content" in e) if isinstance(e, dict) else hasattr(e, "content") for e in items)
 
 
-def _may_get_key(call: partial[Any]) -> bool:
+def may_get_key(call: partial[Any]) -> bool:
+    """Whether it gets a value besides ``ctx``, such as an order's id, and no conversation."""
     given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
     has_value = any(not (callable(each) or hasattr(each, "stream")) for each in given)
     return has_value and not gets_conversation(call)
@@ -46,7 +47,7 @@ def is_progress(call: partial[Any], caller: CodeType, text: object) -> bool:
     """Whether streamed text is a literal of the call or its helper, or begins with a phrase of
     theirs, as ``f"Charging {amount}"`` does.
     """
-    if not (text and isinstance(text, str) and _may_get_key(call)) or will_relay(call):
+    if not (text and isinstance(text, str) and may_get_key(call)) or will_relay(call):
         return False
     constants = (*caller.co_consts, *(_code_of(call) or caller).co_consts)
     literals = (each for each in constants if isinstance(each, str) and text.startswith(each))
@@ -56,7 +57,7 @@ def is_progress(call: partial[Any], caller: CodeType, text: object) -> bool:
 def will_relay(call: partial[Any]) -> bool:
     """Whether its own code has a model's ``ctx.stream``, which it may not have come to yet."""
     found = _streams_literals(code) if (code := _code_of(call)) else ()
-    return bool(found) and not (all(found) and _may_get_key(call))
+    return bool(found) and not (all(found) and may_get_key(call))
 
 
 @lru_cache(256)

@@ -9,12 +9,11 @@ import json
 import re
 from collections import Counter
 from contextlib import suppress
-from enum import Enum
-from numbers import Number
 from typing import Any, NamedTuple
 
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import UNDO
+from headwater.functions.model_calls import may_get_key
 from headwater.functions.planned import PlannedCall
 from headwater.functions.preview import id_in_key
 from headwater.functions.replay import Replay
@@ -32,7 +31,6 @@ _LONGEST_RESULT = 4000
 _is_dispatcher = re.compile("_?(run|call|execute|invoke|use|dispatch)_tool(_call)?").fullmatch
 """Only its name distinguishes ``run_tool(call)`` from ``audit(call)``: the stop may have come
 before the function reached the other one."""
-_is_uuid = re.compile("[0-9a-f]{8}(-?[0-9a-f]{4}){6}").fullmatch
 
 
 class FinishedCall(NamedTuple):
@@ -103,11 +101,32 @@ class StopReport:
             plan, is_new = each.plan, each.follows is self._last()
             if plan.is_undo and (is_new or each.record.began_at >= self._stopped_at):
                 undos.append(each.name)
-            elif is_new and (not plan.idempotent or self._journal.get(UUIDS_OF + plan.name)):
+            elif is_new and (not plan.idempotent or self._may_pay(plan)):
                 made.append(each.name)
-        parts = {"These calls had finished": made, "Its transaction was rolled back by": undos}
+        parts = {
+            "These calls had finished": made,
+            "Its transaction was rolled back by": undos,
+            "These calls have no result, and may have taken effect": [
+                name_of(call.bound)
+                for call, last, _ in self._planned
+                if last is self._last() and self._is_unsettled(call) and self._may_pay(call)
+            ],
+        }
         text = "".join(f" {what}: {', '.join(names)}." for what, names in parts.items() if names)
         return [{"role": "assistant", "content": f"The turn was stopped.{text}"}] if text else []
+
+    def _is_unsettled(self, call: PlannedCall) -> bool:
+        has_begun = call.idempotent and self._journal.get(call.name) is not None
+        return has_begun and not (call.check or self._journal.call(call.name))
+
+    def _may_pay(self, call: PlannedCall) -> bool:
+        """For an idempotent call. A model's gets the conversation, or the user's text."""
+        if self._stop.has_uuid.get(call.name, self._journal.get(UUIDS_OF + call.name)):
+            return True
+        text = None if self._input is None else self._input.payload
+        prompts = (e for e in _arguments(call) if isinstance(e, str) and str(text) in e)
+        has_streamed = self._stop.drops(call) or self._journal.get(call.name) == 0
+        return may_get_key(call.bound) and not (has_streamed and any(prompts))
 
     def _add_missing_results(self, messages: list[Any], finished: list[FinishedCall]) -> None:
         """The function may have a result that it has not appended yet, as under ``gather``."""
@@ -147,7 +166,7 @@ class StopReport:
             if (record := journal.call(call.name)) and mark in repr(record.result):
                 del calls[: index + 1]  # this is the model's call, which no tool can precede
                 break
-        # Nothing records whether an idempotent call began.
+        # An idempotent call has no intent.
         begun = (c for c in calls if journal.call(c.name) or (c.idempotent and not c.is_undo))
         return any(each.name not in explained for each in begun)
 
@@ -186,24 +205,18 @@ def _serves(call: PlannedCall, request: Any) -> bool:
     if call.is_undo or not (name == tool or _is_dispatcher(name)):
         return False
     with suppress(TypeError, ValueError):  # the model's JSON, or an argument's own comparison
-        if request in given:
-            return not any(_is_data(each) and each != request for each in given)
         arguments = dict(json.loads(text) if isinstance(text, str) else text)
-        head = [] if name == tool else [tool]
+        if request in given or text in given or arguments in given:
+            has_switch = any(isinstance(each, bool) for each in given)  # such as `dry_run`
+            return not has_switch and (name == tool or tool in given or request in given)
         if not arguments:
-            return given in (head, [*head, text], [*head, {}])
+            return given == ([] if name == tool else [tool])
         bound = inspect.signature(call.bound.func).bind_partial(*call.bound.args)
         named = bound.arguments | call.bound.keywords
-        if all(key in named and named[key] == value for key, value in arguments.items()):
-            return [v for k, v in named.items() if k not in arguments and _is_data(v)] == head
-        return list(filter(_is_data, given)) in ([*head, text], [*head, arguments])
+        fits = all(named[k] == v if k in named else v in given for k, v in arguments.items())
+        has_switch = any(isinstance(v, bool) for k, v in named.items() if k not in arguments)
+        return fits and not has_switch and (name == tool or tool in given)
     return False
-
-
-def _is_data(argument: Any) -> bool:
-    """Unlike a client or an idempotency key, it may change what a call does."""
-    is_key = isinstance(argument, str) and _is_uuid(argument)
-    return isinstance(argument, str | Number | Enum | list | tuple | dict) and not is_key
 
 
 def _insert(messages: list[Any], at: int, kind: str, texts: dict[str, str]) -> None:

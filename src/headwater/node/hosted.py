@@ -92,8 +92,6 @@ class HostedAgent:
     hw: Client
     """The node's connection, set after the constructor. For tasks: ``AsyncClient(self.hw)``."""
 
-    _takes_stops = False
-
     def step(self, agent: Any) -> Any:
         """Do one step of the agent's work."""
         raise NotImplementedError(f"{type(self).__name__} has no step")
@@ -119,13 +117,16 @@ class HostedAgent:
         """
 
 
-class ReplayedAgent(HostedAgent):
+class TakesStops:
+    """Marks a kind whose steps take the requests of ``stop_turn``, which therefore end a wait."""
+
+
+class ReplayedAgent(HostedAgent, TakesStops):
     """The base of functions. Their steps decide unknown effects, store the marks of their
     clean-ups, and report each recorded call to their ``slot``.
     """
 
     slot: ref[Any] | None = None
-    _takes_stops = True
 
 
 class StepStatistics:
@@ -221,7 +222,7 @@ class AgentKind:
             upgrade,
             marks=self.marks,
             continues=self.continues,
-            takes_stops=self.cls._takes_stops,
+            takes_stops=issubclass(self.cls, TakesStops),
         )
 
 

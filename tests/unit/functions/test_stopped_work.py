@@ -298,3 +298,26 @@ def test_a_payment_with_a_named_key_outlasts_a_short_outage(function, shop):
         shop.is_down.clear()
         h.advance("10s")
         check_stopped(h, "book room")
+
+
+@pytest.mark.parametrize("case", ["paid", "down", "streams", "model"])
+def test_the_conversation_names_a_payment_with_its_own_key(shop, case):
+    def pay(stream, order):
+        if case != "down":
+            press_stop(h)
+        if case in ("streams", "model"):
+            stream(order)
+        shop.book(case)
+
+    @headwater.function
+    def chat(ctx):
+        ctx.messages.append({"role": "user", "content": ctx.receive().payload})
+        ctx.run(pay, ctx.stream, "Answer: go" if case == "model" else "order-7", idempotent=True)
+        ctx.sleep("1d")
+
+    shop.is_down.add("book down")
+    with Harness(chat, retry=True) as h:
+        begin(h, chat)
+        h.stop_turn("c")
+        end = {"paid": "had finished: pay.", "model": "go"}.get(case, "may have taken effect: pay.")
+        assert h.state("c").messages[-1]["content"].endswith(end)

@@ -134,7 +134,7 @@ def test_arguments_must_identify_one_request(asked, given, expected):
 
 
 def test_a_tool_may_also_get_an_idempotency_key():
-    assert PAID in results(lambda ctx, _: ctx.run(pay, "room", token=str(ctx.uuid())), ROOM)[0]
+    assert PAID in results(lambda ctx, _: ctx.run(pay, "room", token="order-7"), ROOM)[0]
 
 
 def test_a_tool_that_raised_may_have_run():

@@ -64,6 +64,7 @@ from headwater.ext.langgraph._travel import (
     settle_fork,
     take_thread,
 )
+from headwater.node.hosted import TakesStops
 from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
@@ -95,7 +96,7 @@ class _QuestionDropped(Exception):
     """``update_state`` has left a chat's turn nothing to run, although a task was waiting."""
 
 
-class HostedGraph(HostedAgent):
+class HostedGraph(HostedAgent, TakesStops):
     """Runs ``graph`` on the thread with the agent's id; the agent's task is the graph's input.
 
     At an ``interrupt()`` the status is ``interrupted``, and ``data["interrupts"]`` lists ``id`` and
@@ -119,7 +120,6 @@ class HostedGraph(HostedAgent):
     turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)
     max_attempts = 10
-    _takes_stops = True
     _asking_gate: StopGate | None = None
 
     def __init_subclass__(cls, **options: Any) -> None:
