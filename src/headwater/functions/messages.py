@@ -24,7 +24,7 @@ from headwater.state.journal import CLOSED, NOTES, RECORDS
 from headwater.state.life import Failed
 from headwater.state.replies import CALLER, SHIFT
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import OPENING, STOPPED, STOPPED_REPLY
+from headwater.state.stopping import OPENING, STOPPED, STOPPED_REPLY, topics_of
 from headwater.state.types import Stored, Types
 from headwater.state.values import unpack
 from headwater.text import Content
@@ -182,7 +182,7 @@ class TurnWaits:
 
     def close_for_stop(self) -> None:
         """Close the open question. If it has the chat's own topic, those messages stay."""
-        inputs = self._journal.get(OPENING).removeprefix("receive(")[:-1].split(",")
+        inputs = topics_of(self._journal.get(OPENING))
         for name in self._journal.stored.get(RECORDS, ()):
             if name.startswith("ask(") and (id_ := self._journal.get(name, RECORDS).get("id")):
                 topic = name.removeprefix("ask(").partition(")#")[0]

@@ -1,6 +1,6 @@
 """Distinguishes a model's call, which a stop interrupts, from a payment that streams its progress.
 
-Both are idempotent. A model's call gets the conversation, or relays text that is not in its code.
+Both are idempotent. In doubt it is a payment: a model that runs on costs only time.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from typing import Any
 
 from headwater.functions.sites import CONTEXT_NAMES
 
+MODEL_PIECES = 10
+"""So many different pieces of text, other than its own phrases, show that a call is a model's."""
 _KEY_NAME = re.compile("key|.*idempoten.*", re.IGNORECASE)
 _PHRASE = re.compile(r"[^\W\d]{2}\W")
 
@@ -29,9 +31,17 @@ def gets_conversation(call: partial[Any]) -> bool:
     return any(("content" in e) if isinstance(e, dict) else hasattr(e, "content") for e in items)
 
 
-def may_get_key(call: partial[Any]) -> bool:
-    """Whether it gets a value besides ``ctx``, such as an order's id, and no conversation."""
+def _is_prompt(value: object, text: str) -> bool:
+    """An id may contain a short text by chance, but has no spaces."""
+    return isinstance(value, str) and (value == text or (text in value and " " in value))
+
+
+def may_get_key(call: partial[Any], user_text: str = "") -> bool:
+    """Whether it gets a value such as an order's id, and no conversation. A prompt that has the
+    ``user_text`` is no such value.
+    """
     given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
+    given = (e for e in given if not (user_text and _is_prompt(e, user_text)))
     has_value = any(not (callable(each) or hasattr(each, "stream")) for each in given)
     return has_value and not gets_conversation(call)
 
@@ -43,11 +53,11 @@ def gets_named_key(call: partial[Any]) -> bool:
     return any(map(_KEY_NAME.fullmatch, (*names, *call.keywords))) and not gets_conversation(call)
 
 
-def is_progress(call: partial[Any], caller: CodeType, text: object) -> bool:
+def is_own_phrase(call: partial[Any], caller: CodeType, text: str) -> bool:
     """Whether streamed text is a literal of the call or its helper, or begins with a phrase of
     theirs, as ``f"Charging {amount}"`` does.
     """
-    if not (text and isinstance(text, str) and may_get_key(call)) or will_relay(call):
+    if not may_get_key(call):
         return False
     constants = (*caller.co_consts, *(_code_of(call) or caller).co_consts)
     literals = (each for each in constants if isinstance(each, str) and text.startswith(each))

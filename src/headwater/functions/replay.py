@@ -20,7 +20,7 @@ from headwater.agent.session import Session
 from headwater.config.levels import EVENTUAL
 from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.branches import Branches
-from headwater.functions.journal import STOP, TurnJournal, stem_of
+from headwater.functions.journal import TurnJournal, stem_of
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
@@ -28,6 +28,7 @@ from headwater.state.journal import RECORDS
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
+from headwater.state.stopping import STOP
 from headwater.threads import current_caller, in_thread
 
 T = TypeVar("T")

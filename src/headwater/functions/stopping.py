@@ -16,11 +16,13 @@ from typing import Any
 from headwater.agent.effect_blocks import _enclosing, running_call
 from headwater.agent.tickets import Ticket
 from headwater.agent.waits import StopPoints
-from headwater.functions.journal import STOP, STREAM, VALUE
+from headwater.functions.journal import STREAM, VALUE
 from headwater.functions.model_calls import (
+    MODEL_PIECES,
     gets_conversation,
     gets_named_key,
-    is_progress,
+    is_own_phrase,
+    may_get_key,
     will_relay,
 )
 from headwater.functions.planned import MOST_REPETITIONS, PlannedCall
@@ -28,12 +30,12 @@ from headwater.functions.replay import Replay, Suspension
 from headwater.log.waits import is_input
 from headwater.node.step_drivers import call_in
 from headwater.state.draft import StateView
-from headwater.state.inbox import StoredMessage, unread_stops
+from headwater.state.inbox import Message, StoredMessage, unread_stops
 from headwater.state.journal import ERRORS, JOURNAL, NOTES, RECORDS, UUIDS_OF
 from headwater.state.ledger import RecordedEffect
 from headwater.state.replies import SHIFT
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import OPENING, input_of, stops_turn
+from headwater.state.stopping import OPENING, STOP, input_of, named_input, stops_turn
 from headwater.state.values import unpack
 
 STOPPING = timedelta(microseconds=2)
@@ -54,6 +56,8 @@ class TurnStop(StopPoints):
         """The keys of the effects that have streamed a model's text."""
         self.interrupted: set[str] = set()
         self.has_uuid: dict[str, bool] = {}
+        self.user_text = ""
+        self._pieces: dict[str, set[str]] = {}
 
     # The messages.
 
@@ -62,14 +66,17 @@ class TurnStop(StopPoints):
         session = self._session
         if session.ended or not session._inbox.is_used:
             return []
-        found = unread_stops(session._inbox.feed.arrived(), session._document)
-        return [each for each in found if not self._journal.has_taken(each)]
+        return unread_stops(
+            session._inbox.feed.arrived(), session._document, self._journal.has_taken
+        )
 
     def _means_turn(self, stop: StoredMessage) -> bool:
         journal, shift = self._journal, runtime_of(self._session._document).get(SHIFT, 0)
         if self._replay.is_cleaning or not (opening := journal.get(OPENING)):
             return False
         number, first = input_of(opening, partial(journal.get, part=RECORDS))
+        if named := named_input(stop.sender):
+            return named == first
         if (step := unpack(stop.payload)) == journal.turn and stop.sender not in ("", str(number)):
             return False
         return bool(first and stops_turn(stop.id + shift, step, first, journal.turn))
@@ -91,6 +98,11 @@ class TurnStop(StopPoints):
             calls = {each for each in earlier if not each.startswith(VALUE)}
             is_chat = not calls or (calls == earlier and all(map(self._is_read, calls)))
             journal.put(OPENING, stem if is_chat else "", is_urgent=False)
+
+    def note_received(self, message: Message | None) -> None:
+        """For each result of ``ctx.receive``."""
+        if message is not None and isinstance(message.payload, str):
+            self.user_text = message.payload
 
     def _is_read(self, name: str) -> bool:
         is_idempotent = _is_idempotent(name) and self._journal.get(name, RECORDS) is None
@@ -158,8 +170,8 @@ class TurnStop(StopPoints):
     def _streams(self, call: PlannedCall) -> bool:
         key, drafts = self._journal.key(call.name), self._session._document["data"].get(STREAM, ())
         has_draft = key in drafts and gets_conversation(call.bound)
-        streams = key in self._streaming or has_draft or will_relay(call.bound)
-        return streams and not self._has_key(call)
+        will_stream = will_relay(call.bound) and not may_get_key(call.bound, self.user_text)
+        return (key in self._streaming or has_draft or will_stream) and not self._has_key(call)
 
     def drops(self, call: PlannedCall) -> bool:
         """Whether the clean-up does without a call that has begun: a model's, or a framework's."""
@@ -178,10 +190,10 @@ class TurnStop(StopPoints):
         """Before a call. A payment's start is stored, so that a stop after a crash finishes it."""
         if self._journal.get(OPENING):
             self._calls[call.name] = call
-            if call.may_be_dropped and (self._journal.is_urgent or self.may_pay(call)):
+            if call.may_be_dropped and (self._journal.is_urgent or self._may_pay(call)):
                 self._journal.put(_BEGUN + call.name, _WITH_KEY if self._has_key(call) else True)
 
-    def may_pay(self, call: PlannedCall) -> bool:
+    def _may_pay(self, call: PlannedCall) -> bool:
         """Whether nothing shows that a call is a model's."""
         return self._has_key(call) or not (self._streams(call) or gets_conversation(call.bound))
 
@@ -199,11 +211,17 @@ class TurnStop(StopPoints):
         """Raises in a call that has to end, on any thread."""
         name, keys = running_call.get(), {key for _, key in _enclosing.get()}
         if (call := self._calls.get(name)) and not keys <= self._streaming:
-            if is_progress(call.bound, caller, text):
+            if text and not self._streams(call) and self._is_progress(call, caller, str(text)):
                 return
             self._streaming |= keys
         if self._is_unwanted(name) and self._may_interrupt(name):
             self._interrupt_caller()
+
+    def _is_progress(self, call: PlannedCall, caller: CodeType, text: str) -> bool:
+        if is_own_phrase(call.bound, caller, text):
+            return True
+        (pieces := self._pieces.setdefault(call.name, set())).add(text)
+        return len(pieces) < MODEL_PIECES and may_get_key(call.bound, self.user_text)
 
     def pauses_before_effect(self, session: object) -> Iterator[float]:
         """Parallel tools finish first, since their framework cancels them if this one raises."""

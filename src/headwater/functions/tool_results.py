@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import UNDO
-from headwater.functions.model_calls import may_get_key
+from headwater.functions.model_calls import gets_conversation, may_get_key
 from headwater.functions.planned import PlannedCall
 from headwater.functions.preview import id_in_key
 from headwater.functions.replay import Replay
@@ -123,10 +123,8 @@ class StopReport:
         """For an idempotent call. A model's gets the conversation, or the user's text."""
         if self._stop.has_uuid.get(call.name, self._journal.get(UUIDS_OF + call.name)):
             return True
-        text = None if self._input is None else self._input.payload
-        prompts = (e for e in _arguments(call) if isinstance(e, str) and str(text) in e)
         has_streamed = self._stop.drops(call) or self._journal.get(call.name) == 0
-        return may_get_key(call.bound) and not (has_streamed and any(prompts))
+        return may_get_key(call.bound, self._stop.user_text if has_streamed else "")
 
     def _add_missing_results(self, messages: list[Any], finished: list[FinishedCall]) -> None:
         """The function may have a result that it has not appended yet, as under ``gather``."""
@@ -161,7 +159,8 @@ class StopReport:
             return True
         calls = [each[0] for each in self._planned]
         for index, call in enumerate(calls):
-            if call.name in since or mark in repr(_arguments(call)):
+            given = [] if gets_conversation(call.bound) else _arguments(call)  # it has grown since
+            if call.name in since or mark in repr(given):
                 break
             if (record := journal.call(call.name)) and mark in repr(record.result):
                 del calls[: index + 1]  # this is the model's call, which no tool can precede

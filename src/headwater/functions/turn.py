@@ -95,7 +95,11 @@ class FunctionTurn:
         self.sagas = TurnSagas(replay, self.calls, self._limits, self.stop)
         self._preview = TurnPreview(replay, self.copies)
         self.waits = TurnWaits(
-            replay, self.stop, self._preview.note_received, self._report.note_received
+            replay,
+            self.stop,
+            self.stop.note_received,
+            self._preview.note_received,
+            self._report.note_received,
         )
         self.children = TurnChildren(replay, self.waits, client)
         self._task_bugs = TaskBugs(replay, self.sagas.is_bug)

@@ -18,7 +18,17 @@ from headwater.state.journal import RECORDS, is_function, journal_of
 from headwater.state.life import is_cleaning, outcome_of, wait_of
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import STOP_TOPIC, TurnPlace, input_of, opening_of
+from headwater.state.stopping import (
+    FOR_INPUT,
+    STOP,
+    STOP_TOPIC,
+    TURN_INPUT,
+    TurnPlace,
+    input_of,
+    named_input,
+    opening_of,
+    topics_of,
+)
 from headwater.state.values import pack
 
 
@@ -36,14 +46,17 @@ def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | No
     document = found.agent.document
     if outcome_of(document) or is_cleaning(document):
         return 0
-    has_turn = _is_under_way(agent_id, document) or _is_queued(document, messages)
+    is_under_way = _is_under_way(agent_id, document)
+    has_turn = is_under_way or _is_queued(document, messages)
     if not (has_turn or name):  # a key is stored all the same, for its repetition
         return 0
     context.inboxes.note_agent(agent_id, document)
     step, number = (seen or TurnPlace.of(document)) if has_turn else (None, 0)
+    later = has_turn and not seen and _behind_stopped_turn(document, messages, is_under_way)
+    sender = f"{FOR_INPUT}{later}" if later else str(number)
     last_input = max((each.id for each in messages if is_input(each.topic)), default=0)
     unread = (each for each in unread_stops(messages, document) if each.id > last_input)
-    same = [each for each in unread if (each.payload, each.sender) == (pack(step), str(number))]
+    same = [each for each in unread if (each.payload, each.sender) == (pack(step), sender)]
     if same and not name:
         return same[0].id
     stop_id = context.inboxes.send(
@@ -51,11 +64,34 @@ def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | No
         step,
         topic=STOP_TOPIC,
         key=name and f"{STOP_TOPIC}:{name}",  # it may also be the key of the turn's message
-        sender=str(number),
+        sender=sender,
         unlimited=not same,
         life=found.version,
     )
     return stop_id if has_turn else 0
+
+
+def _behind_stopped_turn(
+    document: Document, messages: Sequence[StoredMessage], is_under_way: bool
+) -> int | None:
+    """If the turn is stopped already: the next message without a stop. None if no message has
+    followed the last stop, so that a double click ends one turn.
+    """
+    cursor, place = InboxCursor.of(runtime_of(document)), TurnPlace.of(document)
+    records, opening = journal_of(document).get(RECORDS, {}), opening_of(document)
+    is_graph = "run_id" in document["data"] and not is_function(document)
+    topics = ["input"] if is_graph else topics_of(opening)
+    queued = [e.id + cursor.shift for e in cursor.select(messages, topics) if is_input(e.topic)]
+    stops = list(cursor.select(messages, [STOP_TOPIC]))
+    if not queued or queued[-1] < cursor.shift + max([cursor.last, *(each.id for each in stops)]):
+        return None
+    taken = input_of(opening, records.get)[1] or document["data"].get(TURN_INPUT, 0)
+    current = taken if is_under_way else queued.pop(0)
+    named = {named_input(each.sender) for each in stops}
+    places = {(each.payload, each.sender) for each in stops if each.id + cursor.shift > current}
+    if STOP in records or current in named or (pack(place.step), str(place.message)) in places:
+        return next((each for each in queued if each not in named), None)
+    return None
 
 
 def _is_under_way(agent_id: str, document: Document) -> bool:

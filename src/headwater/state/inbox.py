@@ -6,7 +6,7 @@ own state, so taking a message and reacting to it are one change.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -37,7 +37,7 @@ from headwater.state.runtime import (
     runtime_of,
     set_runtime,
 )
-from headwater.state.stopping import STOP_TOPIC
+from headwater.state.stopping import STOP_TOPIC, named_input
 from headwater.state.types import Types
 from headwater.state.values import pack, unpack
 
@@ -341,11 +341,17 @@ def has_taken(document: Document) -> bool:
 
 
 def unread_stops(
-    messages: Iterable[StoredMessage] | None, document: Document
+    messages: Collection[StoredMessage] | None,
+    document: Document,
+    is_taken: Callable[[StoredMessage], bool] = lambda _: False,
 ) -> list[StoredMessage]:
-    """The requests to stop a turn that an agent has not taken."""
-    stops = [each for each in messages or () if each.topic == STOP_TOPIC]
-    return stops and list(InboxCursor.of(runtime_of(document)).select(stops, [STOP_TOPIC]))
+    """The stops that an agent has not taken, except any that names a queued message."""
+    if not messages or all(each.topic != STOP_TOPIC for each in messages):
+        return []
+    cursor = InboxCursor.of(runtime_of(document))
+    unread = [each for each in cursor.select(messages, ["*", STOP_TOPIC]) if not is_taken(each)]
+    queued = {each.id + cursor.shift for each in unread}
+    return [e for e in unread if e.topic == STOP_TOPIC and named_input(e.sender) not in queued]
 
 
 def has_set_aside(document: Document) -> bool:

@@ -11,11 +11,18 @@ from headwater.state.model import Document
 
 STOP_TOPIC = "headwater.stop-turn"
 """A stop's ``payload`` and ``sender`` are the two parts of the `TurnPlace` that its caller saw."""
+FOR_INPUT = "for "
+"""Begins the ``sender`` of a stop that instead names a message behind a stopped turn, by its id."""
+TURN_INPUT = "turn_input"
+"""In a hosted graph's ``data``: the id of the message that began its last turn."""
 STOPPED_REPLY = "headwater: the turn was stopped"
 """The refusal that the callers of a stopped turn get."""
 STOPPED = "turn_stopped"
 """In a function's journal: the last turn that was stopped. In a hosted graph's ``data``: True from
 the end of a stopped turn to the start of the next."""
+STOP = "stop of the turn"
+"""A record with a time between the turn's calls and those of its clean-up. An older release never
+comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
 OPENING = "opening"
 """A function's note: the name of its turn's first ``ctx.receive``, without the count. Empty if work
 preceded that, which a new turn would repeat."""
@@ -39,6 +46,17 @@ def opening_of(document: Document) -> str:
     journal = journal_of(document)
     first = next(iter(journal.get(RECORDS, ())), "receive(").rsplit(".", 1)[0]
     return str(journal.get(NOTES, {}).get(OPENING, first))
+
+
+def topics_of(opening: str) -> list[str]:
+    """The topics of a chat's messages; none if they are not known."""
+    return [] if opening == "receive(" else opening.removeprefix("receive(")[:-1].split(",")
+
+
+def named_input(sender: str) -> int | None:
+    """See `FOR_INPUT`."""
+    id_ = sender.removeprefix(FOR_INPUT)
+    return int(id_) if id_ != sender and id_.isdecimal() else None
 
 
 def stops_turn(stop_id: int, stop_step: object, input_id: int, first_step: int) -> bool:

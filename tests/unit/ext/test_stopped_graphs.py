@@ -615,3 +615,16 @@ def test_decide_effects_gets_a_payment_whose_reply_is_lost_at_the_stop(host):
 
     host(agent_of(lose_reply), "1", decide_effects=decide_effects)
     assert (world.stopped(), world.bank) == (["1", "found"], [1])
+
+
+def test_each_message_that_is_sent_and_stopped_stays_unanswered(host):
+    harness = host(agent_of(pay_if_approved), "1")
+    harness.pause(ID)
+    harness.stop_turn(ID)
+    for each in "23":
+        world.say(each)
+        assert all(harness.stop_turn(ID) for _ in "ab")
+    world.say("4")
+    harness.resume(ID)
+    answer(harness, "4", True)
+    assert (world.said()[-5:], harness.inbox(ID)) == (["2", "3", "4", "paid 4", "ok"], [])

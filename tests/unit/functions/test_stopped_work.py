@@ -234,6 +234,12 @@ async def formatting(ctx, prompt, work):
     await work()
 
 
+async def spelling(ctx, text, work):
+    for piece in text * 3:
+        await ctx.stream(piece)
+    await work()
+
+
 CONVERSATION = [{"role": "user", "content": "go"}]
 
 
@@ -242,7 +248,11 @@ CONVERSATION = [{"role": "user", "content": "go"}]
     [
         *((each, "order-7", True) for each in (literal, polling, with_helper, with_named_key)),
         *((each, CONVERSATION, False) for each in (literal, polling, with_helper)),
-        *((each, "a prompt", False) for each in (relaying, formatting)),
+        *((each, "Answer: go", False) for each in (relaying, formatting)),
+        *((each, "order-7", True) for each in (relaying, formatting, spelling)),
+        (literal, "go", True),
+        (relaying, "cargo-7", True),
+        (spelling, "a prompt of the function's own", False),
     ],
 )
 def test_streamed_progress_does_not_make_a_payment_a_models_call(call, given, finishes):
@@ -302,11 +312,12 @@ def test_a_payment_with_a_named_key_outlasts_a_short_outage(function, shop):
 
 @pytest.mark.parametrize("case", ["paid", "down", "streams", "model"])
 def test_the_conversation_names_a_payment_with_its_own_key(shop, case):
-    def pay(stream, order):
+    def pay(stream, _):
         if case != "down":
             press_stop(h)
         if case in ("streams", "model"):
-            stream(order)
+            for number in range(10):
+                stream(str(number))
         shop.book(case)
 
     @headwater.function

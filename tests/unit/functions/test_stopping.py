@@ -615,3 +615,40 @@ def test_the_stops_of_a_paused_chat_are_bounded(function):
             h.stop_turn("c", key=2)
         h.resume("c")
         check_stopped(h)
+
+
+@pytest.mark.parametrize("is_loop", [False, True])
+@pytest.mark.parametrize("when", ["queued", "paying", "cleaning"])
+def test_each_message_that_is_sent_and_stopped_stays_undone(function, shop, is_loop, when):
+    def send_and_stop():
+        press_stop(h)
+        for item in ("car", "room"):
+            h.send("c", item, topic="user", run=False)
+            assert all(press_stop(h) for _ in "ab")
+        h.send("c", "flight", topic="user", run=False)
+
+    def pay(item):
+        if (item, when) == ("go", "paying"):
+            send_and_stop()
+        shop.book(item)
+
+    @function
+    async def chat(ctx, _):
+        while True:
+            await ctx.run(pay, (await ctx.receive("user")).payload)
+            if when == "cleaning":
+                try:
+                    await sleep(ctx)
+                finally:
+                    await ctx.sleep("1h")
+            if not is_loop:
+                return AGAIN
+
+    with Harness(chat) as h:
+        begin(h, chat, run=when != "queued")
+        if when == "cleaning":
+            h.stop_turn("c")
+        if when != "paying":
+            send_and_stop()
+        h.advance("3d")
+        assert (shop.log, h.inbox("c")) == (["book go", "book flight"][when == "queued" :], [])

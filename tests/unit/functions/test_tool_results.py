@@ -180,3 +180,11 @@ def test_each_tool_call_of_langchain_gets_one_result(is_invoked):
     assert [each.tool_call_id for each in answers] == list("abcd")
     assert f"{PAID} b." in answers[1].content
     assert NOT_RUN in answers[2].content
+
+
+def test_a_model_that_gets_the_growing_conversation_has_run_no_tool():
+    async def turn(ctx):
+        ctx.messages.append({"role": "user", "content": "go"})
+        ctx.messages.append(await ctx.run(lambda _: model(ROOM), ctx.messages, idempotent=True))
+
+    assert NOT_RUN in stopped(turn)[-1]["content"]

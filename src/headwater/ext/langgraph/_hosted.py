@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import lru_cache, partial
-from itertools import count
+from itertools import count, takewhile
 from typing import Any, ClassVar
 
 from langchain_core.exceptions import ErrorCode
@@ -71,7 +71,7 @@ from headwater.state.ids import prefixed_id
 from headwater.state.ledger import unknown_effects
 from headwater.state.model import Document
 from headwater.state.replies import CALLER
-from headwater.state.stopping import STOP_TOPIC, STOPPED, STOPPED_REPLY
+from headwater.state.stopping import STOP_TOPIC, STOPPED, STOPPED_REPLY, TURN_INPUT, named_input
 from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.langgraph")
@@ -248,7 +248,10 @@ class HostedGraph(HostedAgent, TakesStops):
             return False  # a graph that asks nothing never reads its inbox
         stops = state.inbox.peek(STOP_TOPIC)
         is_stopped = self.follow_up and state.status != "idle" and ends_turn(state, stops)
-        state.inbox.take(STOP_TOPIC, limit=0 if is_stopped else len(stops))
+        if stops and not is_stopped:
+            queued = {each.id for each in state.inbox.peek(_INPUT)}
+            stale = list(takewhile(lambda each: named_input(each.sender) not in queued, stops))
+            state.inbox.take(STOP_TOPIC, limit=len(stale))
         return is_stopped
 
     def _end_run(self, state: Any, questions: Questionnaire) -> None:
@@ -291,6 +294,7 @@ class HostedGraph(HostedAgent, TakesStops):
                     _refuse_answers(state, [], messages)
         for message in messages:
             _begin_call(state, message)
+            state.data[TURN_INPUT] = message.id
             _take_before(state, STOP_TOPIC, [message])
         if not inputs:
             state.inbox.take(STOP_TOPIC, limit=len(stops))

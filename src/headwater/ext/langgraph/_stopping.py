@@ -22,7 +22,7 @@ from headwater.agent.waits import StopPoints, stop_points
 from headwater.ext.langgraph._checkpoints import place_of
 from headwater.ext.langgraph._questions import Questionnaire
 from headwater.ext.langgraph._stopped_turns import unfinished_payer
-from headwater.state.stopping import STOP_TOPIC, stops_turn
+from headwater.state.stopping import STOP_TOPIC, TURN_INPUT, named_input, stops_turn
 from headwater.threads import WakeUp, current_caller, newest_frame
 
 TURN = "turn_start"
@@ -47,7 +47,11 @@ def ends_turn(state: Any, stops: list[Message]) -> bool:
     """Whether a stop means the current turn. Any stop before its input was taken with that."""
     run_id, step = state.data.get(TURN, (None, 0))
     first_step = step if run_id == state.data.get("run_id") else state.step  # an older release's
-    return any(stops_turn(each.id, each.payload, 0, first_step) for each in stops)
+    own = state.data.get(TURN_INPUT)
+    return any(
+        id_ == own if (id_ := named_input(e.sender)) else stops_turn(e.id, e.payload, 0, first_step)
+        for e in stops
+    )
 
 
 def _tool_liveness() -> Callable[[], bool]:
