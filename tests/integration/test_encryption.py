@@ -224,6 +224,13 @@ def test_a_consumer_waits_at_a_record_without_key_and_passes_over_none(config, t
     assert seen == [b"0", b"1", b"2", b"3", "end"]
 
 
+def test_a_consumer_that_unsubscribes_waits_for_no_key(config):
+    with closing(clients.consumer(config, clients.FOLLOWING)) as consumer:
+        consumer.held["topic", 0] = 0, "no key"
+        consumer.unsubscribe()
+        consumer.check_keys("topic", [0])
+
+
 @pytest.mark.long
 def test_a_record_under_an_unknown_data_key_is_damaged_only_once_that_is_discarded(config, plain):
     foreign = DataKey()

@@ -1,11 +1,13 @@
 """Services join their groups by the protocol that works, or say why they cannot."""
 
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
+from confluent_kafka import KafkaException
 
 from headwater.errors import ConfigError
-from headwater.kafka import membership
+from headwater.kafka import clients, membership
+from headwater.kafka.groups import describe_group
 from headwater.kafka.topics import connect_fleet, connect_topics
 from headwater.local import LocalKafka
 from tests.support.clusters import fresh_config
@@ -55,6 +57,44 @@ def test_a_member_without_partitions_has_joined(config, join, monkeypatch):
     spare = join(config, topic="audit")
     poll_until(lambda: spare.member.joined, first, spare)
     assert (spare.owned, spare.member.protocol) == (set(), "consumer")
+
+
+@pytest.mark.parametrize("polled", [False, True], ids=["queued", "assigned"])
+@pytest.mark.parametrize("protocol", ["consumer", "classic"])
+def test_no_callback_runs_in_a_terminating_client(config, monkeypatch, protocol, polled):
+    """There, librdkafka may never answer the callback's request."""
+    calls, group = [], f"{config.prefix}closing-{protocol}-{polled}"
+
+    class Noting(clients.Consumer):
+        def close(self):
+            calls.append("close")
+            super().close()
+
+    def is_assigned():
+        with suppress(KafkaException):
+            members = describe_group(config, group, 30).members
+            return any(each.assignment.topic_partitions for each in members)
+
+    connect_topics(config)
+    monkeypatch.setattr(clients, "Consumer", Noting)
+    monkeypatch.setattr(membership, "_LEAVE_S", 60)
+    share = membership.Membership(
+        config.with_(kafka={"group.protocol": protocol}),
+        group,
+        "heartbeats",
+        assigned=lambda _: calls.append("assign"),
+        revoked=lambda _: calls.append("revoke"),
+    )
+    with closing(share):
+        eventually(is_assigned, 60, "the coordinator has assigned partitions")
+        if polled:
+            poll_until(lambda: share.owned, share)
+    share.close()  # closing twice is allowed
+    if polled:
+        assert calls == ["assign", "revoke", "close"]
+        assert not is_assigned()
+    else:
+        assert calls in (["revoke", "close"], ["close"])
 
 
 @pytest.mark.long

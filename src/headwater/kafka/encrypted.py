@@ -224,6 +224,11 @@ class DecryptingConsumer(Consumer):
         self._release(_places(partitions))
         super().incremental_assign(partitions)
 
+    def unsubscribe(self) -> None:
+        """As that of librdkafka's consumer. The next poll runs the revocation without a pause."""
+        self.held.clear()
+        super().unsubscribe()
+
     def seek(self, partition: TopicPartition) -> None:
         """As that of librdkafka's consumer."""
         self._release(_places([partition]))

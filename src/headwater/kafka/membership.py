@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
@@ -53,6 +53,8 @@ _CHECK_S = 10.0
 _CHECKS = 6
 """How many checks in a row may find brokers that answer, and this process outside of its group."""
 _ANSWER_S = 3.0
+_LEAVE_S = 3.0
+_LEAVE_POLL_S = 0.005
 
 
 class GroupMember:
@@ -79,6 +81,7 @@ class GroupMember:
         self._tuning = tuning
         self._assigned, self._revoked, self._lost = on_assign, on_revoke, on_lost
         self.joined = False
+        self._closed = False
         self._stranded = clients.stranded_check(config)
         self._join(config.kafka.get("group.protocol") or _offered_protocol(config))
 
@@ -101,8 +104,27 @@ class GroupMember:
 
     def close(self) -> None:
         """Leave the group: the other members take over at once."""
-        with suppress(KafkaException):  # a consumer that has failed has left
-            self.consumer.close()
+        if self._closed:
+            return
+        self._closed = True
+        with suppress(KafkaException), closing(self.consumer):  # a failed consumer has left
+            self._unsubscribe()
+
+    def _unsubscribe(self) -> None:
+        """Run the remaining rebalance callbacks before the client begins to terminate.
+
+        Closing a subscribed consumer queues a revocation, even behind another callback. librdkafka
+        terminates after the first of the two, and may drop a request of the second without a
+        reply. That call then blocks for ever, with the GIL held.
+        """
+        self.consumer.unsubscribe()
+        end_s = time.monotonic() + _LEAVE_S
+        while True:
+            # A classic member stays subscribed during a rebalance, and has an id until it leaves.
+            waits = self.protocol == "classic" and self.consumer.memberid()
+            message = self.consumer.poll(_LEAVE_POLL_S)
+            if (message is None and not waits) or time.monotonic() >= end_s:
+                return
 
     def _join(self, protocol: str) -> None:
         log.info("joining the group %s with the %s protocol", self._group, protocol)
@@ -112,12 +134,15 @@ class GroupMember:
         self.consumer: Consumer = clients.consumer(
             self._config, self._tuning, group_id=self._group, group_protocol=protocol, **properties
         )
+        self._closed = False
         with mapped(f"joining the group {self._group}"):
             self.consumer.subscribe(
                 [self._topic], on_assign=self._assign, on_revoke=self._revoked, on_lost=self._lost
             )
 
     def _assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
+        if self._closed:
+            return  # the client applies the assignment itself, and then revokes it
         self.joined = True
         self._assigned(consumer, places)
 

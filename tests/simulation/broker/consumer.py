@@ -548,6 +548,13 @@ class Consumer(Client):
             groups[name] = Group(self.cluster)
         self._member = Member(self, groups[name], topics, on_assign, on_revoke, on_lost)
 
+    @serial
+    def unsubscribe(self) -> None:
+        """The revocation runs here; librdkafka's runs in the next poll."""
+        if self._member is not None:
+            self._member.leave()
+            self._member = None
+
     def memberid(self) -> Any:
         return self._member
 
