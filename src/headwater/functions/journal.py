@@ -16,17 +16,21 @@ from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.journal import (
     CODE,
     DETOUR,
+    ENDED,
     ERRORS,
     HAS_LINES,
+    IDENTIFYING,
     IN_FINALLY,
     JOURNAL,
     LATER,
     NOTES,
+    ORIGINS,
     RECORDS,
     REPORTS,
     UUIDS_OF,
     WAITS_AT,
     begun_calls,
+    has_all_notes,
     is_function,
     is_refusal,
     journal_of,
@@ -35,15 +39,14 @@ from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.life import CLEANS, is_cleaning
 from headwater.state.replies import CALLER
 from headwater.state.runtime import UNDOES, runtime_of, set_runtime
+from headwater.state.stopping import OPENING, STOP
 from headwater.state.types import Stored
+from headwater.state.views import unwrap
 
 QUESTIONS, STREAM = "interrupts", "stream"
 """The keys in ``state.data`` that a function shares with hosted graphs."""
 UNDO, VALUE = "undo:", "ctx."
 """Begin the names of an undo call, and of a value such as ``ctx.now()``."""
-STOP = "stop of the turn"
-"""A record with a time between the turn's calls and those of its clean-up. An older release never
-comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
 BOOKS = "books "
 """Begins a note with the start time of a saga's idempotent call, if an undo follows that call."""
 UNDO_DUE = "undo due "
@@ -71,6 +74,8 @@ class TurnJournal:
         """The non-idempotent calls that followed a restored version. A detour may skip them."""
         self._later_clean_ups: set[str] = set()
         """The calls after that version that may be undo calls, or from ``finally``."""
+        self.origins: dict[str, str] = {}
+        """The `ORIGINS` of this run's clean-up calls, including those that it only registers."""
         self.unanswered: dict[str, int] = {}
         """The starts of the unreached calls that have only a `BOOKS` note."""
         self.reached: set[str] = set()
@@ -142,8 +147,13 @@ class TurnJournal:
         self._later_clean_ups = {
             name
             for name in (*calls, *begun)
-            if name.startswith(UNDO) or IN_FINALLY + name in notes or HAS_LINES not in notes
+            if name.startswith(UNDO) or IN_FINALLY + name in notes or self._had_ended
         }
+
+    @property
+    def _had_ended(self) -> bool:
+        """For a restored turn."""
+        return self.get(ORIGINS) is not None or not self.get(HAS_LINES)
 
     def note_code(self, name: str, code: dict[str, int], *, in_finally: bool) -> None:
         """Before a call, for :meth:`may_repeat` after a restore."""
@@ -153,14 +163,20 @@ class TurnJournal:
 
     def may_repeat(self, name: str, code: dict[str, int], *, is_cleaning: bool) -> set[str]:
         """The skipped calls of a restored turn that a new call may repeat under another name,
-        since a deploy has changed its ``code``.
+        since a deploy has changed its ``code``. In a turn that had ended, a clean-up call also
+        counts if only its arguments differ.
         """
         skipped = self._later_clean_ups if is_cleaning else self._later_calls
         if not skipped or any(code.get(k, v) != v for k, v in (self.get(CODE) or {}).items()):
             return skipped
-        if is_cleaning and not (self.is_on_detour or self.get(HAS_LINES)):  # its turn had ended
-            return {each for each in skipped if stem_of(each) == stem_of(name)}
+        if is_cleaning and self._had_ended and not self.is_on_detour:
+            return {each for each in skipped if self._may_be_same(name, each)}
         return set()
+
+    def _may_be_same(self, name: str, skipped: str) -> bool:
+        origins = self.get(ORIGINS) if self.get(HAS_LINES) else {skipped: ""}
+        is_alike = origins.get(skipped) in ("", self.origins.get(name, ""))
+        return is_alike and stem_of(skipped) == stem_of(name)
 
     def add_value(self, value: object) -> None:
         """For each recorded value."""
@@ -251,6 +267,8 @@ class TurnJournal:
             set_runtime(state._recorder, mark, True)
         journal = state.tool_contexts.setdefault(JOURNAL, {})
         journal.setdefault(RECORDS, {})
+        if (origins := self.get(ORIGINS)) is not None:  # for a further restore
+            self.put(ORIGINS, origins | self.origins)
         for part, new in self._new.items():
             for name, value in new.items():
                 journal.setdefault(part, {})[name] = Stored(value)
@@ -263,8 +281,22 @@ class TurnJournal:
         for message in state.inbox._take_these(taken) if taken else ():
             if message.sender == CALLER:
                 state.inbox.defer(message)
+        before = dict(unwrap(journal))
         for edit in edits:
             edit(entries, state)
+        if state.step != self.turn:
+            journal.pop(ENDED, None)
+            if notes := self._lasting_notes(before, entries):
+                journal[ENDED] = Stored([self.turn, notes])
+
+    def _lasting_notes(self, journal: Mapping[str, Any], entries: LedgerEntries) -> dict[str, Any]:
+        """A turn's calls stay in the ledger after its end, so a restore has to identify them."""
+        notes = journal.get(NOTES, {})
+        kept = {name: value for name, value in notes.items() if name.startswith(IDENTIFYING)}
+        if not (notes.get(OPENING) and kept and has_all_notes(journal)):
+            return {}
+        origins = notes.get(ORIGINS, dict.fromkeys(sorted(self.spare), "")) | self.origins
+        return kept | {ORIGINS: {k: v for k, v in origins.items() if entries.get(self.key(k))}}
 
 
 def stem_of(name: str) -> str:

@@ -22,7 +22,7 @@ from headwater.functions.replay import LEFT, Cancelled, Replay
 from headwater.functions.saga_names import SagaNames
 from headwater.functions.sites import CallSite, awaits_in
 from headwater.functions.stopping import TurnStop
-from headwater.state.journal import RECORDS
+from headwater.state.journal import LATER, RECORDS
 from headwater.threads import current_caller
 
 _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
@@ -97,6 +97,8 @@ class TurnSagas:
         self.owed: _Undos = {}
         """Of blocks that another exception has left. If no handler catches it, it is a bug, which a
         deploy can mend; so they wait until the function continues."""
+        self._rewound: _Undos = {}
+        """Of blocks that have completed after a restore, although their undo calls had begun."""
         self.last: list[SagaScope] = []
         """The blocks that have just ended, perhaps by ``return Failed()``."""
 
@@ -133,6 +135,8 @@ class TurnSagas:
             is_over = is_cancelled(caller) or (scope is not None and scope.is_aborted())
             return is_over and not call.site.cleans_up
 
+        if call.site.cleans_up:
+            self._replay.journal.origins[call.name] = call.site.block
         _previous.set(call if scope is not None else None)
         with self._replay.branches.busy():
             if self._calls.is_overdue(call):
@@ -192,6 +196,7 @@ class TurnSagas:
             if (made := _previous.get()) and made.idempotent:  # a deploy must not hide it now
                 self._replay.journal.put(made.name, True, RECORDS)
         journal = self._replay.journal
+        journal.origins[call.name] = made.name if (made := _previous.get()) else scope.place
         if self._replay.is_cleaning and journal.get(_AHEAD):
             journal.reach(call.name)
         elif journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
@@ -235,7 +240,11 @@ class TurnSagas:
     def _hand_over(self, scope: SagaScope) -> None:
         if (outer := _undecided(scope.outer)) is not None:
             (outer.undos if outer.is_open else self.owed).update(scope.undos)
-        elif scope.outer is None and current_caller() is self._replay.main:
+            return
+        journal = self._replay.journal
+        if LATER in journal.stored and any(e.name in journal.undone for e in scope.undos.values()):
+            self._rewound |= scope.undos
+        if scope.outer is None and current_caller() is self._replay.main:
             self.last.append(scope)
 
     def ends_turn(self, error: BaseException) -> bool:
@@ -249,6 +258,9 @@ class TurnSagas:
 
     async def finish(self, *, has_failed: bool) -> None:
         """The function has ended: wait for its tasks, and make the undo calls that are left."""
+        if self._replay.stopped_at and self._replay.was_cancelled:
+            self.owed |= self._rewound
+            self._rewound.clear()
         for scope in self.last:
             if has_failed and scope.has_returned():
                 scope.has_failed = True

@@ -10,6 +10,7 @@ closed    the ids of the last questions, to which a late answer is refused
 undone    the last turn that made an undo call
 later     the keys of the calls that were made after the version that was restored
 detour    True once the restored function has passed a wait, and so may skip those calls
+ended     the number of a chat's last turn, and the notes that a restore into it needs
 outcome   in a fork of a function that had returned: its task and its outcome
 task      the digest of a task that came as JSON, and the object that it was converted to
 ids       by the id that a browser has given a message, the digest of its text
@@ -32,7 +33,7 @@ from headwater.state.values import copy_value
 JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
-TASK, MESSAGE_IDS = "task", "ids"
+TASK, MESSAGE_IDS, ENDED = "task", "ids", "ended"
 APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
 """Notes for browsers: the turn's new messages, each packed, the drafts that preceded them, and a
 list with the id of the last input that did."""
@@ -46,6 +47,11 @@ UUIDS_OF = "uuids of "
 """Begins the note of an idempotent call that has got a ``ctx.uuid()``."""
 BRANCH_OF = "branch of "
 """Begins the note with the number under which a parallel task draws its values."""
+ORIGINS = "origins"
+"""A note of a turn that had ended. For each clean-up call, it has the call or saga that this undid,
+or its handler; an empty text if that is unknown."""
+IDENTIFYING = LINE_OF, BLOCK_OF, CODE, IN_FINALLY, BRANCH_OF, ORIGINS
+"""Begin the notes that identify a turn's calls and values after a restore."""
 DATA_BEFORE = "data before "
 """Begins the note of a published key: a list with its value at the turn's start, if it had one."""
 
@@ -93,6 +99,11 @@ def begun_calls(journal: Mapping[str, Any]) -> set[str]:
     return {name for name, tries in journal.get(NOTES, {}).items() if type(tries) is int and tries}
 
 
+def has_all_notes(journal: Mapping[str, Any]) -> bool:
+    """False if a restore has kept calls without their `IDENTIFYING` notes."""
+    return HAS_LINES in journal.get(NOTES, ()) or LATER not in journal
+
+
 def keep_for_calls(document: Document, later: Document) -> None:
     """Give a rewound function what belongs to its ``later`` calls: the converted task that was
     their argument, the notes that they have begun, and what identifies their values.
@@ -100,11 +111,15 @@ def keep_for_calls(document: Document, later: Document) -> None:
     journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
     if TASK in entries:
         journal.setdefault(TASK, copy_value(entries[TASK]))
-    if later["step"] == document["step"]:
-        kept = LINE_OF, BLOCK_OF, CODE, IN_FINALLY, UUIDS_OF, BRANCH_OF
+    turn = later["step"]
+    if turn != document["step"] and ENDED in entries:
+        turn, entries = entries[ENDED][0], {NOTES: entries[ENDED][1]}
+    journal.pop(ENDED, None)  # that turn may have been restored since, and made further calls
+    if turn == document["step"]:
+        kept = *IDENTIFYING, UUIDS_OF
         notes = {k: copy_value(v) for k, v in entries.get(NOTES, {}).items() if k.startswith(kept)}
         notes |= dict.fromkeys(sorted(begun_calls(entries)), 1)
-        if LATER in journal and (HAS_LINES in entries.get(NOTES, ()) or LATER not in entries):
+        if LATER in journal and has_all_notes(entries):
             notes[HAS_LINES] = True
         if notes:
             journal.setdefault(NOTES, {}).update(notes)

@@ -1,0 +1,124 @@
+"""A chat is restored into a turn that has ended, and that turn is stopped again."""
+
+from contextlib import contextmanager
+
+import pytest
+
+import headwater
+from headwater import Cancelled
+from headwater.state.journal import ENDED, journal_of
+from headwater.testing import Harness
+from tests.unit.functions.test_stopping import begin, chat_of, check_stopped
+
+
+@contextmanager
+def restored(chat, *, days=1, times=1):
+    """The turn is stopped after some days, and restored to its first wait."""
+    with Harness(chat, retry=True) as h:
+        begin(h, chat)
+        version = h.hw.get("c").version
+        h.advance(f"{24 * days + 1}h")
+        for _ in range(times):
+            h.stop_turn("c")
+            h.advance("1h")  # it sleeps
+            h.hw.restore("c", version)
+        yield h
+
+
+def two_sagas(shop, items):
+    async def work(ctx):
+        for item in ("room", "car"):
+            async with ctx.saga() as saga:
+                await ctx.run(shop.book, item)
+                saga.undo(shop.refund, items.get(item, item))
+                await ctx.sleep("1d")
+
+    return work
+
+
+@pytest.mark.parametrize("times", [1, 2])
+def test_an_earlier_saga_is_undone_by_the_same_function(function, shop, times):
+    with restored(chat_of(function, two_sagas(shop, {})), times=times) as h:
+        h.stop_turn("c")
+        check_stopped(h)
+        assert ENDED not in journal_of(h.hw.recover("c").agent.document)
+    assert shop.log == ["book room", "book car", "refund car", "refund room"]
+
+
+def test_a_handler_may_use_the_function_of_a_skipped_payment(function, shop):
+    async def work(ctx):
+        try:
+            await ctx.sleep("1d")
+        except Cancelled:
+            await ctx.run(shop.book, "fee")
+            raise
+        await ctx.run(shop.book, "room")
+        await ctx.sleep("1d")
+
+    with restored(chat_of(function, work)) as h:
+        h.stop_turn("c")
+        check_stopped(h)
+    assert shop.log == ["book room", "book fee"]
+
+
+def test_a_finally_block_gets_its_own_key_again(function, shop):
+    async def work(ctx):
+        try:
+            await ctx.sleep("1d")
+            ctx.uuid()
+            await ctx.sleep("1d")
+        finally:
+            await ctx.run(shop.book, ctx.uuid())
+
+    with restored(chat_of(function, work)) as h:
+        h.stop_turn("c")
+        check_stopped(h)
+    assert len(shop.log) == 1
+
+
+def test_a_stop_ends_a_turn_that_has_passed_its_undone_saga(function, shop):
+    async def work(ctx):
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "room")
+            await ctx.sleep("1d")
+        await ctx.sleep("1d")
+
+    with restored(chat_of(function, work), days=0) as h:
+        h.advance("1d")
+        h.stop_turn("c")
+        check_stopped(h)
+    assert shop.log == ["book room", "refund room"]
+
+
+def test_a_changed_setting_repeats_no_refund(function, shop):
+    with restored(chat_of(function, two_sagas(shop, items := {})), days=0) as h:
+        items["room"] = "ROOM"
+        h.stop_turn("c")
+        assert "may repeat" in str(h.errors[-1])
+    assert shop.log == ["book room", "refund room"]
+
+
+def test_a_deploy_repeats_no_call_of_a_handler(shop):
+    @headwater.function
+    async def chat(ctx, _):
+        await ctx.receive("user")
+        try:
+            await ctx.sleep("2d")
+        except Cancelled:
+            await ctx.run(shop.book, "fee")
+
+    old = chat
+
+    @headwater.function
+    async def chat(ctx, _):
+        await ctx.receive("user")
+        try:
+            await ctx.sleep("2d")
+        except Cancelled:
+            await ctx.run(lambda: shop.book("fee"))
+
+    with restored(old) as h:
+        h.deploy(chat)
+        h.stop_turn("c")
+        assert "may repeat" in str(h.errors[-1])
+    assert shop.log == ["book fee"]
