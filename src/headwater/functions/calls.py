@@ -421,7 +421,7 @@ class TurnCalls:
         replay.check_limit(site)
         journal.edit(self._recording(name, value := draw()))
         journal.add_value(value)
-        if site.in_finally:
+        if site.in_finally or (site.block and replay.handles_cancelled()):
             journal.put(LINE_OF + name, site.line)
             journal.put(BLOCK_OF + name, site.block)
         return value
@@ -436,10 +436,15 @@ class TurnCalls:
         is_apart = may_be_restored and self._replay.handles_cancelled()
         if not is_apart or (site.in_finally and not journal.get(HAS_LINES)):
             return journal.numbered(stem)
-        drawn = (each for each in journal.spare if each.startswith(f"{stem}."))
+        drawn = (each for each in journal.spare if each.startswith((f"{stem}.", f"{stem}c.")))
         places = {n: journal.get(BLOCK_OF + n) or journal.get(LINE_OF + n) for n in drawn}
         own = [name for name, place in places.items() if place in (site.block, site.line)]
-        return min(own, key=lambda each: (len(each), each)) if own else journal.numbered(f"{stem}c")
+        if own:
+            return min(own, key=lambda each: (len(each), each))
+        while True:  # a skipped handler keeps its values
+            name = journal.numbered(f"{stem}c")
+            if name not in journal.reached and (name in journal.unreached or not places.get(name)):
+                return name
 
     async def _make(self, call: PlannedCall) -> None:
         replay, journal, session = self._replay, self._journal, self._replay.session

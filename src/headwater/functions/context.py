@@ -30,7 +30,7 @@ from headwater.functions.sites import (
     CallSite,
     code_digests,
     has_returned_inside,
-    place_in_finally,
+    place_in_handler,
     runs_in,
 )
 from headwater.functions.turn import FunctionTurn
@@ -188,12 +188,14 @@ class BaseFunctionContext:
         return self._turn.site(sys._getframe(depth))
 
     def _value(self, what: str, draw: Callable[[], Any]) -> Any:
-        site = self._site(3)._replace(block=place_in_finally(sys._getframe(2)))
+        site = self._site(3)._replace(block=place_in_handler(sys._getframe(2)))
         self._turn.replay.tasks.note_branch()
         return self._turn.calls.value(site, what, draw)
 
     def _run(self, call: Any, args: Any, options: dict[str, Any]) -> Any:
         turn, site = self._turn, self._site(3)
+        if site.cleans_up:
+            site = site._replace(block=place_in_handler(sys._getframe(2)))
         if site.in_finally or not options.get("idempotent"):
             site = site._replace(code=code_digests(sys._getframe(2), turn.code))
         if options.get("idempotent"):

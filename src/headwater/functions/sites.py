@@ -31,8 +31,9 @@ _OPERATIONS = frozenset({"run", "ask", "receive", "sleep"})
 class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
     ``branch`` is the number of its task; the function's own has 0. What it precedes is looked up
-    for idempotent calls alone, ``block`` (see :func:`place_in_finally`) for values, and ``code``
-    (see :func:`code_digests`) for non-idempotent calls, undo calls and calls in ``finally``.
+    for idempotent calls alone, ``block`` (see :func:`place_in_handler`) for values and clean-up
+    calls, and ``code`` (see :func:`code_digests`) for non-idempotent calls, undo calls and calls in
+    ``finally``.
     """
 
     where: str
@@ -95,16 +96,17 @@ def _digest_of(code: CodeType) -> int:
     return crc32(code.co_code + repr((code.co_names, code.co_freevars, literals)).encode())
 
 
-def place_in_finally(frame: FrameType) -> str:
-    """Where a ``finally`` block draws a value, without line numbers; empty outside of one. It
+def place_in_handler(frame: FrameType) -> str:
+    """A place in a ``finally`` or ``except`` block, without line numbers; empty outside of one. It
     counts the blocks in their function, and the values in the block or in its helper.
     """
-    owner = next((each for each in _users_frames(frame) if _is_in(each, "finally")), None)
+    clause, mark = ("finally", "") if runs_in(frame, "finally") else ("except", "except ")
+    owner = next((each for each in _users_frames(frame) if _is_in(each, clause)), None)
     if owner is None:
         return ""
-    blocks = _starts_before(owner, "finally")
+    blocks = _starts_before(owner, clause)
     draws = _starts_before(frame, "value", max(blocks) if frame is owner else 0)
-    return f"{owner.f_code.co_name} {len(blocks)} {frame.f_code.co_name} {len(draws)}"
+    return f"{mark}{owner.f_code.co_name} {len(blocks)} {frame.f_code.co_name} {len(draws)}"
 
 
 def _starts_before(frame: FrameType, clause: str, first: int = 0) -> list[int]:

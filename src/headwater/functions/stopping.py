@@ -195,7 +195,9 @@ class TurnStop(StopPoints):
 
     def _may_pay(self, call: PlannedCall) -> bool:
         """Whether nothing shows that a call is a model's."""
-        return self._has_key(call) or not (self._streams(call) or gets_conversation(call.bound))
+        gets_prompt = may_get_key(call.bound) and not may_get_key(call.bound, self.user_text)
+        is_models = gets_prompt or gets_conversation(call.bound) or self._streams(call)
+        return self._has_key(call) or not is_models
 
     def _is_unwanted(self, name: str) -> bool:
         """A thread or task of an interrupted call may outlive its turn."""

@@ -122,3 +122,44 @@ def test_a_deploy_repeats_no_call_of_a_handler(shop):
         h.stop_turn("c")
         assert "may repeat" in str(h.errors[-1])
     assert shop.log == ["book fee"]
+
+
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_each_handler_has_its_own_calls_and_keys(function, shop, idempotent):
+    async def work(ctx):
+        try:
+            try:
+                await ctx.sleep("1d")
+            except Cancelled:
+                await ctx.run(shop.book, "early fee")
+                raise
+            try:
+                await ctx.sleep("1d")
+            except Cancelled:
+                await ctx.run(shop.book, ctx.uuid())
+                raise
+        except Cancelled:
+            await ctx.run(shop.refund, ctx.uuid(), idempotent=idempotent)
+
+    with restored(chat_of(function, work)) as h:
+        h.stop_turn("c")
+        check_stopped(h)
+    assert shop.log[2:] == ["book early fee"]
+
+
+def test_a_handler_does_not_pay_again_with_the_key_of_a_skipped_one(function, shop):
+    async def work(ctx):
+        try:
+            await ctx.sleep("1d")
+            try:
+                await ctx.sleep("1d")
+            except Cancelled:
+                ctx.uuid()
+                raise
+        except Cancelled:
+            await ctx.run(shop.book, ctx.uuid(), idempotent=True)
+
+    with restored(chat_of(function, work)) as h:
+        h.stop_turn("c")
+        check_stopped(h)
+    assert len(shop.log) == 1
