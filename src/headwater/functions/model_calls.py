@@ -21,14 +21,21 @@ _PHRASE = re.compile(r"[^\W\d]{2}\W")
 
 
 def _code_of(call: partial[Any]) -> CodeType | None:
-    return getattr(inspect.unwrap(call.func), "__code__", None)
+    function = inspect.unwrap(call.func) if inspect.isroutine(call.func) else None
+    return getattr(function, "__code__", None)
+
+
+def _is_message(item: object) -> bool:
+    if isinstance(item, dict):
+        return "content" in item
+    return inspect.getattr_static(item, "content", item) is not item  # a user's lookup may raise
 
 
 def gets_conversation(call: partial[Any]) -> bool:
     """Whether an argument is a list of messages."""
     given = (*call.args, *call.keywords.values())
-    items = (item for each in given if isinstance(each, list | tuple) for item in each)
-    return any(("content" in e) if isinstance(e, dict) else hasattr(e, "content") for e in items)
+    lists = (each for each in given if isinstance(each, list | tuple))
+    return any(_is_message(item) for each in lists for item in (*each[:3], *each[-3:]))
 
 
 def _is_prompt(value: object, text: str) -> bool:
@@ -42,7 +49,7 @@ def may_get_key(call: partial[Any], user_text: str = "") -> bool:
     """
     given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
     given = (e for e in given if not (user_text and _is_prompt(e, user_text)))
-    has_value = any(not (callable(each) or hasattr(each, "stream")) for each in given)
+    has_value = any(not (callable(each) or hasattr(type(each), "stream")) for each in given)
     return has_value and not gets_conversation(call)
 
 

@@ -332,3 +332,16 @@ def test_the_conversation_names_a_payment_with_its_own_key(shop, case):
         h.stop_turn("c")
         end = {"paid": "had finished: pay.", "model": "go"}.get(case, "may have taken effect: pay.")
         assert h.state("c").messages[-1]["content"].endswith(end)
+
+
+def test_an_argument_whose_lookups_raise_does_not_fail_a_call(function):
+    class Row:
+        def __getattr__(self, name):
+            raise KeyError(name) if name in ("content", "stream") else AttributeError(name)
+
+    async def work(ctx):
+        await ctx.run(lambda *_: None, Row(), [Row()], idempotent=True)
+
+    with Harness(chat := chat_of(function, work)) as h:
+        begin(h, chat)
+        assert h.state("c").messages == ["go", "GO"]
