@@ -69,11 +69,12 @@ def test_a_run_reports_an_agent_that_needs_an_operator(chat, run):
     tab = chat.tab()
     assert tab.say(chat.say).outcome() == "success"
     with headwater.connect(run.config) as hw:
-        [name] = [each for each in hw.agents(status="waiting") if each.endswith(chat.name)]
+        kind = "cashier" if chat.kind == "function" else "CashierGraph"
+        [name] = [each for each in hw.agents(kind=kind) if each.endswith(chat.name)]
         hw.stop(name)
         tab.say("Say more").thrown()
         assert tab.values("RUN_ERROR", "code") == ["Waiting"]
-        hw.start(name, kind="cashier" if chat.kind == "function" else "CashierGraph")
+        hw.start(name, kind=kind)
     assert (tab.repeat().outcome(), tab.texts()[2:]) == ("success", ["Say more", "It is said"])
 
 
