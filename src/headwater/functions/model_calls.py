@@ -8,6 +8,7 @@ from __future__ import annotations
 import dis
 import inspect
 import re
+from contextlib import suppress
 from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
@@ -25,10 +26,14 @@ def _code_of(call: partial[Any]) -> CodeType | None:
     return getattr(function, "__code__", None)
 
 
+def _has(value: object, name: str) -> bool:
+    with suppress(Exception):  # a user's `__getattr__` may raise anything
+        return hasattr(value, name)
+    return False
+
+
 def _is_message(item: object) -> bool:
-    if isinstance(item, dict):
-        return "content" in item
-    return inspect.getattr_static(item, "content", item) is not item  # a user's lookup may raise
+    return "content" in item if isinstance(item, dict) else _has(item, "content")
 
 
 def gets_conversation(call: partial[Any]) -> bool:
@@ -49,7 +54,7 @@ def may_get_key(call: partial[Any], user_text: str = "") -> bool:
     """
     given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
     given = (e for e in given if not (user_text and _is_prompt(e, user_text)))
-    has_value = any(not (callable(each) or hasattr(type(each), "stream")) for each in given)
+    has_value = any(not (callable(each) or _has(each, "stream")) for each in given)
     return has_value and not gets_conversation(call)
 
 
