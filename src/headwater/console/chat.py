@@ -155,14 +155,15 @@ def _block(block: dict[Any, Any]) -> ChatPart:
 
 def _call(block: dict[Any, Any]) -> ChatPart:
     name, given = name_and_arguments(block)
-    return ChatPart("call", _formatted(given), clipped(name, _NAME), call_id(block))
+    return ChatPart("call", _formatted(given), clipped(name, _NAME), clipped(call_id(block), _NAME))
 
 
 def _result(block: dict[Any, Any]) -> ChatPart:
     outcome = {_word(block, name) for name in ("status", "outcome", "part_kind")}
     failed = bool(block.get("is_error") or outcome & {"error", "failed", "denied", "retry-prompt"})
     text = _formatted(opened(block.get("content", block.get("output", ""))))
-    return ChatPart("result", text, _word(block, "name", "tool_name"), call_id(block), failed)
+    name = _word(block, "name", "tool_name")
+    return ChatPart("result", text, name, clipped(call_id(block), _NAME), failed)
 
 
 def _formatted(value: Any) -> str:

@@ -286,3 +286,11 @@ def test_the_command_of_an_alert_names_its_agent(name, alert, option):
     for line in (unescape(re.sub("</?span>", "", code)), found.command):
         script = 'headwater() { printf %s "${@: -1}"; }; ' + line
         assert subprocess.check_output(["bash", "-c", script], text=True) == option + name
+
+
+def test_a_long_call_id_is_clipped():
+    id_ = "x" * 100_000
+    call = {"role": "assistant", "tool_calls": [{"id": id_, "function": FUNCTION}]}
+    shown = repr(chat_of([call, {"role": "tool", "tool_call_id": id_, "content": "rain"}]))
+    assert "xxx" in shown
+    assert id_ not in shown
