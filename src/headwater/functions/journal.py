@@ -75,7 +75,7 @@ class TurnJournal:
         self._later_clean_ups: set[str] = set()
         """The calls after that version that may be undo calls, or from ``finally``."""
         self.origins: dict[str, str] = {}
-        """The `ORIGINS` of this run's clean-up calls, including those that it only registers."""
+        """The `ORIGINS` of this run's clean-up calls, including undo calls that have not run."""
         self.unanswered: dict[str, int] = {}
         """The starts of the unreached calls that have only a `BOOKS` note."""
         self.reached: set[str] = set()

@@ -6,24 +6,23 @@ Both are idempotent. In doubt it is a payment: a model that runs on costs only t
 from __future__ import annotations
 
 import dis
-import inspect
 import re
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import CodeType
 from typing import Any
 
+from headwater.functions.signatures import target_of
 from headwater.functions.sites import CONTEXT_NAMES
 
 MODEL_PIECES = 10
-"""So many different pieces of text, other than its own phrases, show that a call is a model's."""
+"""A call that streams this many distinct pieces, besides its own phrases, counts as a model's."""
 _KEY_NAME = re.compile("key|.*idempoten.*", re.IGNORECASE)
 _PHRASE = re.compile(r"[^\W\d]{2}\W")
 
 
 def _code_of(call: partial[Any]) -> CodeType | None:
-    function = inspect.unwrap(call.func) if inspect.isroutine(call.func) else None
-    return getattr(function, "__code__", None)
+    return getattr(target_of(call.func), "__code__", None)
 
 
 def _has(value: object, name: str) -> bool:

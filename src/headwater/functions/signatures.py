@@ -51,7 +51,7 @@ def _parts_of_lambda(function: FunctionType, body: CodeType) -> Iterator[Any]:
 
 def check_options(call: partial[Any], options: list[str]) -> None:
     """Refuse an option of ``ctx.run`` that could be meant for the called function."""
-    target = _target(call.func)
+    target = target_of(call.func)
     if options and (code := getattr(target, "__code__", None)) is not None:
         given = min(len(call.args) + inspect.ismethod(call.func), code.co_argcount)
         free = code.co_varnames[given : code.co_argcount + code.co_kwonlyargcount]
@@ -64,7 +64,7 @@ def check_options(call: partial[Any], options: list[str]) -> None:
 
 def result_annotation(call: partial[Any], result_type: Any) -> GenericAlias:
     """The classes that the function returns or is given, as in ``response_format=Plan``."""
-    target, given = _target(call.func), (call.func, *call.args, *call.keywords.values())
+    target, given = target_of(call.func), (call.func, *call.args, *call.keywords.values())
     classes = tuple(each for each in given if isinstance(each, type))
     # A local function is a new object in each run, and its code is the same.
     hint = _hint(target, "return") if _is_local(target) else _return_hint(target)
@@ -73,7 +73,7 @@ def result_annotation(call: partial[Any], result_type: Any) -> GenericAlias:
 
 def annotated_classes(body: Callable[..., Any]) -> list[type]:
     """The classes in the annotations of an agent's function."""
-    target = _target(body)
+    target = target_of(body)
     names = [*inspect.signature(body).parameters, "return"][1:]
     return [cls for name in names for cls in classes_in(_hint(target, name))]
 
@@ -81,11 +81,12 @@ def annotated_classes(body: Callable[..., Any]) -> list[type]:
 @lru_cache(1024)
 def task_annotation(body: Callable[..., Any]) -> Any:
     """The annotation of an agent's task; None unless it names a class."""
-    hints = (_hint(_target(body), name) for name in [*inspect.signature(body).parameters][1:2])
+    hints = (_hint(target_of(body), name) for name in [*inspect.signature(body).parameters][1:2])
     return next(filter(classes_in, hints), None)
 
 
-def _target(function: Any) -> Any:
+def target_of(function: Any) -> Any:
+    """The function behind a method, a decorator or a callable object."""
     if not (inspect.isroutine(function) or hasattr(function, "__wrapped__")):
         function = type(function).__call__
     return inspect.unwrap(getattr(function, "__func__", function))

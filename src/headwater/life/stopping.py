@@ -33,7 +33,7 @@ from headwater.state.values import pack
 
 
 def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | None) -> int:
-    """Returns the stop's id, or 0 if there is no turn to stop. A turn's first fits any inbox."""
+    """Returns the stop's id, or 0 without a turn. The inbox's limits apply only to repetitions."""
     newest, name = context.replica.newest, message_key(key)
 
     def read() -> tuple[list[StoredMessage], Recovered]:
@@ -52,7 +52,9 @@ def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | No
         return 0
     context.inboxes.note_agent(agent_id, document)
     step, number = (seen or TurnPlace.of(document)) if has_turn else (None, 0)
-    later = has_turn and not seen and _behind_stopped_turn(document, messages, is_under_way)
+    later = (
+        has_turn and not seen and _behind_stopped_turn(agent_id, document, messages, is_under_way)
+    )
     sender = f"{FOR_INPUT}{later}" if later else str(number)
     last_input = max((each.id for each in messages if is_input(each.topic)), default=0)
     unread = (each for each in unread_stops(messages, document) if each.id > last_input)
@@ -72,14 +74,14 @@ def send_stop(context: Context, agent_id: str, key: object, seen: TurnPlace | No
 
 
 def _behind_stopped_turn(
-    document: Document, messages: Sequence[StoredMessage], is_under_way: bool
+    agent_id: str, document: Document, messages: Sequence[StoredMessage], is_under_way: bool
 ) -> int | None:
     """If the turn is stopped already: the next message without a stop. None if no message has
     followed the last stop, so that a double click ends one turn.
     """
     cursor, place = InboxCursor.of(runtime_of(document)), TurnPlace.of(document)
     records, opening = journal_of(document).get(RECORDS, {}), opening_of(document)
-    is_graph = "run_id" in document["data"] and not is_function(document)
+    is_graph = not is_function(document) and _is_graph(agent_id, document)
     topics = ["input"] if is_graph else topics_of(opening)
     queued = [e.id + cursor.shift for e in cursor.select(messages, topics) if is_input(e.topic)]
     stops = list(cursor.select(messages, [STOP_TOPIC]))

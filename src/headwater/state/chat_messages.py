@@ -12,9 +12,13 @@ def field_of(value: Any, *names: str) -> Any:
     """The first of these fields that is set. An empty one counts last."""
     if (is_map := isinstance(value := opened(value), dict)) and "$object" in value:
         return field_of(value.get("fields"), *names)
-    found = map(value.get, names) if is_map else [getattr(value, each, None) for each in names]
-    given = [each for each in found if each is not None]
-    return opened(next(filter(None, given), given[0])) if given else None
+    empty = None
+    for name in names:
+        if found := value.get(name) if is_map else getattr(value, name, None):
+            return opened(found)
+        if empty is None:
+            empty = found
+    return empty
 
 
 def kind_of(value: Any) -> str:

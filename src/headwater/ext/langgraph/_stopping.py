@@ -44,7 +44,7 @@ logging.getLogger("langchain_core.callbacks.manager").addFilter(
 
 
 def ends_turn(state: Any, stops: list[Message]) -> bool:
-    """Whether a stop means the current turn. Any stop before its input was taken with that."""
+    """Whether a stop means the current turn. Earlier stops were taken with the turn's input."""
     run_id, step = state.data.get(TURN, (None, 0))
     first_step = step if run_id == state.data.get("run_id") else state.step  # an older release's
     own = state.data.get(TURN_INPUT)
