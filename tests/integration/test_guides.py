@@ -28,7 +28,7 @@ pytestmark = pytest.mark.kafka
 PAGES = {
     link: (ROOT / "docs" / link).read_text(encoding="utf-8")
     for headings, _, link in contents(ROOT)
-    if headings[0] in ("Build", "Frameworks") and link != "deletion.md"
+    if headings[0] in ("Build", "Frameworks")
 }
 PROGRAMS = [
     (page, name, code)
@@ -37,12 +37,8 @@ PROGRAMS = [
 ]
 SCRIPTS = {name: code for _, name, code in PROGRAMS if "print(" in code}
 TESTS = [name for _, name, _ in PROGRAMS if name.startswith("test_")]
+TESTS_WITHOUT_FIXTURES = [name for _, name, code in PROGRAMS if re.search(r"test_\w+\(\):", code)]
 HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" in PAGES[page]}
-QUICK = {
-    *("planner", "invoices", "plans"),  # first programs that need no node
-    *("translator", "accounts", "cents", "fair", "searcher", "what_happened"),  # in memory
-    *(name for page, name, _ in PROGRAMS if page in ("functions.md", "http.md", "recipes.md")),
-}
 
 
 @pytest.fixture(scope="module")
@@ -86,12 +82,6 @@ def node(config, node_id, modules):
         running.drain("its programs have ended")
 
 
-@pytest.fixture(scope="module")
-def shared_node(config, folder):
-    with node(config, "shared", HOSTED & QUICK):
-        yield
-
-
 def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
@@ -100,21 +90,15 @@ def test_each_guide_begins_with_a_program_that_is_run():
     assert sorted(names) == sorted({*SCRIPTS, *TESTS, *served})
 
 
-@pytest.mark.usefixtures("shared_node")
-@pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=() if name in QUICK else pytest.mark.long) for name in SCRIPTS],
-)
+@pytest.mark.parametrize("name", SCRIPTS)
 def test_a_program_prints_what_its_page_says(config, capsys, name):
-    with node(config, name, [name]) if name in HOSTED - QUICK else nullcontext():
+    with node(config, name, [name]) if name in HOSTED else nullcontext():
         runpy.run_path(f"{name}.py", run_name="__main__")
     shown = re.findall(r"(?m)^ *print\(.*\)  # (.*)", SCRIPTS[name])
     assert capsys.readouterr().out.splitlines() == shown
 
 
-@pytest.mark.parametrize(
-    "name", [name for name in TESTS if name not in ("test_billing", "test_refunds")]
-)
+@pytest.mark.parametrize("name", TESTS_WITHOUT_FIXTURES)
 def test_a_readers_tests_without_fixtures_pass(name):
     found = runpy.run_path(f"{name}.py", run_name=name)
     tests = [each for key, each in found.items() if key.startswith("test_")]
@@ -131,7 +115,6 @@ def test_a_readers_tests_pass_under_pytest():
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.usefixtures("shared_node")
 def test_a_browser_gets_the_streamed_answer_also_when_it_reconnects():
     with TestClient(sys.modules["streaming"].app) as browser:
         assert "EventSource" in browser.get("/").text
@@ -143,7 +126,6 @@ def test_a_browser_gets_the_streamed_answer_also_when_it_reconnects():
             assert all(texts[-1].startswith(each) for each in texts)
 
 
-@pytest.mark.usefixtures("shared_node")
 def test_the_approvals_page_lists_an_expense_until_its_first_decision():
     expenses = [{"id": "taxi", "amount": 40}, {"id": "tea", "amount": 3}]
     with TestClient(runpy.run_path("approvals_page.py")["app"]) as browser:
@@ -164,7 +146,6 @@ def test_the_approvals_page_lists_an_expense_until_its_first_decision():
         assert browser.post("/approvals/none?answer=yes").status_code == 404
 
 
-@pytest.mark.usefixtures("shared_node")
 def test_only_the_portals_manager_approves_an_expense():
     owner, colleague, manager = ({"Cookie": f"session=s{n}"} for n in (1, 2, 3))
     with TestClient(runpy.run_path("portal.py")["api"]) as browser:
