@@ -71,13 +71,13 @@ def copy_differs(
     answer: ReportedHash, replayed: Mapping[int, frozenset[str]], at_ms: int
 ) -> Finding:
     """The finding for a copy that differs from the log."""
-    who = f"the replica on {answer.node_id}" if answer.replica else f"its owner {answer.node_id}"
+    who = f"the replica on {answer.node_id}" if answer.replica else f"the owner {answer.node_id}"
     return Finding(
         type=FailureType.DATA_INCONSISTENCY,
         component=agent_component(answer.agent_id),
         subject=answer.subject,
         mark=(answer.node_id, str(answer.version)),
-        description=f"agent {answer.agent_id}: {who} has a state that differs from the log "
+        description=f"{who} has a state of agent {answer.agent_id} that differs from the log "
         f"at version {answer.version}",
         first_symptom_at=at_ms,
         context={
@@ -98,7 +98,7 @@ def snapshots_differ(agent_id: str, version: int, problems: Sequence[str], at_ms
         component=agent_component(agent_id),
         subject=SNAPSHOTS,
         mark=(str(version),),
-        description=f"agent {agent_id}: {problems[0]}",
+        description=f"the snapshots of agent {agent_id} differ from its events: {problems[0]}",
         first_symptom_at=at_ms,
         context={"agent_id": agent_id, "version": version, "problems": list(problems)},
     )

@@ -257,7 +257,7 @@ def _report(found: Contradiction) -> Finding:
         component=agent_component(agent_id),
         subject=OPERATIONS,
         mark=tuple(str(each.offset) for each in found.operations),
-        description=f"agent {agent_id}: {found.rule}: {shown}",
+        description=f"the history of agent {agent_id} is inconsistent ({found.rule}): {shown}",
         first_symptom_at=max(each.at for each in operations),
         context={
             "agent_id": agent_id,

@@ -46,6 +46,12 @@ _USUAL_AFTER = 150
 LEAST_MS = {"step_ms": 5.0, "commit_ms": 50.0, "broker_rtt_ms": 20.0}
 """The figures that are monitored, and their smallest relevant increase."""
 
+_WORDS = {
+    "step_ms": ("the median step time", "ms"),
+    "steps_per_s": ("the pace", "steps a second for each agent"),
+    "commit_ms": ("the compactors' median commit time", "ms"),
+    "broker_rtt_ms": ("the round trip to Kafka", "ms"),
+}
 _METRIC_WINDOW_MS = 5000
 _BROKER_FACTOR = 1.5
 _TRIPS = 5
@@ -221,23 +227,39 @@ class PerformanceDegradationDetector:
         exceeded.
         """
         if self._is_gone(event.component, now_s):
-            return f"{event.component} no longer reports metrics"
+            return f"{event.component.replace(':', ' ', 1)} no longer reports metrics"
         series = self._series.get((event.component, event.subject))
         if series is None or series.good < _IN_A_ROW:
             return ""
         if series.sign * series.value > series.sign * float(event.context["limit"]):
             return ""
-        return f"{event.subject} of {event.component} is back at {series.value:.4g}"
+        what, unit = _in_words(event.component, event.subject)
+        return f"{what} is back at {_rounded(series.value)} {unit}"
+
+
+def _in_words(component: str, figure: str) -> tuple[str, str]:
+    """A figure as the subject of a sentence, and its unit."""
+    name, _, kind = figure.partition(":")
+    sort, _, which = component.partition(":")
+    what, unit = _WORDS[name]
+    where = {"node": f"on node {which}", "kind": f"of {which} agents"}.get(sort, "in the fleet")
+    return f"{what} of {kind} agents {where}" if kind else f"{what} {where}", unit
+
+
+def _rounded(value: float) -> str:
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
 
 
 def _finding(component: str, figure: str, series: MetricSeries) -> Finding:
     usual, deviation = spread(series.values)
+    what, unit = _in_words(component, figure)
+    moved = "risen" if series.sign > 0 else "fallen"
     return Finding(
         type=FailureType.PERFORMANCE_DEGRADATION,
         component=component,
         subject=figure,
         mark=(str(series.onset_ms),),
-        description=f"{figure} of {component} is {series.value:.4g}, usually {usual:.4g}",
+        description=f"{what} has {moved} from {_rounded(usual)} to {_rounded(series.value)} {unit}",
         first_symptom_at=series.onset_ms,
         context={
             "figure": figure,

@@ -178,7 +178,11 @@ class ResourceExhaustionDetector:
         slow = self._trends.get((node_id, name, SLOW))
         if slow is not None and slow.points and not slow.is_over():
             return ""
-        return f"{name} of {node_id} is back at {quick.share:.0%}"
+        return f"node {node_id} is back at {quick.share:.0%} of its {_in_words(name)}"
+
+
+def _in_words(resource: str) -> str:
+    return "limit of open files" if resource == "open_files" else resource
 
 
 def is_gone(process: NodeProcess | None, silent_s: Silence, now_s: float) -> bool:
@@ -191,14 +195,14 @@ def _finding(
 ) -> Finding:
     full_in_s = trend.full_in_s()
     soon = full_in_s <= trend.levels.horizon_s
-    when = f", full in {full_in_s:.0f} s at this rate" if soon else ""
+    when = f", and will run out in {full_in_s:.0f} s at this rate" if soon else ""
     return Finding(
         type=FailureType.RESOURCE_EXHAUSTION,
         component=node_component(node_id),
         subject=name,
         mark=(onset[0],),
         severity=severity,
-        description=f"node {node_id} uses {trend.share:.0%} of its {name}{when}",
+        description=f"node {node_id} uses {trend.share:.0%} of its {_in_words(name)}{when}",
         first_symptom_at=onset[1],
         context={
             "node_id": node_id,

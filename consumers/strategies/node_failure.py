@@ -117,16 +117,16 @@ class NodeFailureStrategy:
         left = {} if context.cleared else _owned(context, origins, incarnation)
         for agent in left.keys() - set(hosted):
             mover.fail(agent, "it was opened without a kind, so no node continues it")
+        owner = failure.component.replace(":", " ", 1)
         if not left or context.after_person:
             return StrategyResult(
                 success=True,
-                message=f"no agent of {failure.component} waits for an owner; resumed on nodes: "
-                f"{len(mover.moved)}",
+                message=f"no agent of {owner} waits for an owner; nodes resumed {len(mover.moved)}",
                 items=tuple(mover.items),
             )
         return StrategyResult(
             success=False,
-            message=f"agents of {failure.component} wait for an owner ({len(left)}): "
+            message=f"agents of {owner} wait for an owner ({len(left)}): "
             + clean_text(", ".join(fitting(sorted(left), _NAMED_BYTES))),
             error="open them in a program, or continue them on a node with "
             "`headwater start ID --kind KIND`",
@@ -304,8 +304,9 @@ class NodeFailureStrategy:
         if context.wait_for(lambda: self._targets(mover, agents), self._patience_s) or escalated:
             return escalated
         why = next(iter(mover.plan(agents)["refused"]), "no node takes them")
+        owner = context.failure.component.replace(":", " ", 1)
         context.escalate(
-            f"{len(agents)} agents of {context.failure.component} wait for a node: {why}; start "
+            f"{len(agents)} agents of {owner} wait for a node: {why}; start "
             "one, and they resume by themselves"
         )
         may_clear = context.journal.step(MUST_FINISH) is None

@@ -64,6 +64,18 @@ ACTIONS: dict[Cause, tuple[Action, ...]] = {
     # No kind is known to be affected; a slow one has a failure of its own.
     Cause.UNKNOWN: (Action.WAIT,),
 }
+_WORDS: dict[str, str] = {
+    Cause.BROKERS: "the brokers are slow",
+    Cause.OVERLOADED_NODE: "a node is overloaded",
+    Cause.SLOW_NODE: "a node is slower than the others",
+    Cause.SLOW_KIND: "the agents' code or a service that it calls is slow",
+    Cause.UNKNOWN: "the cause is unknown",
+    Action.MOVE_SOME: "moving some agents",
+    Action.MOVE_ALL: "moving all slow agents",
+    Action.THROTTLE: "throttling",
+    Action.RESTART: "restarting the agents",
+    Action.WAIT: "waiting",
+}
 _OF_ONE_KIND = (Cause.SLOW_NODE, Cause.SLOW_KIND)
 """Their actions touch only the slow kind. The other causes affect all agents of their nodes."""
 
@@ -105,13 +117,13 @@ def diagnose(
         return DegradationDiagnosis(
             cause=Cause.OVERLOADED_NODE,
             nodes=tuple(n.node_id for n, _ in busy),
-            evidence="; ".join(f"{n.node_id}: {why}" for n, why in busy),
+            evidence="; ".join(f"on {n.node_id}, {why}" for n, why in busy),
         )
     step_ms = {n.node_id: step_ms[n.node_id] for n in live if n.node_id in step_ms}
     if sort == "node":
         others = [ms for node, ms in step_ms.items() if node != name]
         if not others or (mine := step_ms.get(name)) is None:
-            evidence = "slower than before, with no other node to compare"
+            evidence = "there is no other node to compare with"
             return DegradationDiagnosis(cause=Cause.SLOW_KIND, nodes=(name,), evidence=evidence)
         evidence = f"steps take {mine:.0f} ms there and {median(others):.0f} ms elsewhere"
         if mine < _FACTOR * median(others):
@@ -122,9 +134,9 @@ def diagnose(
     if sort == "kind":
         apart = _outliers(step_ms)
         if apart:
-            evidence = ", ".join(f"{n}: {step_ms[n]:.0f} ms" for n in apart)
+            evidence = ", ".join(f"steps take {step_ms[n]:.0f} ms on {n}" for n in apart)
             return DegradationDiagnosis(cause=Cause.SLOW_NODE, nodes=apart, evidence=evidence)
-        evidence = "slow on every node that runs it"
+        evidence = "it is slow on every node"
         return DegradationDiagnosis(cause=Cause.SLOW_KIND, nodes=_names(live), evidence=evidence)
     return DegradationDiagnosis(
         cause=Cause.UNKNOWN, nodes=_names(live), evidence="nothing stands out"
@@ -138,11 +150,11 @@ def overload(node: FleetNode) -> str:
         return ""
     shares = r.shares()
     if shares.get("cpu", 0.0) >= _CPU:
-        return f"{r.cpu:.1f} of {r.cpu_limit:.1f} cores in use"
+        return f"{r.cpu:.1f} of {r.cpu_limit:.1f} cores are in use"
     if r.loop_lag_ms >= _LAG_MS:
-        return f"its event loop is {r.loop_lag_ms:.0f} ms late"
+        return f"the event loop is {r.loop_lag_ms:.0f} ms late"
     if shares.get("memory", 0.0) >= _MEMORY:
-        return f"{shares['memory']:.0%} of its memory in use"
+        return f"{shares['memory']:.0%} of the memory is in use"
     return ""
 
 
@@ -190,9 +202,11 @@ class PerformanceDegradationStrategy:
         diagnosis = DegradationDiagnosis(
             cause=found["cause"], nodes=tuple(found["nodes"]), evidence=found["evidence"]
         )
+        said = f"{_WORDS[diagnosis.cause]} ({diagnosis.evidence})"
         context.note(
             "cause.found",
-            f"{diagnosis.cause}: {diagnosis.evidence}",
+            said,
+            cause=diagnosis.cause,
             nodes=list(diagnosis.nodes),
             actions=list(diagnosis.actions),
         )
@@ -202,12 +216,12 @@ class PerformanceDegradationStrategy:
             for action in diagnosis.actions:
                 if self._over(context, 0.0):
                     break
-                tried.append(action.value.lower())
+                tried.append(_WORDS[action])
                 items += self._act(context, action, diagnosis)
                 if self._over(context, self._check_s):
                     break
         over = self._over(context, 0.0)
-        said = f"{diagnosis.cause} ({diagnosis.evidence}); actions: {', '.join(tried) or 'nothing'}"
+        said += f"; the recovery tried {', then '.join(tried)}" if tried else "; it ended by itself"
         return StrategyResult(
             success=over,
             message=said,

@@ -442,7 +442,7 @@ def test_the_actions_for_a_degradation_follow_from_its_cause(
         detector.clears(slow)
         result = detector.ended(slow)
         assert result.status is RecoveryStatus.SUCCEEDED, result
-        assert "OVERLOADED_NODE" in result.message
+        assert "a node is overloaded" in result.message
         # The recovery ends once this command is stored, without waiting for a reply.
         eventually(lambda: len(a.obeyed) > 2, 20, "the limit is removed")
         assert commands_to(a) == ["MIGRATE", "THROTTLE", "THROTTLE"]

@@ -461,12 +461,19 @@ def test_slower_steps_and_fewer_steps_are_a_degradation() -> None:
     steps_in_windows(processes, detector, [*usual, *[(20, 60)] * 4])
     (finding,) = detector.findings(0.0)
     assert (finding.component, finding.subject) == ("node:n", "step_ms:K")
+    assert (
+        finding.description
+        == "the median step time of K agents on node n has risen from 33 to 189 ms"
+    )
     event = finding.event(0, "d")
     assert detector.cleared(event, 0.0) == ""
 
     detector = PerformanceDegradationDetector(processes)
     steps_in_windows(processes, detector, [*usual, *[(1, 40)] * 4])
-    assert [f.subject for f in detector.findings(0.0)] == ["steps_per_s:K"]
+    assert {f.subject: f.description for f in detector.findings(0.0)} == {
+        "steps_per_s:K": "the pace of K agents on node n has fallen from 10 to 0.5 steps a second "
+        "for each agent"
+    }
 
     detector = PerformanceDegradationDetector(processes)
     steps_in_windows(processes, detector, usual)
