@@ -10,6 +10,7 @@ plugins:
 extra_css: [assets/site.css]
 not_in_nav: |
   /decisions/
+  /internals/
   /repository/
 
 theme:

@@ -1,7 +1,5 @@
-"""Checks the documentation: links resolve, each page is listed, guides have enough examples, no
-page names a commit, and the README stays short.
-
-With `--ratios`, prints how many words of prose each page has for each of its examples.
+"""Checks the documentation: links resolve, also from messages, alerts and `--help`; each page is
+listed; no page names a commit; and the README, the manual and the decisions stay short.
 """
 
 from __future__ import annotations
@@ -15,9 +13,12 @@ from urllib.parse import unquote
 
 ROOT = Path(__file__).resolve().parent.parent
 README_LINES = 120
-WORDS_PER_EXAMPLE = 150
-GUIDE_GROUPS = frozenset({"Start", "Build", "Frameworks"})
-"""The headings in docs/README.md whose pages, with those of their subgroups, are guides."""
+MANUAL_PAGES = 28
+WORDS = {"docs": 36_000, "docs/decisions": 15_000}
+"""For all pages of a folder together, counted as `wc -w` does: with code and tables."""
+GENERATED = ("docs/api.md", "docs/cli.md", "docs/configuration.md")
+FOLDERS = ("benchmarks", "compose", "consumers", "docs", "examples", "schemas", "src", "streams")
+SOURCE_SUFFIXES = (".py", ".html", ".js", ".json", ".avsc", ".toml", ".yaml", ".yml", ".example")
 
 FENCE = re.compile(r"^ *(```|~~~).*?^ *\1", re.MULTILINE | re.DOTALL)
 CODE = re.compile(r"`[^`\n]*`")
@@ -25,7 +26,7 @@ LINK = re.compile(r"\[[^\]]*\]\(\s*<?([^)>\s]+)>?[^)]*\)|^\[[^\]]+\]:\s*(\S+)", 
 HEADING = re.compile(r"^#+\s+(.*?)\s*#*$", re.MULTILINE)
 ENTRY = re.compile(r"- \[([^\]]+)\]\(([^)#]+)\)")
 INDENTED = re.compile(r"(?<=\n\n) {4}.*(\n+ {4}.*)*")
-TABLE_ROW = re.compile(r"^ *\|.*", re.MULTILINE)
+REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+(?:\.\w+)?(?:#[\w-]+)?")
 COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[0-9a-f]{7}|[0-9a-f]{40})\b")
 VERSION_ROW = re.compile(r"^\| \d+\.\d+\.\d+ \|.*", re.MULTILINE)
 
@@ -50,11 +51,20 @@ def anchors(text: str) -> set[str]:
 
 def broken_links(page: Path) -> Iterator[str]:
     """One sentence for each relative link of a page that leads nowhere, headings included."""
-    for link in links(page.read_text()):
+    return _broken(links(page.read_text()), page.parent, page)
+
+
+def broken_references(source: Path, root: Path) -> Iterator[str]:
+    """The same for each `docs/...` in the messages, alerts and comments of a source file."""
+    return _broken(REFERENCE.findall(source.read_text()), root, source)
+
+
+def _broken(found: list[str], folder: Path, page: Path) -> Iterator[str]:
+    for link in found:
         path, _, fragment = unquote(link).partition("#")
         if re.match(r"[a-z]+:", path):
             continue
-        target = page.parent / path if path else page
+        target = folder / path if path else page
         if not target.exists():
             yield f"links to {link}, which does not exist"
         elif fragment and target.suffix == ".md" and fragment not in anchors(target.read_text()):
@@ -81,45 +91,16 @@ def unlisted(root: Path) -> Iterator[str]:
                 yield f"{page.relative_to(root)}: is not listed in {index.relative_to(root)}"
 
 
-def unnumbered(root: Path) -> Iterator[str]:
-    """One line for each decision whose title does not begin with the number of its file."""
-    for page in sorted(root.glob("docs/decisions/[0-9]*.md")):
-        if not page.read_text().startswith(f"# {page.name[:4]} "):
-            yield f"{page.relative_to(root)}: its title must begin with '{page.name[:4]} '"
-
-
-def prose_and_examples(text: str) -> tuple[int, int]:
-    """The number of words outside of code blocks, tables and headings, and that of code blocks."""
-    text, fenced = FENCE.subn("", text)
-    text, indented = INDENTED.subn("", text)
-    words = HEADING.sub("", TABLE_ROW.sub("", text)).split()
-    return sum(bool(re.search(r"\w", word)) for word in words), fenced + indented
-
-
-def measured(root: Path) -> Iterator[tuple[str, int, int, bool]]:
-    """Name, words and examples of each listed page, and whether it is a guide."""
-    for headings, _, link in contents(root):
-        page = root / "docs" / link
-        if "/" not in link and page.exists():
-            is_guide = not GUIDE_GROUPS.isdisjoint(headings[:1])
-            yield link, *prose_and_examples(page.read_text()), is_guide
-
-
-def ratios(root: Path) -> Iterator[str]:
-    """A table of words and examples."""
-    yield f"{'page':26} words examples ratio limit"
-    for name, words, examples, is_guide in measured(root):
-        limit = WORDS_PER_EXAMPLE if is_guide else "none"
-        yield f"{name:26} {words:5} {examples:8} {words / max(examples, 1):5.0f} {limit:>5}"
-
-
-def wordy_guides(root: Path) -> Iterator[str]:
-    """One line for each guide that has too few examples."""
-    for name, words, examples, is_guide in measured(root):
-        if is_guide and words > WORDS_PER_EXAMPLE * examples:
+def too_long(root: Path) -> Iterator[str]:
+    """One line for each limit of pages or words that is exceeded."""
+    if (pages := len(list(root.glob("docs/*.md")))) > MANUAL_PAGES:
+        yield f"docs: has {pages} pages, more than {MANUAL_PAGES}: merge some"
+    for folder, limit in WORDS.items():
+        written = set(root.glob(f"{folder}/*.md")) - {root / name for name in GENERATED}
+        if (words := sum(len(page.read_text().split()) for page in written)) > limit:
             yield (
-                f"docs/{name}: has {words} words of prose and {examples} examples, more than "
-                f"{WORDS_PER_EXAMPLE} for each: add an example, or move text to another page"
+                f"{folder}: has {words} written words, more than {limit}: move a rare case to its "
+                "error, docstring or --help"
             )
 
 
@@ -138,19 +119,19 @@ def problems(root: Path) -> Iterator[str]:
         yield "README.md: is missing"
     elif (lines := len(readme.read_text().splitlines())) > README_LINES:
         yield f"README.md: has {lines} lines, more than {README_LINES}: move some to docs/"
-    pages = [*root.glob("*.md"), *root.glob("docs/**/*.md"), *root.glob("benchmarks/**/*.md")]
-    for page in sorted(pages):
-        for problem in (*broken_links(page), *named_commits(page)):
-            yield f"{page.relative_to(root)}: {problem}"
+    files = [*root.glob("*.md"), *(each for name in FOLDERS for each in root.glob(f"{name}/**/*"))]
+    for file in sorted(files):
+        found: list[str] = []
+        if file.suffix == ".md":
+            found = [*broken_links(file), *named_commits(file)]
+        elif file.suffix in SOURCE_SUFFIXES:
+            found = list(broken_references(file, root))
+        yield from (f"{file.relative_to(root)}: {problem}" for problem in found)
     yield from unlisted(root)
-    yield from unnumbered(root)
-    yield from wordy_guides(root)
+    yield from too_long(root)
 
 
 if __name__ == "__main__":
-    if "--ratios" in sys.argv:
-        print(*ratios(ROOT), sep="\n")
-        sys.exit()
     found = list(problems(ROOT))
     print(*found, sep="\n", end="\n" if found else "")
     sys.exit(1 if found else 0)

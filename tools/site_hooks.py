@@ -21,7 +21,7 @@ from tools.check_docs import CODE, FENCE, LINK, ROOT, contents, links
 DOCS = ROOT / "docs"
 COPIES = "repository"
 KEPT_SUFFIXES = (".md", ".png", ".svg")
-AFTER_GUIDES = ("api.md", "benchmarks.md", "decisions/", f"{COPIES}/")
+AFTER_GUIDES = ("api.md", "decisions/", "internals/", f"{COPIES}/")
 """These pages rank lower in a search."""
 
 CODE_OR_LINK = re.compile(

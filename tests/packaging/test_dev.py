@@ -69,24 +69,35 @@ def manual(root: Path, pages: dict[str, str]) -> list[str]:
     return list(check_docs.problems(root))
 
 
-def test_docs_check_finds_unlisted_pages_and_unnumbered_decisions(tmp_path: Path) -> None:
+def test_docs_check_finds_unlisted_pages(tmp_path: Path) -> None:
     """A page that is not listed would be missing in the site's navigation."""
     pages = {"README.md": "- [A](a.md): see [b](b.md)\n", "a.md": "", "b.md": ""}
-    decisions = {"decisions/0001-a.md": "# 0001 A\n", "decisions/0002-b.md": "# B\n"}
-    assert manual(tmp_path, pages | decisions) == [
-        "docs/b.md: is not listed in docs/README.md",
-        "docs/decisions/0002-b.md: its title must begin with '0002 '",
+    assert manual(tmp_path, pages) == ["docs/b.md: is not listed in docs/README.md"]
+
+
+def test_docs_check_limits_the_pages_and_the_written_words(tmp_path):
+    pages = {f"{n}.md": "word " * 1440 for n in range(25)}
+    generated = dict.fromkeys(("api.md", "cli.md", "configuration.md"), "word")
+    assert manual(tmp_path, pages | generated | {"decisions/a.md": "word " * 15_000}) == []
+    found = manual(tmp_path, {"more.md": "word", "decisions/b.md": "word"})
+    assert [each.partition(",")[0] for each in found] == [
+        "docs: has 29 pages",
+        "docs: has 36001 written words",
+        "docs/decisions: has 15001 written words",
     ]
 
 
-def test_docs_check_limits_the_prose_of_guides_only(tmp_path: Path) -> None:
-    """Headings, tables and code are no prose; fenced and indented blocks are examples."""
-    index = "## Build\n- [A](a.md)\n- [B](b.md)\n### Later\n- [C](c.md)\n## Run\n- [D](d.md)\n"
-    full = "# Title\n\n```sh\nls\n```\n\n    ls\n\n| a | b |\n\n" + "word " * 300
-    over = dict.fromkeys(("b.md", "c.md", "d.md"), full + "more")
-    first, in_subgroup = manual(tmp_path, {"README.md": index, "a.md": full, **over})
-    assert first.startswith("docs/b.md: has 301 words of prose and 2 examples")
-    assert in_subgroup.startswith("docs/c.md: has 301 words")
+def test_docs_check_finds_broken_links_in_messages_and_alerts(tmp_path):
+    for name, text in {
+        "compose/rules.yml": "runbook: docs/a.md#lag\nrunbook: docs/a.md#gone",
+        "src/cli.py": 'fail("See docs/a.md. Or docs/b.md, or https://example.org/docs/c.md")',
+    }.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+    assert manual(tmp_path, {"a.md": "## Lag\n"}) == [
+        "compose/rules.yml: links to docs/a.md#gone, but that page has no such heading",
+        "src/cli.py: links to docs/b.md, which does not exist",
+    ]
 
 
 def test_docs_check_finds_commits_outside_of_the_table_of_versions(tmp_path: Path) -> None:
