@@ -69,7 +69,7 @@ def _two_sizes(text: str) -> tuple[int, int]:
 )
 @click.option(
     "--phase",
-    type=click.Choice(["nodes", "thousand", "compactor", "leader"]),
+    type=click.Choice(["nodes", "defaults", "thousand", "compactor", "leader"]),
     multiple=True,
     help="failover: run only this phase; may be repeated.",
 )

@@ -1,6 +1,7 @@
 """How long things stand still when something is killed: a node, a compactor, a partition's leader.
 
-All in the fast profile, with the settings under which `tests/fault/test_false_alarms.py` raises no
+The phase `defaults` changes none of Headwater's settings. All other phases run
+in the fast profile, with the settings under which `tests/fault/test_false_alarms.py` raises no
 alarm. Times are those at which this process reads what was committed. Against another commit, its
 fleets and this checkout's take turns on the same brokers, with the same observer.
 """
@@ -77,6 +78,7 @@ RATIOS = {"takeover_ratio": Target(at_most=0.7), "takeover_1000_ratio": Target(a
 """Set for the baseline, ``--against e3c765c``."""
 PHASES = {
     "nodes": ("takeover_p50_ms", "takeover_p99_ms", "lost", "doubled", "takeover_ratio"),
+    "defaults": (),
     "thousand": ("takeover_1000_p99_ms", "takeover_1000_ratio"),
     "compactor": ("compactor_p50_ms",),
     "leader": ("leader_p50_ms",),
@@ -100,7 +102,7 @@ def run(
     *, quick: bool, phase: Sequence[str] = (), against: str = "", rounds: int = 0, brokers: int = 3
 ) -> Report:
     """The chosen phases, one after the other, with ``brokers``; a leader is one of three."""
-    phases = phase or [name for name in PHASES if not (quick and name == "thousand")]
+    phases = phase or [name for name in PHASES if not (quick and name in ("defaults", "thousand"))]
     rounds = rounds or (QUICK_ROUNDS if quick else ROUNDS)
     report = Report(
         name="failover",
@@ -123,7 +125,11 @@ def run(
             trees.append(MeasuredTree(tree_of(against, Path(scratch)), "against", "against_"))
         # Brokers of their own: what the fleets did to theirs must not count for the others.
         for count, properties, group in (
-            (brokers, STEADY_BROKERS, {"nodes": _third, "thousand": _thousand}),
+            (
+                brokers,
+                STEADY_BROKERS,
+                {"nodes": _third, "defaults": _defaults, "thousand": _thousand},
+            ),
             (brokers, SHORT_SESSIONS, {"compactor": _compactors}),
             (3, {}, {"leader": _leaders}),
         ):
@@ -179,6 +185,19 @@ def _third(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds:
         )
 
 
+def _defaults(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds: int) -> None:
+    """The same with the default lease, and the default number of warm replicas."""
+    for tree in trees:
+        found = _kills(report, kafka, tree, rounds, "Counter", AGENTS, profile="default")
+        tree.add(
+            report,
+            default_takeover_p50_ms=percentile(found.takeovers_ms, 0.5),
+            default_takeover_p99_ms=percentile(found.takeovers_ms, 0.99),
+            default_lost=found.lost,
+            default_doubled=found.doubled,
+        )
+
+
 def _thousand(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], rounds: int) -> None:
     """Kill a node with all agents, large ones; a fleet of its own each time."""
     fleets: dict[MeasuredTree, list[Found]] = {}
@@ -212,9 +231,9 @@ def _leaders(report: Report, kafka: LocalKafka, trees: list[MeasuredTree], round
 
 
 @contextmanager
-def _installation(kafka: LocalKafka) -> Iterator[tuple[Config, Path]]:
+def _installation(kafka: LocalKafka, profile: str = "fast") -> Iterator[tuple[Config, Path]]:
     """New topics in place of those of the last fleet, and a folder."""
-    config = _config(kafka)
+    config = _config(kafka, profile)
     forget_topics(config, _PREFIX)
     connect_fleet(config)
     settle_brokers(config, kafka)
@@ -222,12 +241,12 @@ def _installation(kafka: LocalKafka) -> Iterator[tuple[Config, Path]]:
         yield config, Path(scratch)
 
 
-def _config(kafka: LocalKafka) -> Config:
+def _config(kafka: LocalKafka, profile: str) -> Config:
     return Config(
         bootstrap_servers=kafka.bootstrap_servers,
         prefix=f"{_PREFIX}{uuid.uuid4().hex[:8]}.",
         partitions=DEFAULT_PARTITIONS,
-        profile="fast",
+        profile=profile,
         node_id="bench-failover",
     )
 
@@ -263,7 +282,14 @@ class Found:
 
 
 def _kills(
-    report: Report, kafka: LocalKafka, tree: MeasuredTree, rounds: int, kind: str, agents: int
+    report: Report,
+    kafka: LocalKafka,
+    tree: MeasuredTree,
+    rounds: int,
+    kind: str,
+    agents: int,
+    *,
+    profile: str = "fast",
 ) -> Found:
     """Kill one node of three: a round to warm up, and then ``rounds`` with a third of the agents;
     or, where that is 0, one with all of them.
@@ -271,7 +297,7 @@ def _kills(
     names = [f"{kind.lower()}-{n}" for n in range(agents)]
     found = Found()
     with (
-        _installation(kafka) as (config, scratch),
+        _installation(kafka, profile) as (config, scratch),
         _fleet(config, scratch, tree.path) as processes,
         Watcher(config, DEFAULT_PARTITIONS) as watcher,
     ):
@@ -317,8 +343,9 @@ def _populate(
 
 def _start_node(processes: BenchmarkProcesses, node: str, kind: str) -> None:
     replicas = ("--replicas", str(LARGE_AGENTS), "--replica-memory", "512")
+    options = replicas if processes.config.profile == "fast" else ()
     kinds = f"benchmarks.failover_agents:{kind}"
-    processes.start(node, "node", "run", kinds, "--no-supervise", *replicas)
+    processes.start(node, "node", "run", kinds, "--no-supervise", *options)
 
 
 def _heard(config: Config) -> set[str]:
