@@ -62,7 +62,7 @@ def public_names() -> Iterator[str]:
             yield f"{package}.{name}"
             if package == "headwater" and hasattr(errors, name):
                 yield f"headwater.errors.{name}"
-    for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")):
+    for page in (ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/internals/*.md")):
         text = page.read_text(encoding="utf-8")
         for module, names in re.findall(r"from (headwater[\w.]*) import (\w+(?:, \w+)*)", text):
             yield from (f"{module}.{name}" for name in names.split(", "))

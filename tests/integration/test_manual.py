@@ -1,13 +1,15 @@
-"""The code of the README, the tutorial and the concepts, run as a reader would."""
+"""The code of the README, the tutorial and the guide to replay, run as a reader would."""
 
 import os
 import re
+import runpy
 import sys
 from pathlib import Path
 
 import pytest
 
 import headwater
+from headwater.testing import crash_at_every_point
 from tests.support.clusters import fresh_config, ours
 from tests.support.processes import ROOT, Program, environment, programs
 
@@ -45,8 +47,34 @@ def follow(page, terminal):
     return output
 
 
-def test_the_readme_stores_a_state_that_show_prints(terminal):
-    assert "FIND THE HEADWATER" in follow("README.md", terminal)
+def test_the_readmes_order_is_refunded(terminal):
+    Path("order.py").write_text(blocks("README.md", "python")[0])
+    up = terminal.start("up", "headwater", ["up", "order.py", "--console", "off"])
+    follow("README.md", terminal)
+    with (
+        headwater.connect(terminal.config) as hw,
+        pytest.raises(headwater.AgentFailed, match="not approved"),
+    ):
+        hw.result("order-7", timeout=60)
+    assert re.findall(r"(charge|refund) 4900", up.log.read_text()) == ["charge", "refund"]
+
+
+@pytest.mark.parametrize("answer", [True, False])
+def test_the_readmes_accounts_are_right_after_any_crash(answer, tmp_path):
+    (tmp_path / "order.py").write_text(
+        blocks("README.md", "python")[0].replace("flush=True", "key")
+    )
+    bank = set()
+    names = {"print": lambda *transfer: bank.add(transfer)}
+    order = runpy.run_path(tmp_path / "order.py", names)["order"]
+
+    def scenario(harness):
+        bank.clear()
+        harness.start("order-7", kind=order, task=4900)
+        harness.send("order-7", answer, topic="approval")
+        assert sorted(each[0] for each in bank) == (["charge"] if answer else ["charge", "refund"])
+
+    crash_at_every_point(scenario, order, max_faults=2, samples=20, seed=0)
 
 
 def test_the_replay_guide_gets_the_same_hashes_back(terminal, headwater_kafka):
@@ -55,22 +83,17 @@ def test_the_replay_guide_gets_the_same_hashes_back(terminal, headwater_kafka):
     assert Path("before").read_text().count(" 20 ") == 3
 
 
-@pytest.mark.long
-def test_the_three_ways_to_run_an_agent_work(terminal):
-    assert "invoice 18 sent" in follow("docs/concepts.md", terminal)
-
-
 @pytest.mark.parametrize("services", ["detect, heal, node run app.py", "up app.py --reload"])
 @pytest.mark.long
-def test_the_tutorials_agents_survive_their_kills(terminal, services):
+def test_the_tutorials_agent_survives_the_kill(terminal, services):
     Path("app.py").write_text(blocks("docs/tutorial.md", "python")[0])
     for words in map(str.split, services.split(", ")):
         terminal.start(words[0], "headwater", words)
     output = follow("docs/tutorial.md", terminal)
     assert "Hello, Ada" in output
+    assert "Hello, world" in output
     assert re.search(r"SUCCEEDED +node north", output)
     with headwater.connect(terminal.config) as hw:
         assert hw.locate("amazon").node_id == "south"
-        for agent in ("nile", "amazon"):
-            assert hw.recover(agent).state.messages == [f"summary {n}" for n in range(1, 9)]
-            assert Path(f"{agent}.calls").read_text().count("page 1\n") == 1
+        assert hw.recover("amazon").state.messages == [f"summary {n}" for n in range(1, 9)]
+    assert Path("amazon.calls").read_text().count("page 1\n") == 1
