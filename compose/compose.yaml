@@ -8,6 +8,24 @@
 #
 # Programs on this machine connect with HEADWATER_BOOTSTRAP_SERVERS=127.0.0.1:19092,127.0.0.1:19093,127.0.0.1:19094.
 # See docs/deployment.md.
+#
+# Put variables into compose/.env:
+# - A second fleet needs its own COMPOSE_PROJECT_NAME, KAFKA_1_PORT to KAFKA_3_PORT, CONSOLE_PORT and WEB_PORT. Keep them
+#   in another file, and pass it to each command with --env-file. Beside `headwater up`, change only the last two.
+# - HEADWATER_CONFIG is an absolute path. HEADWATER_ENCRYPTION_KEY holds the key itself, because no key file is mounted.
+# - HEADWATER_CONSOLE_TOKEN and HEADWATER_WEB_TOKEN are random at each start unless you set them.
+# - Leave HEADWATER_KAFKA_* unset with these brokers. They have no login, so every user of the machine can change all
+#   agents. They are for trials, and declare a broker dead after only 3 s.
+# - With one free core, the brokers are too slow for the default lease. Set HEADWATER_PARTITIONS=2, HEADWATER_HEARTBEAT=3,
+#   HEADWATER_LEASE=10 and DEMO_STEPS=20.
+#
+# The demo exits with 0 if every agent recorded each step once, and reached the state of an undisturbed run. For another
+# round: docker compose -f compose/compose.yaml run --rm demo python -m compose.demo second
+#
+# To keep a node's emergency checkpoints, mount a volume at its /data.
+# Old versions of Podman start all containers at once. A container that fails for that reason restarts.
+# tests/packaging/test_compose.py has run this file with Compose 5.5 on Podman 4.3, but not on Docker's own engine, and
+# not with `up --build`.
 name: headwater
 
 x-headwater: &headwater
@@ -105,7 +123,8 @@ x-kafka: &kafka
   <<: *headwater
   environment:
     KAFKA_HEAP_MB: ${KAFKA_HEAP_MB:-384}
-    # The published ports, which the brokers advertise to clients on the host. Not 9092, which `headwater up` uses.
+    # The published ports, which the brokers advertise to clients on the host. Change these variables, not `ports`.
+    # They avoid 9092, which `headwater kafka start` prefers. The Kafka of `headwater up` takes any free port.
     KAFKA_1_PORT: ${KAFKA_1_PORT:-19092}
     KAFKA_2_PORT: ${KAFKA_2_PORT:-19093}
     KAFKA_3_PORT: ${KAFKA_3_PORT:-19094}

@@ -3,6 +3,8 @@
 #   docker compose -f compose/compose.yaml -f compose/monitoring.yaml up --build
 #
 # See docs/monitoring.md.
+# The tests scrape real services with Prometheus 2.42, fire each rule with promtool and run each query of the dashboard.
+# They do not start these two containers.
 x-monitoring: &monitoring
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]

@@ -1,4 +1,5 @@
 # A StatefulSet, since a node that starts again under its name claims the agents that it had.
+# A lost machine's pod may not be replaced until you delete the machine. Its agents move to other nodes regardless.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -19,6 +20,7 @@ spec:
         - name: headwater
           image: headwater
           # By address: a name in DNS can be stale for 30 s, which would look like a network partition.
+          # With IPv6, advertise [$(POD_IP)]:8080.
           command: [headwater, -v, node, run, --node-id, $(POD_NAME), --listen, "0.0.0.0:8080", --advertise, "$(POD_IP):8080"]
           # Your agents, as MODULE or MODULE:CLASS. These are the demo's.
           args: ["compose.auditors:Auditor"]

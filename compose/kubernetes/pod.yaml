@@ -9,6 +9,7 @@ spec:
       serviceAccountName: headwater
       enableServiceLinks: false
       # A node needs up to 22 s more than its --grace (5 s) to move its agents, and a service up to 40 s.
+      # If you raise --grace, keep this at least 25 s above it.
       terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true

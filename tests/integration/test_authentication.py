@@ -175,7 +175,7 @@ def test_clients_can_be_closed_while_their_constructors_sleep(secured):
 
 
 def test_the_documented_vendor_snippet_works_in_each_kind_of_client(secured, caplog):
-    page = (ROOT / "docs" / "authentication.md").read_text()
+    page = (ROOT / "docs" / "security.md").read_text()
     snippet = tomllib.loads(
         re.search(r"## Confluent Cloud.*?```toml\n(.*?)```", page, re.DOTALL)[1]
     )

@@ -24,6 +24,14 @@ SERVICES = list(yaml.safe_load((ROOT / "compose/compose.yaml").read_text())["ser
 BROKERS = [name for name in SERVICES if name.startswith("kafka")]
 OTHERS = [name for name in SERVICES if name not in (*BROKERS, "demo")]
 NEW_KEY = ("headwater", "encryption", "new-key")
+COUNTER = """
+import headwater
+
+with headwater.connect() as hw, hw.agent("counter") as agent:
+    with agent.change() as state:
+        state.step += 1
+    print(agent.state.step)
+"""
 
 
 @pytest.fixture(scope="module")
@@ -198,7 +206,7 @@ def test_agents_are_added_as_the_manual_says(containers: Fleet, examples: Path) 
     command = ["headwater", "node", "run", "shop"]
     containers.start_pod("shop", command, pod_variables("shop."), image.id)
     await_probes(containers, "shop", [(19400, "/readyz")])
-    containers.run("shop", "headwater", "start", "s-1", "--kind=Sizer", "--task=3000000", "--yes")
+    containers.run("shop", "headwater", "start", "s-1", "--kind=sizer", "--task=3000000", "--yes")
     result = containers.run("shop", "headwater", "result", "s-1", "--timeout=3m")
     assert "3.0 MB" in result[1]
     assert containers.run("shop", "id", "-u") == (0, "10001\n")
@@ -228,17 +236,15 @@ def is_backed_up(agent: dict[str, Any], verified: str) -> bool:
     )
 
 
-def test_an_agent_on_the_host_outlives_a_broker_and_all_containers(
-    containers: Fleet, examples: Path
-) -> None:
-    counter, show = str(examples / "counter.py"), ("-m", "headwater", "show", "counter", "--json")
+def test_an_agent_on_the_host_outlives_a_broker_and_all_containers(containers: Fleet) -> None:
+    show = ("-m", "headwater", "show", "counter", "--json")
     verify = ("headwater", "backup", "verify", "--json")
     list_cache = ("ls", "/data/headwater/retention")
     assert judged(containers, "demo")["problems"] == []
-    assert on_host(containers, counter) == "1\n"
+    assert on_host(containers, "-c", COUNTER) == "1\n"
     containers.compose("kill", "kafka-1")
     try:
-        assert on_host(containers, counter) == "2\n"
+        assert on_host(containers, "-c", COUNTER) == "2\n"
         assert containers.ended("kafka-1") == 137
         before = json.loads(on_host(containers, *show))
         until(
@@ -255,7 +261,7 @@ def test_an_agent_on_the_host_outlives_a_broker_and_all_containers(
         up(containers)
     assert json.loads(on_host(containers, *show))["state_hash"] == before["state_hash"]
     assert judged(containers, "demo")["problems"] == []
-    assert on_host(containers, counter) == "3\n"
+    assert on_host(containers, "-c", COUNTER) == "3\n"
     after = json.loads(on_host(containers, *show))
     until(
         lambda: is_backed_up(after, offline(containers, "backup", *verify)),

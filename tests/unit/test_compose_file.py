@@ -118,7 +118,7 @@ def test_brokers_advertise_the_loopback_ports_that_the_manual_names() -> None:
         service, variable = SERVICES[f"kafka-{number}"], f"KAFKA_{number}_PORT"
         published = service["environment"][variable]
         default = published.removeprefix(f"${{{variable}:-").removesuffix("}")
-        assert int(default) not in range(FAVOURITE, FAVOURITE + 3), "`headwater up` uses it"
+        assert int(default) not in range(FAVOURITE, FAVOURITE + 3), "`kafka start` uses it"
         broker = BrokerNode(id=number, port=9092, controller_port=9093, host="inside")
         settings = host_listener(broker, {variable: default})
         target = settings["listeners"].rpartition("HOST://:")[2]

@@ -37,6 +37,19 @@ def backend() -> tuple[type[AESGCM], type[Exception]]:
 class MasterKey(Protocol):
     """A key that may never leave its key management service. ``id`` names it for good, in up to 255
     bytes, and is stored readable. Both methods may raise anything, and need their own timeouts.
+
+    Set ``encryption_key`` to a ``module:function`` that returns such an object. A process unwraps
+    each data key once, and reads wait for that call. With boto3's client for AWS KMS::
+
+        class KmsKey:
+            def __init__(self, client, arn):
+                self.client, self.id = client, arn
+
+            def wrap(self, data_key):
+                return self.client.encrypt(KeyId=self.id, Plaintext=data_key)["CiphertextBlob"]
+
+            def unwrap(self, wrapped):
+                return self.client.decrypt(KeyId=self.id, CiphertextBlob=wrapped)["Plaintext"]
     """
 
     @property

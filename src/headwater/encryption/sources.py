@@ -1,4 +1,9 @@
-"""Where master keys come from: the setting itself, a file, or a function of the application."""
+"""Where master keys come from: the setting itself, a file, or a function of the application.
+
+A key is 32 random bytes in base64 or hex. A function returns one key or a list, as text, bytes or
+``MasterKey``. Its module must be installed, on ``PYTHONPATH`` or in the current directory.
+``decrypt-only:`` may stand before a function, as before a file.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,25 @@
 
 An administrator grants it by `headwater topics plan`. The simulator checks that no process uses
 more, and a test runs every role on a broker that allows nothing else.
+
+Notes:
+- A refused write raises ``AuthenticationFailed`` without waiting for a timeout. If a right is
+  revoked while a change is being retried, the change may be in the log despite the error.
+- For a login that may write nothing, brokers log a denied ``IdempotentWrite`` for each idle
+  producer. Reading and waiting for a result still work. The console creates no producers.
+- A ``caller`` can use ``start``, ``send``, ``call``, ``wake``, ``stop_turn``, ``result``, labels
+  and all reads, and can open or delete an agent that has no owner. Its ``cancel`` of a running
+  agent raises, but the compactor still completes the cancellation. With custom code, it can fence
+  owners, and forge routes and heartbeats.
+- Every role but ``reader``, ``caller``, ``backup`` and ``insights`` can write to ``audit``. A
+  record names the user's local login and, with PLAIN or SCRAM, the configured principal. A caller's
+  actions appear only in the agent's own log.
+- ``doctor`` warns about overlapping prefixes when it runs with the shorter one. To keep both, deny
+  that tenant's principals access to the longer one::
+
+    kafka-acls.sh --bootstrap-server kafka:9093 --add --deny-principal User:acme-caller
+        --operation All --resource-pattern-type prefixed
+        --topic acme.eu. --group acme.eu. --transactional-id acme.eu.
 """
 
 from __future__ import annotations

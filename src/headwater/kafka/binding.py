@@ -3,6 +3,10 @@
 A header in the ``layout`` topic names prefix, cluster and topic ids; the last one counts. A mirror
 copies the header, but not the ids. Earlier releases ignore it, and their installations get one once
 their data has shown no sign of a copy.
+
+The first process to bind an older installation recognises a copy only from the last 500 records of
+each partition. Brokers before Kafka 2.8 have no topic ids, so there a copy is recognised by prefix
+and cluster id, and a recreated topic by the compactor's position.
 """
 
 from __future__ import annotations

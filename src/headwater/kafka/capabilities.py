@@ -1,4 +1,12 @@
-"""Which requests a cluster's brokers take, and whether Headwater supports that cluster."""
+"""Which requests a cluster's brokers take, and whether Headwater supports that cluster.
+
+The tests imitate these limits on Apache Kafka, with classic groups and without quotas:
+
+- Confluent Cloud refuses ``min.cleanable.dirty.ratio``, and ``segment.bytes`` below 50 MiB.
+- Amazon MSK allows unclean elections by default, and its Express brokers refuse ``segment.bytes``.
+- MSK Serverless lets you set only the cleanup policy, retention and message size.
+- Redpanda has only classic groups, and its older releases lack ``min.compaction.lag.ms``.
+"""
 
 from __future__ import annotations
 

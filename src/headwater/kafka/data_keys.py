@@ -3,6 +3,13 @@
 A record in ``layout`` names the first one. That marks the installation as encrypted for good, and
 decides between processes that turn encryption on at once. No data key is ever removed, and each
 record holds a whole one, so writers need no lock.
+
+The first process that encrypts refuses to start while a process without a key sends heartbeats.
+
+After a rotation, running processes use the new data key within about a minute. The copies under the
+old master key remain until the brokers compact ``keys``, which takes about a day at most. That
+relies on the topic's ``segment.ms``, which ``headwater doctor --fix`` sets. Without it, the copies
+stay if the previous data key was less than a day old: rotate again a day later.
 """
 
 from __future__ import annotations

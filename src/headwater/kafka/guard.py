@@ -2,6 +2,14 @@
 
 Stored records refer to each other by offset, so they are valid only in the topics that they were
 written in. Kafka's clients continue in a new topic of the same name without an error.
+
+A process checks the topic ids when it connects, and a partition's position before its first read.
+It repeats both at least every 10 s of use. The compactor also checks before it commits, and
+retention before it deletes. A truncation is found even after the log has grown again. A broker that
+has just lost leadership also reports a short log, so a replicated partition raises Unavailable
+until the expected records or different ones appear. A new process cannot detect the loss of the
+newest checkpoints, or of events after the compactor's position. If all topics were deleted, it sees
+an empty cluster.
 """
 
 from __future__ import annotations

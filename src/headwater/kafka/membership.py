@@ -1,4 +1,16 @@
-"""Shares the partitions of a topic between processes, by membership in a consumer group."""
+"""Shares the partitions of a topic between processes, by membership in a consumer group.
+
+When an instance is killed, the others take over after its session timeout. The leases of agents and
+nodes do not depend on it. With the new protocol, the timeout is the brokers'
+``group.consumer.session.timeout.ms``, by default 45 s. To shorten it, also lower
+``group.consumer.min.session.timeout.ms``. With the classic protocol, it is the client's
+``session.timeout.ms``, by default 10 s.
+
+The property ``group.protocol`` forces a protocol. After an upgrade to Kafka 4, a group may stay
+classic until all its instances stop at the same time. A service exits if its group refuses it, or
+if it cannot join on a healthy cluster after about a minute with each protocol. During an outage, it
+waits.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 Near its brokers, a process reads in turn: threads and further readers would cost more than they
 save.
+
+From a round trip of 4 ms, ``connect`` opens about a dozen clients side by side, and keeps them.
+Each has a thread and a socket for every broker that it uses: 50 to 70 threads with one broker.
 """
 
 from __future__ import annotations

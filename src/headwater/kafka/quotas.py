@@ -3,6 +3,16 @@
 Over a quota, a broker answers a request with a *throttle time*, and reads nothing more from that
 connection for so long. All connections that share the quota are muted in this way. Source: Apache
 Kafka's documentation, "Quotas", and KIP-219.
+
+Heartbeats and claims use the client id ``headwater-NODE-lease``, and everything else uses
+``headwater-NODE``. Under a quota per user, or with your own ``client.id``, a process holds back
+changes of 4 KB or more while heartbeats are delayed by over an eighth of the lease. It still sends
+one at least every 12 s. A held change has no timeout of its own. Transactions and the writes of
+services are not held back.
+
+The lease can still expire if other processes exceed the same quota, if many changes below 256 KB
+reach it at once, or if it allows less than about 2 MB in one lease. Your own ``throttle_cb`` turns
+off both the warning and the holding back.
 """
 
 from __future__ import annotations

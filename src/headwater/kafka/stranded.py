@@ -4,6 +4,10 @@ While every broker is fenced, as in a restart of the whole cluster or after a pa
 broker, metadata responses list none. librdkafka then forgets all brokers, the bootstrap servers
 included, and does not always bootstrap again (confluentinc/librdkafka#5301). To its owner that
 looks like an outage without end. Only a new client helps.
+
+Sessions and nodes replace such clients within about 20 s of the brokers' return. A service whose
+group consumer is stranded exits, so that its supervisor restarts it. Admin clients and the
+services' other producers are not checked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,22 @@
-"""The rules for a topic's settings: how much each matters, overrides, and refusals. No I/O."""
+"""The rules for a topic's settings: how much each matters, overrides, and refusals. No I/O.
+
+If the brokers refuse a required or overridden setting, the topic is not created. Any other refused
+setting is left out. A wrong safeguard makes processes warn, and ``doctor`` report a problem.
+``doctor`` warns about a wrong margin, a larger inherited tuning value, and an override that weakens
+a required setting or a safeguard. ``doctor --fix`` corrects all but the required settings, and
+``headwater up`` only inherited values.
+
+Erasure needs ``segment.ms`` and ``max.compaction.lag.ms``. If a provider refuses ``segment.ms``,
+records stay until it closes the segment. If it enforces a minimum, override the setting in every
+process, since each checks the topics::
+
+    [topics]                          # all topics
+    "segment.bytes" = 52428800
+    "min.compaction.lag.ms" = ""      # neither set nor checked
+
+    [topics.heartbeats]               # or HEADWATER_TOPICS_HEARTBEATS_SEGMENT_MS
+    "segment.ms" = 14400000
+"""
 
 from __future__ import annotations
 

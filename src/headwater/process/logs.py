@@ -3,6 +3,13 @@
 Any exception may quote a task, a message or a result. So Headwater's log records keep only its type
 and its frames, and leave out the arguments that are marked as :class:`~headwater.text.Content`. The
 same goes for what Python reports by itself: errors of tasks, threads and finalizers, and warnings.
+
+The text of those reports is not stored anywhere, so catch the errors that you need to read.
+
+Ids, offsets, and Headwater's own errors about brokers, settings and damage are still logged. The
+filter does not cover the application's loggers and child processes, programs that only call
+``connect()``, alerts to a webhook or command, or the output of commands, including a
+``HeadwaterError`` that ends a service.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""What long-running programs share: logging, garbage collection, heartbeats, signals."""
+"""What long-running programs share: logging, garbage collection, heartbeats, signals.
+
+Even while Kafka is down, a stop takes a bounded time and loses no acknowledged change:
+
+- A service, the console or a connection takes at most ``send_timeout`` plus 10 s, by default 40 s.
+- A node takes at most its ``grace`` plus 22 s, by default 27 s.
+- ``headwater.host`` drains its node and then closes its connection, by default within 67 s.
+
+At its limit, a process exits with 1, and a ``with`` block logs a warning and returns. An unanswered
+request keeps its thread and connection until it times out. A cancelled task closes its block in the
+same way, also in a cancel scope of anyio.
+"""
 
 from __future__ import annotations
 

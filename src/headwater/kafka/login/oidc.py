@@ -1,4 +1,8 @@
-"""Tokens from an OIDC provider, by the client credentials grant and librdkafka's properties."""
+"""Tokens from an OIDC provider, by the client credentials grant and librdkafka's properties.
+
+``sasl.oauthbearer.extensions`` has the form ``name=value,name=value``. ``https.ca.location`` or
+``https.ca.pem`` names the provider's certificate authority.
+"""
 
 from __future__ import annotations
 

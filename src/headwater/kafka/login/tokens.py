@@ -1,4 +1,14 @@
-"""OAUTHBEARER tokens: one for all clients of a process, renewed before it expires."""
+"""OAUTHBEARER tokens: one for all clients of a process, renewed before it expires.
+
+A token is renewed in the second half of its lifetime. Once it has expired, calls raise
+``Unavailable`` until the provider answers. If brokers close connections whose token has expired
+(``connections.max.reauth.ms``), insights logs an error each time and reconnects.
+
+``oauth_cb`` is a function, or ``module:function`` with a module that is installed, on
+``PYTHONPATH`` or in the current folder. It returns ``(token, expiry)`` or ``(token, expiry,
+principal, extensions)``. It may run in any thread, and must set its own timeouts. An ``OSError``
+from it counts as an outage of the provider.
+"""
 
 from __future__ import annotations
 
