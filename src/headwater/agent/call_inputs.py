@@ -1,4 +1,13 @@
-"""Digests of what a call is given, to tell a repeated call from another one of the same name."""
+"""Digests of what a call is given, to tell a repeated call from another one of the same name.
+
+Notes:
+- Only the digest is stored. It covers arguments and captured variables, also through ``partial``
+  and local functions of the same module. For a call that reads the state, it covers ``task``,
+  ``data``, ``messages`` and ``execution_history``.
+- Besides a state's values, it covers paths, deques, ``SimpleNamespace`` objects and numpy arrays of
+  up to 16 MiB. It ignores values that change during the call.
+- It cannot cover what a function reads from ``self`` or a file, so pass such data as an argument.
+"""
 
 from __future__ import annotations
 

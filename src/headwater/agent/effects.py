@@ -5,6 +5,23 @@ intent, which is acknowledged before the call, and then the outcome. A recorded 
 instead of making the call again. An intent without outcome is *unknown*, unless this process runs
 the call: it may have been made, or not, and is never repeated before that is decided. The same
 holds for a new call of a repeated step that has diverged; see :mod:`headwater.agent.attempt`.
+
+Notes:
+- The ledger is ``state.tool_contexts["headwater.effects"]``. Changes, ``replace()``, restores and
+  repairs keep it. If a repair has lost effects with a key, restoring a version that has them brings
+  them back.
+- A fork or an imported checkpoint gets the ledger of the version that it copies. With
+  ``later_effects``, a fork gets the original's newest ledger. Unknown effects stay unknown.
+- A fork's effects without a key behave as in the original's next attempt. If the original is done
+  or has failed, they return the results of the current ``state.step``.
+- A fork makes these calls anew: effects whose key contains the agent's id, effects without a key in
+  a later ``state.step``, and the effects of children that it spawns.
+- A fork of a cancelled agent returns to the interrupted step, if that had effects. It lacks the
+  clean-up's finished effects without a key, so cancelling it makes those again. A clean-up can
+  withdraw an effect without a key that it has undone, so that a fork makes it again.
+- If a clean-up has removed a result of the interrupted step, as by an effect of the same name, a
+  fork reads it from the version before the cancellation. If that version is gone, or you import a
+  checkpoint, the effect is unknown.
 """
 
 from __future__ import annotations
@@ -28,7 +45,30 @@ from headwater.state.types import Types
 
 
 class EffectLedger(FormerLedger):
-    """``agent.effect``: makes effects, lists the unknown ones, and decides them."""
+    """``agent.effect``: makes effects, lists the unknown ones, and decides them.
+
+    Notes:
+    - Each block makes one call. Its result is sent without waiting, and is acknowledged with your
+      next change at the latest. Calls with different keys can run concurrently.
+    - Wrong arguments, an async function in a plain ``with``, and an effect inside your own change
+      are refused before the call.
+    - A call that has returned is recorded, even if its task is then cancelled. A call that is
+      cancelled while it runs is unknown. Releasing an agent waits up to 5 s for running calls.
+    - A function in ``run(asyncio.to_thread, ...)`` keeps running when its task is cancelled, so do
+      not withdraw its effect meanwhile. The next effect or the release records its result, unless
+      it is idempotent.
+    - A result can have up to 16 MiB, and counts towards ``max_state_bytes``. The logger
+      ``headwater.effects`` warns at three quarters of that. An effect raises ``TooLarge`` before
+      its call if the state lacks room for 64 KiB, or for the session's last result of that name.
+    - A call that has returned counts as made, whatever its result. If you have not named the
+      result's class, ``run()`` raises ``UnsupportedValue``, and returns the result once you have.
+    - A result that cannot be stored raises ``UnsupportedValue`` or ``TooLarge``. One that only does
+      not fit into the state is returned with a warning. In both cases, a later ``run()`` raises
+      ``ChangeRejected`` until you confirm a result or withdraw the effect.
+    - A repeated step gets the exceptions of its interrupted attempt again; see
+      :mod:`headwater.agent.failed_calls`. For restores and forks, see
+      :mod:`headwater.agent.effects`.
+    """
 
     def __init__(
         self, writer: LedgerWriter, types: Types, require_format: Callable[[], object]
@@ -57,6 +97,24 @@ class EffectLedger(FormerLedger):
         is made from a framework's ids, which may differ when the step is repeated: as without a
         key, the call is then not made while any are :meth:`unused`. Raises :class:`EffectUnknown`
         for an effect that must be decided first.
+
+        Notes:
+        - Your code must produce the same key after a crash. Using a recorded key with another name
+          raises ``ChangeRejected``, but the arguments are not compared. The key
+          ``headwater.clean-up`` and keys that begin with ``headwater.note`` are reserved.
+        - An effect expires when the agent next makes an effect after its time is over. A class with
+          ``on_failure`` keeps its non-idempotent effects with a key until the agent has finished.
+          With ``keeps_effects = False`` in the class, or a generated key, only ``effects_keep``
+          counts. If kept effects would fill the state, the oldest ones past ``effects_keep`` expire
+          with a warning.
+        - Without a key, asking again in the same ``state.step`` raises ``ChangeRejected`` in the
+          same session, or once a hosted ``step()`` has returned. A restore to before that return
+          undoes it.
+        - After a restart or restore, an effect without a key returns its result if the inputs are
+          the same (see :mod:`headwater.agent.call_inputs`). With other inputs, an idempotent call
+          is made again, and any other raises ``ChangeRejected``.
+        - Lowering ``state.step`` makes effects without a key new. After a restore to a step whose
+          results were removed, an idempotent call is made again, and any other is unknown.
         """
         return Effect(*self._context, name, key, idempotent, result_type, generated)
 
@@ -64,6 +122,16 @@ class EffectLedger(FormerLedger):
     def token(self) -> Token:
         """The fencing token to pass when you ask a tool about an unknown effect. The tool must
         refuse lower tokens afterwards, or a delayed call could still take effect.
+
+        Notes:
+        - A suspended process could make its call after a new owner has decided the effect. So
+          ``run()`` checks the lease right before the call. If that has expired, it claims the agent
+          again, or raises ``Fenced``. Only the called service can rule out every late call.
+        - The token is ``(epoch, version)``, and never decreases for an agent. The service should
+          store the highest one in the same transaction as the effect. If the agent makes concurrent
+          calls, it should compare only the epochs.
+        - Alternatively, send an idempotency key made from the agent's id and an explicit ``key``. A
+          key that Headwater generates recurs if you lower ``state.step``.
         """
         return self._writer.token
 
@@ -81,6 +149,25 @@ class EffectLedger(FormerLedger):
     def unused(self) -> list[RecordedEffect]:
         """The calls that an interrupted attempt at this step made, and this attempt has not yet
         requested. Idempotent calls and calls with an explicit key are left out.
+
+        Notes:
+        - A repeated step that skips such a call and comes to a new one has diverged. The new call
+          is not made, and becomes unknown; its ``unused`` has the earlier keys and names. A node
+          stops the agent at once, and calls ``decide_effects`` only at its next start.
+        - If the new call is an earlier one under another name, confirm it with that result.
+          Withdraw it if it is a different call, or after a rollback. Do not withdraw it just
+          because the service does not know its key. Decide an unknown earlier call first.
+        - Confirming accounts for one unused call: the one with an equal result, or else the oldest.
+          The step stops again if the new key differs in each attempt, so remove that cause first.
+        - If only an effect's inputs differ, confirm it without a result to use the recorded one.
+          Withdrawing it makes the call again, even after a rollback.
+        - A call no longer counts as unused if the interrupted attempt made any change after it,
+          because the step may continue from that change. Only a key protects it then. Calls nested
+          in an effect whose result was reused do not count either.
+        - Parallel calls may come in another order. A new call waits for the others, until
+          ``effects_wait`` passes without one of them asking for its result.
+        - Give a key to any call that a correct repetition may skip or reach late. A step that
+          leaves a result unused and makes no new call logs a warning.
         """
         unused = self._writer.attempt().unused(self._entries())
         return [self._loaded(each) for each in unused if each.finished]
@@ -104,7 +191,12 @@ class EffectLedger(FormerLedger):
         ]
 
     def confirm(self, key: IdLike, result: Any = None) -> None:
-        """Decide that an unknown effect was made: it is never repeated, and returns ``result``."""
+        """Decide that an unknown effect was made: it is never repeated, and returns ``result``.
+
+        Notes:
+        - ``headwater effects confirm`` and ``withdraw`` also close the alert of a stopped agent. If
+          your code decides the effect instead, close the alert with ``headwater resolve``.
+        """
         self._writer.write(partial(self._confirm, key, result), None)
 
     def withdraw(self, key: IdLike) -> None:

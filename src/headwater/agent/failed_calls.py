@@ -6,6 +6,24 @@ such as a refund after a refusal. It is forgotten when it ends the step, or when
 The exception is a failed idempotent call that only leads to a retry, to a fallback that fails in
 the same way, or to an idempotent call without a key that returns. Nothing relies on it, so a step
 that keeps failing makes that call again.
+
+Notes:
+- A step should store a refusal in the state before it returns a ``Wait``. After an undo, it should
+  return ``Failed`` instead of raising the refusal again. A failure also ends the step as an
+  explicit cause, or as a member of an exception group.
+- A failure's effect is unknown until it is decided, and confirming it removes the failure. The call
+  is made again if its inputs differ, or after a restore to before a forgotten failure.
+- Cancellations and Headwater's own errors are not recorded, so a timeout belongs inside the call.
+- An exception is rebuilt without its constructor, with the arguments and attributes that are JSON
+  values of up to 4 KiB. An HTTP ``response`` keeps ``status_code``, ``headers``, ``text`` and
+  ``json()``. A class that is not loaded becomes ``Exception`` if a later call relies on the
+  failure.
+- A step keeps the last 100 failures of a key, for up to 10,000 keys. Once the state is three
+  quarters full, it keeps 100 keys, and shortens large exceptions. Each dropped key logs a warning.
+- A key's failures go in order to whichever calls ask for that key. If a repetition can begin
+  between two tries, each try needs its own key.
+- An effect with a key and a result first raises its failure again only if a call with another key
+  followed that failure, and no change of the state did.
 """
 
 from __future__ import annotations

@@ -55,6 +55,22 @@ class Migrations:
 
     Without upgrade functions, the code's version is 1. Each function gets its own copy of the
     state. It must depend on nothing else, because it may run repeatedly, even for a read.
+
+    Notes:
+    - A state's version is ``state.metadata["headwater.state_version"]``, or 1 if that is missing. A
+      new agent gets the code's version with its first change.
+    - ``hw.agent`` publishes all upgrades as one change before its block starts. Without a claim, it
+      then raises ``AgentOwned`` if the agent has an owner. ``get``, ``recover``, ``recover_many``
+      and ``watch`` upgrade only in memory, and ``delete`` needs no upgrade.
+    - If an upgrade raises, you get ``UpgradeFailed``, nothing is published, and the agent is
+      released. A version with no upgrade function, or with two, is a ``ConfigError``.
+    - A connection without ``migrations`` ignores versions, as does a node's ``ctx.hw`` or
+      ``self.hw``. Pass an empty ``Migrations()`` to refuse states above version 1.
+    - A kind without ``migrations`` has version 1. It ignores a version that no node has set.
+    - A started agent gets its version from the kind's migrations, or else from the connection's. If
+      you pass only the kind's name, and neither is known to the process, the node of the first step
+      assumes that the task has its own version.
+    - Within a function's turn, an upgrade also runs on the data with which the turn began.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""``ctx.run``: a call is made once, as an effect without a key, and replayed from the ledger.
+"""``ctx.run``: a call is made once, as an effect without a key, and then read from the ledger.
 
 Its name is ``FUNCTION#DIGEST.COUNT`` or ``FUNCTION#KEY``, with ``~`` if it is idempotent. Names are
 stored data: keep them as they are.

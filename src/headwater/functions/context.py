@@ -58,7 +58,14 @@ class AskOptions(TypedDict, total=False):
 
 
 class Saga:
-    """The block of ``ctx.saga()``. If it does not complete, its undo calls run in reverse."""
+    """The block of ``ctx.saga()``. If it does not complete, its undo calls run in reverse.
+
+    Notes:
+    - The end of the block waits for the calls that other tasks are making.
+    - A cancellation interrupts an idempotent call. The clean-up repeats it five times if it is in a
+      saga, or before a ``try`` that cleans up. If the source shows an undo for it, the attempts
+      continue for a day. If it never returns, the agent's outcome names it.
+    """
 
     def __init__(self, turn: FunctionTurn, frame: FrameType) -> None:
         self._turn, self._site = turn, turn.site(frame)

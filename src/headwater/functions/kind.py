@@ -80,14 +80,26 @@ def function(**options: Any) -> Callable[[Callable[..., Any]], type[HostedAgent]
 def function(body: Any = None, /, **options: Any) -> Any:
     """Make a kind of hosted agents of ``body(ctx, task)``, a plain or async function.
 
-    A *turn* lasts from its first line to its return. After each wait, error or crash, the turn runs
-    again over its recorded results, and must come to the same calls. The function returns its
+    A *turn* lasts from its first line to its return. After each wait, error or crash, the turn is
+    rerun over its recorded results, and must come to the same calls. The function returns its
     result, :class:`Failed`, or :data:`AGAIN` for another turn.
 
     ``options`` are the class attributes of :class:`HostedAgent`. ``deadline`` (10 minutes) and
     ``max_attempts`` count from the last recorded call, and a clean-up never runs out of attempts.
     ``types`` also has the classes in the function's annotations. A task that comes as JSON is
     converted to its annotated class; if it does not fit, the step raises :class:`ConfigError`.
+
+    Notes:
+    - Once the function has ended, its turn waits at most ``effects_wait`` for a task that still
+      sleeps. A rerun takes no permit of a ``Limit`` for its recorded calls.
+    - If a restored turn skips a later payment or undo after a deploy, the agent is paused before
+      the changed code makes a new one.
+    - A fork in the middle of a turn makes its own further calls, and gathers the original's
+      children. A fork of a function that has returned finishes with the same outcome, unless you
+      start it with another task.
+    - A retry after a return or a refusal begins a new turn. A retry after a clean-up continues the
+      turn, but first stops for a decision if the clean-up made calls.
+    - The rules for a stopped turn are in :mod:`headwater.functions.stopping`.
     """
     if unknown := sorted(options.keys() - _OPTIONS):
         raise ConfigError(f"a function has no option {unknown[0]}=; it has {sorted(_OPTIONS)}")

@@ -1,5 +1,25 @@
 """Stopping a function's turn. A run that notices a stop unwinds, and its step records the stop. The
-next step replays the turn as a clean-up, which ends as ``return AGAIN`` does.
+next step reruns the turn as a clean-up, which ends as ``return AGAIN`` does.
+
+Notes:
+- A stop interrupts an idempotent call that streams a model's text: at once in an async function,
+  and at its next ``ctx.stream`` in a plain one. If a helper does the streaming, begin the call with
+  ``ctx.stream("")``. A call with ``check=`` or an undo, or in a handler, always finishes.
+- A streaming call counts as a model's if it gets the conversation, or only the user's text. Any
+  other finishes, unless it streams ten different pieces that are not phrases in its code. Even then
+  it finishes if it has a recognised key: a ``ctx.uuid()`` outside of a list, or a parameter named
+  ``key`` or ``idempotency_key``.
+- Of a framework's recorded calls inside an idempotent call, the running ones finish and no other
+  begins.
+- Any other idempotent call that has failed, or whose node has died, is repeated up to five times if
+  it has a recognised key or a saga or handler may need its result, and otherwise once. A repetition
+  waits for its ``Limit``.
+- A stop ends a retry's back-off and a wait for a ``Limit``. An agent that is paused, or waits for
+  ``max_running``, stops its turn when it next runs. A turn that needs no further call or wait ends
+  normally. A handler's return value is ignored.
+- Idempotent reads may precede the turn's first ``ctx.receive``, if no value such as ``ctx.uuid()``
+  does. For another function, ``stop_turn`` raises ``ConfigError``, or has no effect if the state
+  does not show that yet.
 """
 
 from __future__ import annotations

@@ -1,5 +1,12 @@
 """What a stopped turn adds to ``ctx.messages``: its finished work, so that no model repeats that,
 and results for its open tool calls, without which OpenAI and Anthropic refuse a conversation.
+
+Notes:
+- In a conversation of ``role`` and ``content`` dicts, it adds the user's text if the function has
+  appended nothing and passed that text unchanged to a model. An assistant's entry names the undo
+  calls, a framework's finished non-idempotent tools, and the calls since the last entry that may be
+  payments, even without a result. An open tool call gets the result of a call that has the tool's
+  name, or one such as ``run_tool``, and was passed the tool call or its arguments.
 """
 
 from __future__ import annotations

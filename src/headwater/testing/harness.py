@@ -67,6 +67,29 @@ class Harness:
     :func:`crash_at_every_point` reports them. ``types`` and ``settings``: see ``connect``.
     An agent sleeps when it has waited for ``sleep_after``; with None, never.
     ``hw`` is the test's own :class:`Client`, as for web handlers. Its waits move the clock.
+
+    Notes:
+    - ``max_steps`` counts for each call. Steps that do nothing are not slowed down. A step that
+      waits for another agent's step raises AssertionError.
+    - An unknown kind raises ``ConfigError``. Without ``retry``, a state that is too new raises
+      ``StateTooNew``. A fleet leaves both agents ``pending``.
+    - Without ``retry``, a failed step costs no attempt, and the next call repeats it at once.
+    - ``tx.consume``, ``snapshots``, ``routes``, ``predict``, ``predict_fleet``, ``derive`` and
+      ``reconstruct`` raise ``ConfigError``.
+    - Before a wait of ``hw`` gives up, other threads and tasks get two seconds of real time to act.
+    - A crash is a ``BaseException``, so ``finally`` blocks run, but in a function they make no
+      call. The agents are then ``pending`` until steps run again.
+    - No agent becomes ``down``, ``read only`` or ``quarantined``. Every version is kept, and there
+      are no automatic checkpoints.
+    - A step that cancels its own agent is not interrupted, but its further changes are refused.
+    - ``wait_for_message``, ``effects_wait`` and ``deadline`` use the real clock, and only async
+      steps have a deadline. Effects age by the real clock plus the time that you advance.
+    - Agents expire if you pass ``finished_keep`` or ``idle_keep``. Steps produce spans if you have
+      set a tracer provider.
+    - :meth:`call` leaves a stopped or paused agent so. :meth:`sent` needs no topic to be created.
+    - A hosted graph runs if its saver has no connection of its own, and
+      ``HeadwaterSaver(harness.hw)`` reads its threads. Its tasks share writes, so its crash points
+      vary, and one run may miss a repeated call.
     """
 
     def __init__(
