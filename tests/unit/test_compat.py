@@ -13,7 +13,7 @@ from tools import interface
 
 def test_nothing_public_was_removed():
     lost = interface.lost(interface.LIST.read_text().splitlines(), interface.current())
-    assert not lost, f"programs use {lost}: keep them working, see docs/compatibility.md"
+    assert not lost, f"programs use {lost}: keep them working, see headwater/_compat.py"
 
 
 def test_the_guard_notices_removals_and_accepts_additions():

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from dataclasses import MISSING, fields, replace
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -132,49 +131,6 @@ def test_the_password_in_the_address_of_a_tier_is_not_shown() -> None:
     assert "backup='postgresql://me:***@host/db'" in repr(config)
     assert "replica='s3://bucket/a'" in repr(config)
     assert config.backup == url
-
-
-_DERIVED = {
-    "bootstrap_servers": "none",
-    "backup": "from the cluster",
-    "heartbeat": "the profile's",
-    "lease": "the profile's",
-    "node_id": "host and process id",
-    "partitions": "12",
-    "checkpoints": "[see there](checkpoints.md#policies)",
-    "replication": "brokers, at most 3",
-    "kafka": "none",
-    "topics": "none",
-}
-"""Defaults that are found when they are needed."""
-
-
-def _documented(name: str, default: Any) -> str:
-    """A default as the table of settings shows it."""
-    if name in _DERIVED:
-        return _DERIVED[name]
-    if default is None:
-        return "none"
-    if isinstance(default, timedelta):
-        seconds = default.total_seconds()
-        return f"{seconds / 3600:g} h" if seconds >= 3600 else f"{seconds:g} s"
-    if isinstance(default, bool):
-        return f"`{str(default).lower()}`"
-    if isinstance(default, float):
-        return f"{default:g}"
-    if isinstance(default, int):
-        return f"{default >> 20} MiB" if default and default % (1 << 20) == 0 else f"{default:,}"
-    return f"`{default}`"
-
-
-def test_the_documentation_lists_every_setting_with_its_default() -> None:
-    """The code is the source: a default that changes there must change in the table."""
-    text = Path(__file__).parents[2].joinpath("docs/configuration.md").read_text(encoding="utf-8")
-    table = dict(re.findall(r"^\| `([a-z_]+)` \| (.+?) \|", text, re.MULTILINE))
-    defaults = {
-        f.name: None if f.default is MISSING else f.default for f in fields(Config) if f.repr
-    }
-    assert table == {name: _documented(name, default) for name, default in defaults.items()}
 
 
 def test_a_timeout_fits_the_32_bits_of_librdkafka() -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 from headwater.text import install_hint
 
@@ -24,6 +24,7 @@ except ModuleNotFoundError:
     sys.exit(f"headwater's command line needs an extra: {install_hint('cli')}")
 
 from headwater._version import __version__
+from headwater.cli.epilogs import with_epilogs
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
 from headwater.errors import HeadwaterError
@@ -33,72 +34,84 @@ from headwater.text import log_to_stderr, printable
 log = logging.getLogger("headwater.cli")
 
 SECTIONS = {
-    "Run agents": {
+    "Everyday": {
         "up": ("local", "Start a local Kafka and all services."),
         "node": ("control", "Run a node, drain it, or send it a command."),
-        "web": ("web", "Serve exposed agents over HTTP."),
         "start": ("control", "Start agents on nodes."),
         "send": ("messages", "Send a message to an agent."),
         "result": ("life", "Wait for an agent's result, and print it."),
-        "stop": ("control", "Stop agents until they are started again."),
+        "agents": ("agents", "List the agents."),
+        "show": ("agents", "Show an agent's state, current or past."),
+        "history": ("agents", "Show an agent's log, record by record."),
         "cancel": ("life", "End agents and their descendants for good."),
+        "doctor": ("doctor", "Check the installation and say how to fix problems."),
+    },
+    "Control agents": {
+        "stop": ("control", "Stop agents until they are started again."),
         "pause": ("control", "Pause agents: they take no further steps."),
         "resume": ("control", "Resume paused agents."),
         "wake": ("control", "Call the step of waiting agents now."),
-        "schedules": ("schedules", "List, set, pause, resume and delete schedules."),
         "migrate": ("control", "Move agents to another node."),
-        "demo": ("local", "Watch agents survive SIGKILL without losing a step."),
+        "schedules": ("schedules", "List, set, pause, resume and delete schedules."),
+        "delete": ("change", "Delete or erase an agent with its children."),
     },
-    "Inspect": {
+    "Look at the fleet": {
         "console": ("console", "Show the fleet, agents and incidents in a browser."),
-        "agents": ("agents", "List the agents."),
-        "show": ("agents", "Show an agent's state, current or past."),
-        "inbox": ("messages", "List an agent's unread messages."),
-        "history": ("agents", "Show an agent's log, record by record."),
-        "diff": ("agents", "Show what changed in an agent's state."),
-        "snapshots": ("agents", "List an agent's snapshots."),
         "nodes": ("nodes", "List the nodes, clients and services."),
         "locate": ("nodes", "Show which node runs an agent."),
         "metrics": ("metrics", "Show states, transitions, errors, latency and throughput."),
+        "audit": ("failures", "Show what was detected, decided and done, in order."),
+    },
+    "Messages and effects": {
+        "inbox": ("messages", "List an agent's unread messages."),
+        "redeliver": ("messages", "Deliver messages again that were set aside."),
+        "dead-letters": ("dead_letters", "List records that were set aside."),
+        "effects": ("effects", "List effects whose outcome is unknown."),
+    },
+    "Past states": {
+        "diff": ("agents", "Show what changed in an agent's state."),
+        "snapshots": ("agents", "List an agent's snapshots."),
+        "checkpoint": ("change", "Create, list, export and import checkpoints."),
+        "restore": ("change", "Restore an agent to an earlier state."),
+        "fork": ("change", "Create an agent from another one's state."),
+    },
+    "Handle failures": {
         "failures": ("failures", "List the open failures."),
         "incident": ("failures", "Show one failure: what happened and what was tried."),
-        "audit": ("failures", "Show what was detected, decided and done, in order."),
-        "check": ("check", "Check a recorded history for a consistency level."),
-        "doctor": ("doctor", "Check the installation and say how to fix problems."),
-    },
-    "Repair": {
-        "restore": ("change", "Restore an agent to an earlier state."),
-        "delete": ("change", "Delete or erase an agent with its children."),
-        "fork": ("change", "Create an agent from another one's state."),
-        "checkpoint": ("change", "Create, list, export and import checkpoints."),
-        "verify": ("recovery", "Verify agents: replay the log and compare."),
-        "repair": ("recovery", "Repair an agent whose state is corrupt."),
-        "effects": ("effects", "List effects whose outcome is unknown."),
-        "redeliver": ("messages", "Deliver messages again that were set aside."),
         "acknowledge": ("failures", "Mark an escalated failure as being worked on."),
         "resolve": ("failures", "Mark an escalated failure as repaired."),
-        "dead-letters": ("dead_letters", "List records that were set aside."),
+        "repair": ("recovery", "Repair an agent whose state is corrupt."),
         "skip-record": ("recovery", "Skip an unreadable record that blocks a partition."),
     },
-    "Operate": {
+    "Back up and recover": {
         "backup": ("backup", "Back up all agents to a storage tier."),
-        "rebuild": ("rebuild", "Derive snapshots and index again, by replaying events."),
         "restore-cluster": ("backup", "Fill an empty cluster from a backup."),
-        "encryption": ("encryption", "Make and rotate the keys that encrypt content."),
-        "upgrade": ("upgrade", "Migrate a stopped installation from format 1."),
-        "prune": ("services", "Delete expired snapshots, checkpoints and events."),
+        "rebuild": ("rebuild", "Recover by replay: derive snapshots and index from events."),
+        "verify": ("recovery", "Verify agents: replay the log and compare."),
+    },
+    "Test and rehearse": {
+        "demo": ("local", "Watch agents survive SIGKILL without losing a step."),
         "drill": ("drill", "Cause a failure and measure the recovery."),
         "recover": ("recovery", "Measure how long agents take to recover."),
-        "replay": ("recovery", "Test new code on recorded events."),
-        "topics": ("topics", "Plan topics and rights, and accept replicated topics."),
+        "replay": ("recovery", "Test new code on events (to recover by replay, use `rebuild`)."),
+        "check": ("check", "Check a recorded history for a consistency level."),
+    },
+    "Set up and maintain": {
         "kafka": ("local", "Start, stop or inspect a local Kafka."),
+        "topics": ("topics", "Plan topics and rights, and accept replicated topics."),
+        "encryption": ("encryption", "Make and rotate the keys that encrypt content."),
+        "prune": ("services", "Delete expired snapshots, checkpoints and events."),
+        "upgrade": ("upgrade", "Migrate a stopped installation from format 1."),
+        "completion": ("", "Print the shell's completion script."),
+    },
+    "Services": {
         "services": ("hosting", "Run several services in one process."),
         "compact": ("services", "Run the compactor, which writes snapshots."),
         "retain": ("services", "Run retention, which prunes regularly."),
         "detect": ("services", "Run a detector, which reports failures."),
         "heal": ("services", "Run the recovery strategies, which repair failures."),
         "insights": ("services", "Publish metrics of nodes and agents."),
-        "completion": ("", "Print the shell's completion script."),
+        "web": ("web", "Serve exposed agents over HTTP."),
     },
 }
 """The sections of the help: for each command its module, and its line."""
@@ -120,7 +133,7 @@ class Headwater(click.Group):
             return None
         try:
             module = import_module(f"headwater.cli.{COMMANDS[cmd_name]}".rstrip("."))
-            return cast("click.Command", getattr(module, cmd_name.replace("-", "_")))
+            return with_epilogs(getattr(module, cmd_name.replace("-", "_")), cmd_name)
         except ModuleNotFoundError as error:
             if error.name is None or error.name.partition(".")[0] == "headwater":
                 raise
@@ -205,6 +218,7 @@ def _show_version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
 @click.group(
     cls=Headwater,
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
+    epilog="`headwater COMMAND --help` has a command's options, examples and rare cases.",
 )
 @click.option(
     "--bootstrap-servers",

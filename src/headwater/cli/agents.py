@@ -91,7 +91,7 @@ _SORT_KEYS: dict[str, Callable[[_Row], Any]] = {
     "--waiting-for",
     metavar="TOPIC",
     multiple=True,
-    help="Only agents that wait for this topic; interrupt: hosted graphs with an open question.",
+    help="Only agents that wait for a message of this name. Repeat for any of several.",
 )
 @number_option("--limit", None, "Only the first N, in the order of their ids.")
 @click.option("--after", metavar="ID", default="", help="Only agents whose ids follow this one.")

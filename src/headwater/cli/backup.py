@@ -81,7 +81,7 @@ def run(**options: Any) -> None:
 def once(
     to: str | None, replica: str | None, hold: timedelta, segment_bytes: int, as_json: bool
 ) -> None:
-    """Copy what the backup does not have yet, then exit; for a scheduler."""
+    """Copy what the backup does not have yet, then exit."""
     from headwater.tiers import open_tier
 
     silence_client_logs()

@@ -50,7 +50,7 @@ DRILLS: Mapping[str, str] = {
     "corruption": "Give an agent a forbidden status; it must be escalated.",
     "layers": "Recover an agent from each layer in turn: log, warm replica, backup.",
     "slow-node": "Slow a node down; the slowness must be detected and mitigated.",
-    "disk-full": "Fill a node's disk; its agents must move in time.",
+    "disk-full": "Fill a node's disk; its agents must continue.",
     "handler-crash": "Kill a node, then the strategy that recovers it; another must finish.",
 }
 """Each drill with its help."""

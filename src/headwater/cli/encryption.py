@@ -78,7 +78,7 @@ def rotate(yes: bool, dry_run: bool, reason: str) -> None:
 @yes_option
 @reason_option
 def discard_key(key_id: str, yes: bool, dry_run: bool, reason: str) -> None:
-    """Give up the records that name a data key which the installation does not have.
+    """Declare a data key lost, and give up the records that need it.
 
     Such a record blocks its partition, because its key may only be late. It may have been copied
     from another installation. After this, it counts as damaged, and becomes a dead letter.

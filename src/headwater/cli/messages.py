@@ -31,7 +31,7 @@ _SHOWN = 60
 @click.command()
 @agent_argument()
 @click.argument("payload", metavar="PAYLOAD")
-@click.option("--topic", default="", metavar="NAME", help="The topic that the agent takes it by.")
+@click.option("--topic", default="", metavar="NAME", help="The message's name.")
 @click.option("--key", metavar="KEY", help="Send nothing if a message with this key was sent.")
 @click.option("--text", is_flag=True, help="Send PAYLOAD as text, even if it looks like JSON.")
 @click.option(
@@ -102,7 +102,7 @@ def redeliver(
 ) -> None:
     """Deliver messages again that were set aside.
 
-    Each gets one more attempt, ends a wait for its topic, and reopens an agent that has finished.
+    Each gets one more attempt, ends a wait for its name, and reopens an agent that has finished.
     Running this twice does no harm.
     """
     if bool(agent_ids) == of_all:

@@ -38,7 +38,7 @@ def rebuild(
     yes: bool,
     as_json: bool,
 ) -> Exit:
-    """Derive snapshots and index again, by replaying events.
+    """Recover by replay: derive snapshots and index from events.
 
     Use it after either topic was deleted, truncated or damaged. Stop all processes first. Where
     retention has deleted events, the replay starts from the backup. Every state is proved before

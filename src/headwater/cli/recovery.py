@@ -276,7 +276,7 @@ def _verified_row(found: Verified | Failed) -> list[object]:
 )
 @json_option
 def replay(agent_ids: AgentIds, everything: bool, through: str, as_json: bool) -> Exit:
-    """Test new code on recorded events.
+    """Test new code on events (to recover by replay, use `rebuild`).
 
     Passes each agent's events to the new code, and compares the states with the recorded ones.
     Shows the first version at which they differ, and how. Writes nothing. Exits with 0 if all

@@ -57,7 +57,7 @@ def topics() -> None:
 @reason_option
 @yes_option
 def accept(reason: str, yes: bool) -> None:
-    """Accept topics that the data was not written in, if its offsets fit them.
+    """Accept copied or recreated topics, if the records have kept their offsets.
 
     For replication that preserves offsets, and for a topic that was created again. Stop the
     replication and all processes first. Creates missing topics, reads all events and the index, and

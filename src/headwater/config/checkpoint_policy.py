@@ -34,23 +34,28 @@ class PolicySettings(TypedDict, total=False):
 class CheckpointPolicy:
     """When automatic checkpoints of an agent are created, and how its checkpoints are kept.
 
-    ``enabled``: whether there are automatic ones. ``trigger``: "time" (when ``interval`` has passed
-    since the first change after the last one), "state" (the status changed), "step" (the step is a
-    multiple of ``every_steps``), or "hybrid" (any of these).
-
-    Checkpoints are kept for the time ``keep``, and ``max_kept`` at most. Each gets its own copy of
-    the state at the age ``compress_after``, compressed as ``compression`` says: one of
-    :data:`~headwater.wire.compression.CODECS`.
+    ``docs/configuration.md#checkpoints`` describes the fields. The compactor and retention read the
+    configured policies when they start.
     """
 
     enabled: bool = True
+    """Whether agents get automatic checkpoints."""
     trigger: str = "time"
+    """What causes one: ``time``, ``state`` (a new ``state.status``), ``step``, or ``hybrid`` (any
+    of these).
+    """
     interval: timedelta = timedelta(minutes=5)
+    """For ``time``: how long to wait from the first change after the last checkpoint."""
     every_steps: int = 10
+    """For ``step``: a checkpoint is due when ``state.step`` is a multiple of this."""
     keep: timedelta = timedelta(days=7)
+    """How long checkpoints are kept."""
     max_kept: int = 20
+    """How many checkpoints an agent keeps at most."""
     compress_after: timedelta = timedelta(hours=1)
+    """The age at which a checkpoint gets its own copy of the state."""
     compression: str = "by-size"
+    """That copy's codec: ``by-size``, ``adaptive``, ``none``, ``gzip``, ``lz4`` or ``snappy``."""
 
     def __post_init__(self) -> None:
         if self.trigger not in TRIGGERS:

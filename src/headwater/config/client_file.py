@@ -1,6 +1,17 @@
 """A Kafka client's ``.properties`` file, with Java's settings translated into librdkafka's.
 
 Errors name properties and lines, and no value but a store's path.
+
+- ``--config`` recognises such a file by the suffix ``.properties``. With any other suffix except
+  ``.toml``, it looks for a line with ``bootstrap.servers`` or ``security.protocol``.
+- The syntax is Java's, so a backslash is written twice. Quotes become part of a password or secret,
+  and are refused elsewhere.
+- The encoding is UTF-8 or UTF-16, or with the suffix ``.properties`` also Latin-1.
+- JAAS logins (PLAIN, SCRAM, OAuth, Amazon's IAM), PEM and PKCS #12 stores and cipher names are
+  translated. Any other store type, login module, JAAS option or class is refused.
+- ``config.providers`` is refused, and so is ``ssl.enabled.protocols`` without TLSv1.2.
+- Serializers and Java's tuning are ignored, and ``-v`` lists them.
+- The rest goes to librdkafka, which refuses unknown names.
 """
 
 from __future__ import annotations

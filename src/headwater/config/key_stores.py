@@ -1,4 +1,9 @@
-"""Java's trust stores and key stores, recognised by their content. No error shows a secret."""
+"""Java's trust stores and key stores, recognised by their content. No error shows a secret.
+
+A key store should hold one key, protected by the store's password. A PKCS #12 trust store, or a key
+store with Java 8's ciphers, needs the package ``cryptography``. The insights service needs it for
+any PKCS #12 key store.
+"""
 
 from __future__ import annotations
 

@@ -79,8 +79,8 @@ COMPACTOR = OptionTable(
         ServiceOption(
             "--commit-interval-ms",
             _between(1, 60_000),
-            "Longest time between commits of a partition that has new events. By default 2000, "
-            "250 if it has many, and up to 6000 while many partitions keep getting some.",
+            "Longest time between commits of a partition that has new events. By default it adapts "
+            "to the load.",
         ),
         ServiceOption(
             "--strategy",

@@ -148,84 +148,138 @@ class Settings(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Config:
-    """Settings of one process. Values are converted as :class:`Settings` describes.
+    """The frozen settings of one process. ``docs/configuration.md`` describes each of them.
 
-    ``kafka`` holds librdkafka properties (``security.protocol``, ``sasl.username`` ...), which win
-    over Headwater's own; each kind of client gets those that apply to it. ``topics`` overrides the
-    settings of all topics (``segment.bytes``) or of one (``events.segment.bytes``).
-
-    ``heartbeat`` and ``lease``
-    override those of the profile; processes with different ones work together. ``partitions`` and
-    ``replication`` matter when topics are made; None means 12, and as many replicas as there are
-    brokers up to 3. ``send_timeout`` bounds how long a change may stay unacknowledged,
-    ``max_in_flight_bytes`` how much may wait for the brokers. ``level`` applies to reads and
-    changes that name none, ``max_staleness`` to BOUNDED reads that do not. ``snapshot_cache_bytes``
-    of snapshots that were read are kept for those who look into an agent's past again and again.
-    ``backup`` and ``replica`` are addresses of storage tiers, where a recovery looks for what the
-    cluster itself does not prove.
-
-    ``retries`` limits how often a failed request to a broker is repeated; None: until the timeout.
-
-    The compactor, retention and listings use the same ``snapshots_keep``, how long every version of
-    an agent can be recovered; ``snapshots_listed``, how many snapshots of each session are listed;
-    and ``checkpoints``. Finished effects stay in their agent's ledger for ``effects_keep``. In
-    a repeated step, a new call waits ``effects_wait`` for parallel ones to ask for their results.
-    Retention erases agents ``finished_keep`` after they have finished, and agents outside of nodes
-    and LangGraph threads ``idle_keep`` after their last change; None means never. An erased
-    agent's content leaves all storage in ``erase_within``; None means ``snapshots_keep`` and 48 h.
-
-    ``operations_sampled`` is the share of agents, from 0 to 1, whose operations are recorded, for
-    detectors to check that they are consistent; the same agents in all processes.
-
-    Services and nodes serve metrics at ``metrics_listen`` or the next free port, unless it is
-    "off". Events that are not in snapshots after ``max_compactor_lag`` raise an alert. So do agents
-    that cannot run for ``max_overdue``, or for ``max_queue_stall`` behind others at work. Without
-    ``alert_texts``, notifications leave out messages and errors, which may quote an agent's data.
-
-    ``encryption_key`` turns encryption on: master keys, ``file:PATH`` or ``module:function``.
+    Notes:
+    - ``retries`` applies to writes that a broker has failed, and to a read's requests to a
+      partition leader. A write always gets at least one retry. Waiting for a connection or for
+      records does not count.
+    - A request that a broker does not answer within 3 s is repeated. If a megabyte takes longer
+      than that to send, increase ``socket.timeout.ms`` in ``kafka``.
+    - Each Kafka client receives the properties of ``kafka`` that apply to it, and
+      ``bootstrap.servers`` is an alias of ``bootstrap_servers``. ``repr`` masks secrets.
+    - Processes with different leases can work together, because a claim waits for the owner's
+      lease. A claim gives up after 30 s by default, so pass a longer ``timeout`` if that lease is
+      longer. The longest lease among the nodes determines how soon a network partition is detected.
+    - Go below the ``fast`` profile's lease only if the brokers always answer within a few
+      milliseconds, and your machines have idle cores. A shorter lease does not speed up the
+      brokers' own failover.
+    - ``erase_within`` must exceed ``snapshots_keep`` by at least 16 s. Use a margin below 8 h only
+      in tests, because it reduces the tolerance for slow readers, large changes and clock skew, and
+      shortens the history of heartbeats and commands.
+    - The limits on messages and inboxes are enforced by the sender.
+    - The snapshot cache may still return versions that retention has deleted.
+    - ``snapshots_listed`` counts merged snapshots as one.
+    - ``operations_sampled`` selects the same agents in all processes.
     """
 
     bootstrap_servers: str
+    """The brokers, as ``host:port,host:port``. Default: the running local Kafka."""
     prefix: str = "headwater."
+    """The prefix of all topic names. Give each tenant its own."""
     profile: str = "default"
+    """A preset: ``default`` has a heartbeat of 1 s and a lease of 3 s. ``fast`` has 200 ms and 600
+    ms, and needs brokers that are tuned for fast failover.
+    """
     heartbeat: timedelta | None = None
+    """The time between two heartbeats, at least 100 ms. Default: the profile's."""
     lease: timedelta | None = None
+    """How long a process owns its agents after a heartbeat, from three heartbeats to 60 s. A
+    shorter lease frees a dead process's agents sooner, and a longer one outlasts a longer loss of
+    the brokers. Default: the profile's.
+    """
     node_id: str = field(default_factory=_default_node_id)
+    """The name under which this process owns agents. Default: host and process id."""
     partitions: int | None = None
+    """The number of partitions for agents, fixed once the topics exist. Default: 12."""
     replication: int | None = None
+    """The replication factor of new topics. Their min ISR is one less. Default: the number of
+    brokers, at most 3.
+    """
     create_topics: bool = True
+    """Whether ``connect()`` creates missing topics."""
     send_timeout: timedelta = timedelta(seconds=30)
+    """How long to wait for an acknowledgement, or for room in a full buffer, at most 24 days."""
     read_timeout: timedelta = timedelta(seconds=30)
+    """How long to wait for the answer to a read, at most 24 days."""
     retries: int | None = None
+    """How often a request is retried within these timeouts. With a low limit, a broker's failover
+    causes errors. Default: no limit.
+    """
     level: Level = EVENTUAL
+    """The consistency level of reads and changes that name none."""
     max_staleness: timedelta = timedelta(seconds=5)
+    """How stale a BOUNDED read may be, unless it names a limit."""
     max_in_flight_bytes: int = 64 << 20
+    """How much may be unacknowledged before changes block."""
     max_state_bytes: int = 64 << 20
+    """The size limit of a state, at most 80 MiB."""
     max_message_bytes: int = 1 << 20
+    """The size limit of a message's payload."""
     max_inbox_bytes: int = 16 << 20
+    """The size limit of an agent's unread payloads together, at most 48 MiB."""
     max_inbox_messages: int = 1000
+    """How many unread messages an agent may have, at most 10,000."""
     max_message_attempts: int = 3
+    """How many changes may take a message and fail before it is set aside."""
     snapshot_cache_bytes: int = 0
+    """The size of a cache that speeds up ``hw.at`` and ``hw.diff``."""
     backup: str | None = None
+    """The backup's address. A recovery reads it when the cluster cannot prove a state. Default: as
+    recorded in the cluster.
+    """
     replica: str | None = None
+    """The address of another fallback, which holds each agent's newest full snapshot."""
     snapshots_keep: timedelta = timedelta(hours=24)
+    """How long every version of an agent stays recoverable."""
     snapshots_listed: int = 10
+    """How many of each session's newest snapshots are listed, and kept for that time."""
     effects_keep: timedelta = timedelta(days=7)
+    """How long finished effects with a key are kept."""
     effects_wait: timedelta = timedelta(seconds=10)
+    """How long a new call in a repeated step waits for parallel calls to request their recorded
+    results. A function that has ended waits as long for its sleeping tasks.
+    """
     finished_keep: timedelta | None = None
+    """How long after finishing a hosted agent is erased. Default: never."""
     idle_keep: timedelta | None = None
+    """How long after its last change a LangGraph thread, or an agent outside of nodes, is erased.
+    Default: never.
+    """
     erase_within: timedelta | None = None
+    """How soon an erased agent's content leaves all storage. Default: ``snapshots_keep`` plus 48
+    h.
+    """
     operations_sampled: float = 0.0
+    """The share of agents, up to 1, whose operations the detectors check for consistency."""
     metrics_listen: str = "127.0.0.1:19400"
+    """Where services and nodes serve metrics and health, or ``off``. If the port is taken, they use
+    the next free one.
+    """
     max_compactor_lag: timedelta = timedelta(minutes=1)
+    """How long events may wait for the compactor before an alert fires."""
     max_overdue: timedelta = timedelta(minutes=1)
+    """How long agents may wait for a node or a wake before an alert fires."""
     max_queue_stall: timedelta = timedelta(minutes=15)
+    """How long working agents may hold up a queue before an alert fires, never less than
+    ``max_overdue``.
+    """
     alert_texts: bool = True
+    """Whether notifications include error texts, which may quote an agent's data."""
     checkpoints: CheckpointPolicies = field(default_factory=CheckpointPolicies)
+    """When agents get checkpoints, and how long they keep them."""
     kafka: Mapping[str, Any] = field(default_factory=dict)
+    """A table of librdkafka properties. ``HEADWATER_KAFKA_SECURITY_PROTOCOL`` sets
+    ``security.protocol``. Properties that would break Headwater's guarantees are refused.
+    """
     topics: Mapping[str, str] = field(default_factory=dict)
+    """A table that overrides settings of all topics (``segment.bytes``) or of one
+    (``events.segment.bytes``).
+    """
     max_change_bytes: int = field(default=_ANY_CHANGE_BYTES, repr=False)
+    """Deprecated. If it is set, it still limits the size of a change."""
     encryption_key: str | None = None
+    """Master keys, ``file:PATH`` or ``module:function``. Setting it turns encryption on."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "encryption_key", _as_key_source(self.encryption_key))
@@ -339,6 +393,13 @@ class Config:
         :class:`CheckpointPolicy`, and ``[checkpoints."PATTERN"]`` what differs for the agents whose
         ids match. Where nothing names a broker, a local Kafka started by ``headwater kafka start``
         is used.
+
+        Notes:
+        - The file may be UTF-8 or UTF-16, with or without a byte order mark. It is limited to 1 MiB
+          and 50,000 names and values, and a dotted key is limited to 32 parts.
+        - Quotes around a variable's value are removed, except in ``HEADWATER_KAFKA_*``.
+        - Unknown variables are ignored, with a warning if the name looks like a typo. So are the
+          variables that Kubernetes sets for services, such as ``HEADWATER_KAFKA_PORT``.
         """
         merged = _merged(environ, settings)
         if not merged.get("bootstrap_servers"):

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -14,55 +14,41 @@ from click.testing import CliRunner
 
 from headwater import errors
 from headwater.cli import COMMANDS, SECTIONS, Headwater, cli
+from headwater.cli.epilogs import sections
 from headwater.cli.errors import AuthenticationFailed, Exit, NoTopics, exit_code
+from tools.usage_reference import commands, is_runnable, main
 
 ROOT = Path(__file__).resolve().parents[3]
 HEAVY = ("confluent_kafka", "fastavro", "asyncio", "rich", "headwater.local", "headwater.client")
 
 
-def commands(
-    command: click.Command = cli, path: str = "headwater"
-) -> Iterator[tuple[str, click.Command]]:
-    """Every command with its full name, starting with the group."""
-    yield path, command
-    if isinstance(command, click.Group):
-        ctx = click.Context(command)
-        for name in command.list_commands(ctx):
-            found = command.get_command(ctx, name)
-            assert found is not None
-            if not found.hidden:
-                yield from commands(found, f"{path} {name}")
-
-
 EVERY = dict(commands())
 
 
-def section(text: str, heading: str) -> str:
-    """The text of a page below a heading, up to the next heading."""
-    found = re.search(
-        rf"^#+ {re.escape(heading)}\n(.*?)(?=^#+ |\Z)", text, re.MULTILINE | re.DOTALL
-    )
-    assert found is not None, f"docs/cli.md has no heading {heading!r}"
-    return found[1]
-
-
 @pytest.mark.parametrize("name", EVERY)
-def test_every_command_and_option_is_documented(name: str) -> None:
-    """docs/cli.md has a section for each command with an example, and each of its options: there,
-    among the common ones, or with the first drill.
-    """
+def test_every_command_has_an_example_and_every_option_has_help(name: str) -> None:
     command = EVERY[name]
-    page = (ROOT / "docs/cli.md").read_text()
-    text = section(page, f"`{name}`")
-    if not isinstance(command, click.Group):
-        assert f"$ {name}" in text, f"docs/cli.md has no example of `{name}`"
-    text += section(page, "Common options")
-    if name.startswith("headwater drill "):
-        text += section(page, "`headwater drill node-failure`")
-    for parameter in command.params:
-        if isinstance(parameter, click.Option) and not parameter.hidden:
-            for option in parameter.opts:
-                assert f"`{option}" in text, f"{option} of `{name}` is not in docs/cli.md"
+    options = [each for each in command.params if isinstance(each, click.Option)]
+    assert [each.name for each in options if not (each.help or each.hidden)] == []
+    if is_runnable(command):
+        shown = CliRunner().invoke(cli, [*name.split()[1:], "--help"]).stdout
+        assert f"$ {name}" in shown, "add an example to cli/epilogs.md"
+
+
+def test_examples_use_commands_and_options_that_exist() -> None:
+    for name, text in sections().items():
+        command = EVERY[f"headwater {name}"]
+        for example in re.findall(rf"\$ headwater {name}\b([^>\n]*)", text):
+            parser = command.make_parser(click.Context(command))
+            _, extra, _ = parser.parse_args(shlex.split(example))
+            assert not extra, name
+
+
+def test_a_stale_page_fails_the_check(tmp_path: Path) -> None:
+    main([], tmp_path)
+    assert main(["--check"], tmp_path) is None
+    (tmp_path / "configuration.md").write_text("stale")
+    assert "./dev fmt" in str(main(["--check"], tmp_path))
 
 
 def test_help_imports_no_slow_modules() -> None:
