@@ -7,243 +7,264 @@ import sys
 from collections.abc import Iterator
 from copy import deepcopy
 from datetime import timedelta
-from enum import Enum
 from functools import cache
 from importlib import import_module
 from itertools import pairwise
 from pathlib import Path
-from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import headwater
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "api.md"
-WIDTH = 100
 
 INTRODUCTION = """\
 # API reference
 
-Generated from docstrings by `./dev fmt`. Start with the [tutorial](tutorial.md);
-[configuration](configuration.md) has the settings, and the [values](configuration.md#values) that
-`DurationLike`, `LevelLike`, `IdLike` and `Moment` stand for.
+`./dev fmt` generates this page from the docstrings. Python's `help()` also shows the types of
+arguments, and it says more about each entry that is marked with †.
 
-`async with headwater.connect()` gives a `headwater.AsyncClient`, whose agents are of the class
-`headwater.AsyncSession`. They have the members of `Client` and `Session`; a comment marks the
-calls that need `await` or `async for` there."""
+`hw` is a `Client`, `ctx` a `FunctionContext`, `agent` a `Session`, `state` a `StateView`, and `tx`
+a `Transaction`. With asyncio, a call needs `await` or `async for` where its entry says so."""
 
-SECTIONS = {
-    "Connections": "connect Connection Client Config Level ReadOptions checkpoint_on_signals",
-    "Agents": "Session Change StateView AgentState StoredObject plain Migrations",
-    "Functions": "function FunctionContext Saga Cancelled",
-    "Hosted agents": "HostedAgent host EmbeddedNode",
-    "Waits and messages": "Wait Done Failed Inbox Message Schedule Source SourceRecord",
-    "Watches": "WatchedState Update WatchOutcome",
-    "HTTP": "app Exposed Caller WebAction WebLimits bearer owner_of",
-    "Effects": "EffectLedger Effect RecordedEffect current_agent",
-    "Limits": "Limit RetryAfter",
-    "Transactions and shared states": "Transaction SharedState Resolution",
-    "Results": "ReadResult Recovered Opened Settled Checkpoint Emergency Restored "
-    "Difference SnapshotInfo Prediction FleetPrediction Rehearsed Repaired Reconstructed Route",
-    "Storage": "open_states StateStore open_tier Tier TierEntry",
-    "Testing": "Harness crash_at_every_point LocalKafka kafka_or_existing check "
-    "read_history ConsistencyVerdict",
+TASKS = {
+    "Write a function": "function FunctionContext Saga Cancelled Failed | AGAIN Again "
+    "AsyncFunctionContext",
+    "Run a node": "host | EmbeddedNode",
+    "Connect": "connect .close | Connection Client AsyncClient .node_id Config Config.load",
+    "Start agents and get results": ".start .result .status .cancel .stop | LifeStatus",
+    "Send messages": ".send .call .stop_turn .inbox .redeliver | Message",
+    "Find agents": ".agents | .labels .set_labels .locate .routes Route",
+    "Read and watch states": ".get ReadOptions .watch plain | .token Level ReadResult AgentState "
+    "StoredObject WatchedState Update WatchOutcome | STRONG BOUNDED CAUSAL EVENTUAL WEAK",
+    "Serve HTTP": "app Exposed Caller WebAction WebLimits bearer owner_of",
+    "Test agents": "Harness crash_at_every_point | SentRecord",
+    "Change your code": "Migrations | .rehearse Rehearsed",
+    "Schedule and limit work": ".schedule Limit RetryAfter Source | .schedules .pause_schedule "
+    ".resume_schedule .delete_schedule Schedule SourceRecord",
+    "Share state and use transactions": ".shared SharedState Transaction | .transaction Resolution",
+    "Write a class": "HostedAgent Wait Done StateView Inbox EffectLedger Effect | DONE .wake "
+    "RecordedEffect current_agent",
+    "Run your own loop": ".agent Session | AsyncSession .open .open_many Opened Change Settled",
+    "Use LangGraph and LangChain": "HeadwaterSaver HostedGraph HeadwaterMiddleware | copy_threads "
+    "acopy_threads",
+    "Use OpenAI Agents and Pydantic AI": "HeadwaterSession DurableModel durable_tool "
+    "HeadwaterDurability HeadwaterConversationStore",
+    "Return to past versions": ".at .fork .restore | .undo_restore .before_restore .diff "
+    ".snapshots Restored Difference SnapshotInfo",
+    "Keep checkpoints": ".checkpoint | .checkpoints .delete_checkpoint .checkpoint_policy "
+    ".set_checkpoint_policy .export_checkpoint .import_checkpoint .emergency checkpoint_on_signals "
+    "Checkpoint Emergency",
+    "Delete, recover and repair agents": ".delete | .recover .recover_many .predict .predict_fleet "
+    ".repair .derive .reconstruct Recovered Prediction FleetPrediction Repaired Reconstructed",
+    "Store states elsewhere": "| open_states StateStore open_tier Tier TierEntry ByteStore "
+    "MAX_VALUE_BYTES",
+    "Run a local Kafka": "| LocalKafka kafka_or_existing | ExistingKafka NodeStatus Status SIZES "
+    "VERSION VERSIONS backup_dir cache_dir data_dir prepare running_bootstrap_servers",
+    "Check consistency": "| check read_history ConsistencyVerdict | parse_history Answer "
+    "Consistency Counterexample Model Operation Outcome ILLEGAL MODELS NEVER",
+    "Add strategies and detectors": "| Strategy StrategyResult RecoveryContext FleetView "
+    "FailureEvent Detector Finding | FailureType Severity RecoveryItem AgentReplies HandedOver "
+    "Command CommandKind NodeFailureStrategy RecoveryService ServiceSettings choose "
+    "DetectionService",
 }
-PACKAGES = ("", ".states", ".tiers", ".local", ".checking", ".testing", ".web")
-"""Where users import from, below `headwater`."""
-APPS = (".consumers.strategies", ".consumers.detectors")
+"""Each task's names: in full | in one sentence | only listed. `.name` is a member of `Client`."""
 
-INTERNAL = {
-    "AgentState": "from_document to_document",
-    "Client": "client lease",
-    "Migrations": "apply needed upgraded upgraded_or_failed",
-    "RecordedEffect": "entry of",
-    "Recovered": "agent head types",
-    "Route": "decode encode from_record to_message to_record",
-    "Settled": "of",
-}
-"""Members and keywords that only Headwater uses, beside what a class's async twin lacks."""
-
-FORMER = {
-    "Client.get": "upgrade",
-    "Config": "max_change_bytes",
-    "LocalKafka.start_node": "node",
-    "Restored": "by_reference",
-    "Session.change": "wait",
-    "Session.checkpoint": "wait",
-    "Session.replace": "wait",
-}
-CONSTRUCTED = ("Exposed", "Harness", "LocalKafka", "Wait")
-"""Classes whose `__init__` users call."""
-
-ADAPTERS = {
-    "langgraph.HeadwaterSaver": "__init__ setup threads agent_id get_transcript copy_thread prune "
-    "delete_for_runs delete_thread",
-    "langgraph.copy_threads": "",
-    "langgraph.acopy_threads": "",
-    "langgraph.HostedGraph": "*",
-    "langchain.HeadwaterMiddleware": "__init__",
-    "openai_agents.HeadwaterSession": "__init__ get_items add_items pop_item clear_session",
-    "openai_agents.DurableModel": "__init__",
-    "openai_agents.durable_tool": "",
-    "pydantic_ai.HeadwaterDurability": "__init__",
-    "pydantic_ai.HeadwaterConversationStore": "__init__ agent_id",
-}
-"""Below `headwater.ext`, each with the members that users call; `*` is all public ones."""
-
-STRATEGIES = {
-    "Strategy": "*",
-    "StrategyResult": "*",
-    "RecoveryItem": "*",
-    "FailureEvent": "*",
-    "FailureType": "*",
-    "Severity": "*",
-    "RecoveryContext": "client lease_s cleared check step begun note measure must_finish "
-    "require_acknowledgement escalate sleep wait_for wait_for_person command send ask",
-    "FleetView": "nodes processes instances route routes metric outcome escalations",
-    "AgentReplies": "",
-    "HandedOver": "",
-}
-DETECTORS = {
-    "Detector": "*",
-    "Finding": "type component mark description first_symptom_at context severity subject",
-}
-PARSED = (
-    "consumers/detectors/detector.py",
-    *("src/headwater/ext/**/*.py", "consumers/strategies/*.py"),
-    *("src/headwater/fleet/commands.py", "src/headwater/fleet/records.py"),
+PACKAGES = (
+    *("", ".testing", ".web", ".states", ".tiers", ".local", ".checking"),
+    *(".consumers.strategies", ".consumers.detectors"),
 )
-"""Where these are defined. The files are not imported, since the frameworks take seconds."""
+"""Where users import from, below `headwater`. The first with a name counts."""
 
-ADAPTERS_INTRODUCTION = """\
-Each needs its [extra](installation.md). The guides are [LangGraph](langgraph.md),
-[hosted graphs](langgraph-hosted.md), [LangChain](langchain.md),
-[OpenAI Agents SDK](openai-agents.md) and [Pydantic AI](pydantic-ai.md). Methods that only a
-framework calls are left out."""
+VARIABLES = {
+    "Client": "hw",
+    "FunctionContext": "ctx",
+    "Session": "agent",
+    "StateView": "state",
+    "Inbox": "state.inbox",
+    "EffectLedger": "agent.effect",
+    "Transaction": "tx",
+}
+"""What the guides call their instances."""
 
-STRATEGIES_INTRODUCTION = """\
-For [recoveries](recovery.md#strategies-of-your-own) of your own. Import these from
-`headwater.consumers.strategies`. A strategy is given a `FailureEvent` and a `RecoveryContext`,
-whose `fleet` is a `FleetView`."""
+HIDDEN = {
+    "*": "encode from_document from_record of to_document to_message to_record",
+    "Client": "client lease",
+    "Client.get": "upgrade",
+    "FailureEvent": "decode",
+    "Migrations": "apply needed upgraded upgraded_or_failed",
+    "RecordedEffect": "entry",
+    "Recovered": "agent head types",
+    "Restored": "by_reference",
+    "Route": "decode is_of_life",
+    "Session": "wait",
+}
+"""Former or internal members and keywords, beside those that a class's async twin lacks."""
 
-DETECTORS_INTRODUCTION = """\
-For a [new detector](detection.md#adding-a-detector). Import these from
-`headwater.consumers.detectors`."""
+SHOWN = {
+    **dict.fromkeys(("Config", "DurableModel", "FleetView", "RecoveryContext"), ""),
+    "HeadwaterConversationStore": "agent_id",
+    "HeadwaterDurability": "",
+    "HeadwaterMiddleware": "",
+    "HeadwaterSaver": "setup threads agent_id get_transcript copy_thread prune delete_for_runs "
+    "delete_thread",
+    "HeadwaterSession": "get_items add_items pop_item clear_session",
+    "WatchedState": "agent_id version state outcome",
+}
+"""The only members to show of these classes."""
+
+CONSTRUCTED = ("Exposed", "Failed", "Harness", "Limit", "RetryAfter", "Wait")
+"""Classes whose `__init__` users call, beside the adapters."""
+
+BRIEF = ("Harness", "Session")
+"""Classes whose members get one sentence each."""
+
+
+class Definition(NamedTuple):
+    """A name's syntax tree and docstring. `value` is None unless it is imported."""
+
+    node: Any
+    docstring: str
+    value: Any = None
 
 
 @cache
-def known() -> dict[str, tuple[str, Any]]:
-    """By name, the module to import from and the value. The shortest public path wins."""
-    public = {}
-    for package in reversed(PACKAGES):
-        module = import_module(f"headwater{package}")
-        names = getattr(module, "__all__", None) or definitions(module)
-        names = [name for name in names if name in dir(module)] if not package else names
-        public |= {name: (module.__name__, getattr(module, name)) for name in names}
-    classes = {
-        name: (path, value)
-        for path, module in sorted(sys.modules.items())
-        if path.startswith("headwater.")
-        for name, value in vars(module).items()
-        if inspect.isclass(value) and value.__module__ == path
-    }
-    return classes | public
+def tree_of(module: str) -> ast.Module:
+    """The syntax tree of an imported module."""
+    return ast.parse(inspect.getsource(sys.modules[module]))
 
 
 @cache
-def definitions(module: ModuleType) -> dict[str, Any]:
-    """The syntax trees of a module's classes and functions."""
-    body = ast.parse(inspect.getsource(module)).body
-    return {each.name: each for each in body if isinstance(each, ast.ClassDef | ast.FunctionDef)}
-
-
-def tree_of(value: Any) -> Any:
-    """The syntax tree of a class or function."""
-    return definitions(sys.modules[value.__module__])[value.__name__]
-
-
-@cache
-def parsed() -> dict[str, Any]:
-    """The syntax trees of the classes and functions in `PARSED`."""
-    files = [file for pattern in PARSED for file in sorted(ROOT.glob(pattern))]
-    nodes = (node for file in files for node in ast.parse(file.read_bytes()).body)
-    return {node.name: node for node in nodes if hasattr(node, "name")}
-
-
-def members(cls: type) -> dict[str, tuple[ast.stmt, str]]:
-    """Definition and docstring of each method and field, inherited ones included."""
-    bases = [base for base in reversed(cls.__mro__) if base.__module__.startswith("headwater")]
-    return {name: each for base in bases for name, each in members_in(tree_of(base)).items()}
-
-
-def members_in(tree: ast.ClassDef) -> dict[str, tuple[ast.stmt, str]]:
-    """Definition and docstring of each method and field in the body of a class."""
+def defined_in(tree: ast.Module | ast.ClassDef) -> dict[str, Definition]:
+    """The classes, functions and variables in the body of a module or class."""
     found = {}
     for node, following in pairwise([*tree.body, ast.Pass()]):
         match node:
-            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 if f"{name}.setter" not in map(ast.unparse, node.decorator_list):
-                    found[name] = node, ast.get_docstring(node) or ""
+                    found[name] = Definition(node, ast.get_docstring(node) or "")
             case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]):
-                found[name] = node, ast.get_docstring(ast.Module([following], [])) or ""
+                found[name] = Definition(node, ast.get_docstring(ast.Module([following], [])) or "")
     return found
 
 
+@cache
+def adapters() -> dict[str, tuple[str, Definition]]:
+    """Each adapter's module and definition. Importing the frameworks would take seconds."""
+    paths, found = {}, {}
+    for file in sorted(ROOT.glob("src/headwater/ext/**/*.py")):
+        found |= defined_in(ast.parse(file.read_bytes()))
+        if names := found.pop("__all__", None):
+            module = file.parent.name if file.stem == "__init__" else file.stem
+            paths |= dict.fromkeys(ast.literal_eval(names.node.value), f"headwater.ext.{module}")
+    return {name: (path, found[name]) for name, path in paths.items()}
+
+
+@cache
+def exported() -> dict[str, str]:
+    """The module from which users import each public name."""
+    paths = {name: path for name, (path, _) in adapters().items()}
+    for package in reversed(PACKAGES):
+        module = import_module(f"headwater{package}")
+        for name in set(getattr(module, "__all__", ())) & set(dir(module)):
+            getattr(module, name)  # loads the module that defines it
+            paths[name] = module.__name__
+    return paths
+
+
+@cache
+def find(name: str) -> tuple[str, Definition]:
+    """The module to import a name from, and its definition."""
+    if name in adapters():
+        return adapters()[name]
+    path = exported().get(name)
+    homes = [each for each in sorted(sys.modules) if each.startswith("headwater.")]
+    homes = [each for each in homes if name in vars(sys.modules[each])]
+    value = getattr(sys.modules[path or homes[0]], name)
+    homes = [each for each in homes if vars(sys.modules[each])[name] is value]
+    home = next(each for each in homes if name in defined_in(tree_of(each)))
+    return path or home, defined_in(tree_of(home))[name]._replace(value=value)
+
+
+@cache
+def members(name: str) -> dict[str, Definition]:
+    """The methods and fields of a class, inherited ones included."""
+    node, _, cls = find(name)[1]
+    if cls is None:
+        return defined_in(node)
+    bases = [base for base in reversed(cls.__mro__) if base.__module__.startswith("headwater")]
+    found = {}
+    for base in bases:
+        own = defined_in(defined_in(tree_of(base.__module__))[base.__name__].node)
+        found |= {key: each._replace(value=vars(base).get(key)) for key, each in own.items()}
+    return found
+
+
+@cache
+def twins(name: str) -> dict[str, Definition]:
+    """The members of a class's async twin, or its own if it has none."""
+    modules = [module for path, module in sys.modules.items() if path.startswith("headwater.")]
+    has_twin = any(f"Async{name}" in vars(module) for module in modules)
+    return members(f"Async{name}" if has_twin else name)
+
+
 def hidden(name: str) -> list[str]:
-    """The members of a class, or the keywords of a method, that the page leaves out."""
-    return f"{INTERNAL.get(name, '')} {FORMER.get(name, '')}".split()
+    """The members or keywords to leave out."""
+    return " ".join(HIDDEN.get(key, "") for key in ("*", name, name.partition(".")[0])).split()
 
 
-def markdown(docstring: str) -> str:
-    """A docstring's reStructuredText as Markdown."""
-    text = re.sub(r":\w+:`~[\w.]+\.(\w+)`", r"`\1`", docstring)
-    text = re.sub(r":\w+:(?=`)", "", text).replace("``", "`")
-    text = re.sub(r"^=+ +=+\n(.*?)\n=+ +=+$", table_as_list, text, flags=re.MULTILINE | re.DOTALL)
-    return text.replace("\n::\n\n", "\n").replace("::\n", ":\n")
+def public_members(name: str) -> dict[str, Definition]:
+    """The members of a class that are meant for users."""
+    found = twins(name) | members(name)
+    names = SHOWN[name].split() if name in SHOWN else twins(name)
+    names = [each for each in names if each == "__call__" or not each.startswith("_")]
+    return {each: found[each] for each in names if each not in hidden(name)}
 
 
-def table_as_list(table: re.Match[str]) -> str:
-    """The rows of a table with two columns."""
-    return re.sub(r"(?m)^(.+?) {2,}", r"- \1: ", table[1])
+def without_task() -> list[str]:
+    """The public names and members of `Client` that are neither in `TASKS` nor errors."""
+    public = {*exported(), *(f".{each}" for each in public_members("Client"))}
+    drawn = re.findall(r"(?m)(?:── |^ {4})(\w+)", headwater.errors.__doc__)
+    errors = [getattr(headwater, each) for each in drawn]
+    missing = public - set(" ".join(TASKS.values()).split())
+    return sorted(each for each in missing if vars(headwater).get(each) not in errors)
 
 
-def parameters(name: str, node: ast.FunctionDef, function: Any) -> str:
-    """Without `self` and hidden keywords; default durations as values, not as constants' names."""
-    args = deepcopy(node.args)
+def prose(docstring: str, *, brief: bool = False) -> str:
+    """A docstring as Markdown, without its notes or as one sentence. † marks an omission."""
+    whole = re.sub(r":\w+:`(~[\w.]+\.)?", "`", docstring).replace("``", "`")
+    whole = whole.replace("\n::\n\n", "\n").replace("::\n", ":\n")
+    text = re.split(r"(?m)^Notes:$", whole)[0].strip()
+    if brief:
+        text = re.split(r"(?<=\.) (?=[A-Z`])", " ".join(text.split("\n\n")[0].split()))[0]
+    if text.split() == whole.split():
+        return text
+    return text + ("\n\n†" if text.rpartition("\n")[2].startswith("    ") else " †")
+
+
+def parameters(name: str, function: Definition) -> str:
+    """Without `self`, annotations and hidden keywords, and with durations as text."""
+    args = deepcopy(function.node.args)
+    for arg in ast.walk(args):
+        arg.annotation = None
     keywords = zip(args.kwonlyargs, args.kw_defaults, strict=True)
-    shown = {arg: default for arg, default in keywords if arg.arg not in hidden(name)}
-    for arg in shown if function else ():
-        value = inspect.signature(function).parameters[arg.arg].default
+    shown = {arg: value for arg, value in keywords if arg.arg not in hidden(name)}
+    for arg in shown if inspect.isfunction(function.value) else ():
+        value = inspect.signature(function.value).parameters[arg.arg].default
         if isinstance(value, timedelta):
-            shown[arg] = ast.Name(f"timedelta(seconds={value.total_seconds():g})")
+            shown[arg] = ast.Constant(f"{value.total_seconds():g}s")
     args.kwonlyargs, args.kw_defaults = list(shown), list(shown.values())
-    text = re.sub(r"^(self|cls)(, /)?(, |$)", "", ast.unparse(args))
-    return re.sub(r"(?<!seconds)=", " = ", text)
+    text = re.sub(r"^(self|cls)(, |$)|, /", "", ast.unparse(args).replace("self, /", "self"))
+    return re.sub(r"=_[A-Z_]+", "=...", text)
 
 
-def signature(name: str, node: ast.FunctionDef, function: Any, note: str = "") -> str:
-    """A code block with the call."""
-    call = name.removesuffix(".__init__").rpartition(".")[2]
-    text, result = parameters(name, node, function), ast.unparse(node.returns)
-    if "contextmanager" in map(ast.unparse, node.decorator_list):
-        result = result.replace("Iterator", "ContextManager", 1)
-    end = ")" if node.name == "__init__" else f") -> {result}{note}"
-    if len(call + text + end) >= WIDTH:
-        text = "\n    " + re.sub(r", (?=\w+:|[*/])", ",\n    ", text) + ",\n"
-    return f"```text\n{call}({text}{end}\n```"
-
-
-def async_note(twin: ast.stmt | None) -> str:
-    """How the same method is called with asyncio."""
-    if isinstance(twin, ast.AsyncFunctionDef) and not twin.decorator_list:
-        return "  # await"
-    if isinstance(twin, ast.FunctionDef) and "AsyncIterator" in ast.unparse(twin.returns):
-        return "  # async for"
-    if isinstance(twin, ast.FunctionDef) and re.match(
-        "_Later|Awaitable", ast.unparse(twin.returns)
-    ):
-        return "  # await"
-    return ""
+def async_note(node: ast.FunctionDef) -> str:
+    """How a function is called with asyncio."""
+    result = ast.unparse(node.returns)
+    if "AsyncIterator" in result:
+        return "" if "contextmanager" in ast.unparse(node) else " (async for)"
+    awaited = isinstance(node, ast.AsyncFunctionDef) or re.match("_Later|Awaitable", result)
+    return " (await)" if awaited else ""
 
 
 def is_method(node: ast.stmt) -> bool:
@@ -253,115 +274,81 @@ def is_method(node: ast.stmt) -> bool:
     )
 
 
-def attribute(name: str, node: ast.stmt, docstring: str) -> str:
-    """The list item of a field or property."""
-    if annotation := getattr(node, "annotation", None) or getattr(node, "returns", None):
-        name += ": " + re.sub(r"^(?:ClassVar|_Field)\[(.*)\]$", r"\1", ast.unparse(annotation))
-    return f"- `{name}` {' '.join(markdown(docstring).split())}".rstrip()
+def lookup(name: str) -> tuple[str, Definition]:
+    """The title of a name or of `Class.member`, and its definition."""
+    owner, _, member = name.partition(".")
+    path, found = find(owner)
+    if not member:
+        return f"{path}.{name}", found
+    title = f"{VARIABLES.get(owner, owner)}.{member}".removesuffix(".__call__")
+    return title, public_members(owner).get(member) or members(owner)[member]
 
 
-def describe_members(name: str, cls: type) -> Iterator[str]:
-    """The paragraphs of a class's attributes, then those of its methods."""
-    own = members(cls)
-    twins = members(known().get(f"Async{name}", ("", cls))[1])
-    special = ("__call__", "__init__") if name in CONSTRUCTED else ("__call__",)
-    public = [each for each in twins if each in special or not each.startswith("_")]
-    shown = {each: own.get(each, twins[each]) for each in public if each not in hidden(name)}
-    yield "\n".join(
-        attribute(each, *shown[each]) for each in shown if not is_method(shown[each][0])
-    )
-    for each, (node, docstring) in shown.items():
-        if is_method(node):
-            yield f"#### `{name}.{each}`"
-            yield signature(f"{name}.{each}", node, getattr(cls, each), async_note(twins[each][0]))
-            yield markdown(docstring)
+def signature(name: str, title: str) -> str:
+    """How a function, method or class is called; empty if users do not call it."""
+    owner, _, member = name.partition(".")
+    found = lookup(name)[1]
+    if not is_method(found.node):
+        init = (name in CONSTRUCTED or name in adapters()) and members(name).get("__init__")
+        return f"`{title}({parameters(name, init)})`" if init else ""
+    note = async_note(twins(owner)[member].node if member else found.node)
+    if member and f"a{member}" in members(owner):
+        note = f" (await `a{member}`)"
+    result = ast.unparse(found.node.returns)
+    is_block = "contextmanager" in map(ast.unparse, found.node.decorator_list)
+    arrow = "" if is_block or result in ("None", "Any", "T") else f" -> {result}"
+    return f"`{'with ' * is_block}{title}({parameters(name, found)}){arrow}`{note}"
 
 
-def describe(name: str) -> Iterator[str]:
-    """The paragraphs of a class or function."""
-    path, value = known()[name]
-    exported = path.removeprefix("headwater") in PACKAGES
-    yield f"### `{path}.{name}`" if exported else f"### `{name}`\n\nIn `{path}`."
-    if not inspect.isclass(value):
-        yield signature(name, tree_of(value), value)
-    yield markdown(ast.get_docstring(tree_of(value)) or "")
-    if inspect.isclass(value):
-        yield from describe_members(name, value)
+def listed(label: str, names: list[str]) -> str:
+    """A sentence with the names, if any."""
+    return f"{label}: {', '.join(f'`{each}`' for each in names)}." if names else ""
 
 
-def describe_parsed(path: str, wanted: str) -> Iterator[str]:
-    """The paragraphs of a class or function of `PARSED`, with the wanted members."""
-    name = path.rpartition(".")[2]
-    tree = parsed()[name]
-    yield f"### `{path}`"
-    own = members_in(tree) if isinstance(tree, ast.ClassDef) else {}
-    names = [each for each in own if not each.startswith("_")] if wanted == "*" else wanted.split()
-    if "__init__" in names:
-        names.remove("__init__")
-        yield signature(f"{name}.__init__", own["__init__"][0], None)
-    elif is_method(tree):
-        yield signature(name, tree, None, async_note(tree))
-    yield markdown(ast.get_docstring(tree) or "")
-    yield "\n".join(attribute(each, *own[each]) for each in names if not is_method(own[each][0]))
-    for each in names:
-        node, docstring = own[each]
-        if is_method(node):
-            note = f"  # or await a{each}" if f"a{each}" in own else async_note(node)
-            yield f"#### `{name}.{each}`"
-            yield signature(f"{name}.{each}", node, None, note)
-            yield markdown(docstring)
+def item(name: str, *, brief: bool = True) -> str:
+    """A name's list item, with a class's members."""
+    title, (node, docstring, _) = lookup(name)
+    parts = [f"- {signature(name, title) or f'`{title}`'}:", prose(docstring, brief=brief)]
+    if isinstance(node, ast.ClassDef) and name.removeprefix("Async") not in VARIABLES:
+        found = public_members(name).items()
+        parts.append(listed("Members", [key + "()" * is_method(each.node) for key, each in found]))
+    return re.sub(r"\n(?=.)", "\n    ", " ".join(parts).rstrip(": "))
 
 
-def other_names() -> Iterator[str]:
-    """A list item for each exported name without a heading or a place among the errors."""
-    described = {*" ".join(SECTIONS.values()).split(), *STRATEGIES, *DETECTORS}
-    described |= set(re.findall(r"\w+", inspect.getdoc(headwater.errors)))
-    for package in (*PACKAGES, *APPS):
-        module = import_module(f"headwater{package}")
-        names = set(getattr(module, "__all__", ())) & set(dir(module))
-        for name in sorted(names - described):
-            yield f"- `{module.__name__}.{name}` {summary(name, getattr(module, name))}".rstrip()
-
-
-def summary(name: str, value: Any) -> str:
-    """The first sentence about a name."""
-    if isinstance(value, Enum):
-        return f"The same as `{type(value).__name__}.{value.name}`."
-    if inspect.isclass(value) or inspect.isfunction(value):
-        text = inspect.getdoc(value) if value.__name__ == name else f"Now ``{value.__name__}``."
-    else:
-        modules = [m for path, m in sorted(sys.modules.items()) if path.startswith("headwater.")]
-        sources = [inspect.getsource(m) for m in modules if vars(m).get(name) is value]
-        text = max(members_in(ast.parse(each)).get(name, (None, ""))[1] for each in sources)
-    return re.split(r"(?<=\.) (?=[A-Z`])", " ".join(markdown(text).split()))[0]
+def entry(name: str) -> Iterator[str]:
+    """A name's full description."""
+    title, (node, docstring, _) = lookup(name)
+    yield from (f"### `{title}`", signature(name, title.rpartition(".")[2]), prose(docstring))
+    if isinstance(node, ast.ClassDef):
+        found = public_members(name)
+        bare = [key for key, each in found.items() if not each.docstring]
+        yield listed("Fields", bare)
+        yield from (item(f"{name}.{key}", brief=name in BRIEF) for key in found if key not in bare)
 
 
 def paragraphs() -> Iterator[str]:
     """The page, with some empty paragraphs."""
     yield INTRODUCTION
-    titles = [*SECTIONS, "Adapters", "Strategies", "Detectors", "Errors", "Other names"]
-    yield "\n".join(f"- [{title}](#{title.lower().replace(' ', '-')})" for title in titles)
-    for title, names in SECTIONS.items():
-        yield f"## {title}"
-        for name in names.split():
-            yield from describe(name)
-    yield from ("## Adapters", ADAPTERS_INTRODUCTION)
-    for path, wanted in ADAPTERS.items():
-        yield from describe_parsed(f"headwater.ext.{path}", wanted)
-    yield from ("## Strategies", STRATEGIES_INTRODUCTION)
-    for name, wanted in STRATEGIES.items():
-        yield from describe_parsed(name, wanted)
-    yield from ("## Detectors", DETECTORS_INTRODUCTION)
-    for name, wanted in DETECTORS.items():
-        yield from describe_parsed(name, wanted)
+    anchors = {each: re.sub(",? ", "-", each.lower()) for each in (*TASKS, "Errors")}
+    yield "\n".join(f"- [{task}](#{anchor})" for task, anchor in anchors.items())
+    for task, names in TASKS.items():
+        parts = f" {names}||".replace(" .", " Client.").split("|")
+        full, brief, rest = map(str.split, parts[:3])
+        yield f"## {task}"
+        for name in full:
+            yield from entry(name)
+        yield "**Related**" if full and brief else ""
+        yield "\n".join(map(item, brief))
+        yield listed("Other names", [f"{exported()[name]}.{name}" for name in rest])
     yield "## Errors"
-    yield "Import them from `headwater`. [What to do](agents.md#errors-and-what-to-do)."
-    yield markdown(inspect.getdoc(headwater.errors))
-    yield from ("## Other names", "\n".join(other_names()))
+    yield "Import them from `headwater`. [The producer library](agents.md#errors) says what to do."
+    yield prose(inspect.getdoc(headwater.errors))
 
 
 def main(arguments: list[str], page: Path = PAGE) -> str | None:
     """Write or check the page; returns the problem, if there is one."""
+    if missing := without_task():
+        return f"add these public names to TASKS in tools/api_reference.py: {', '.join(missing)}"
     text = "\n\n".join(filter(None, paragraphs())) + "\n"
     if "--check" not in arguments:
         page.write_text(text, encoding="utf-8")

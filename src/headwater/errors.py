@@ -131,7 +131,20 @@ class TopicsReplaced(TopicMismatch):
 
 
 class UnsupportedValue(TerminalError, TypeError):
-    """A value of a type that no state can hold; ``path`` says where."""
+    """A value of a type that no state can hold; ``path`` says where.
+
+    Notes:
+    - It is raised as soon as you assign the value.
+    - A state cannot hold dict keys that are floats, booleans, tuples or None, timestamps with
+      nanoseconds, or numpy arrays. Call an array's ``tolist()`` first. A numpy scalar is stored as
+      the equal builtin.
+    - Values can be nested 100 levels deep. An object counts as two levels.
+    - ``state.status`` and ``state.step`` always hold built-in values.
+    - The SDKs' helpers return subclasses, which you must name: ``ParsedChatCompletion[YourModel]``
+      for OpenAI's ``parse()``, and ``ParsedMessage`` for Anthropic's ``get_final_message()``.
+    - A Pydantic field such as ``HttpUrl`` or ``Path`` is stored as JSON if it comes back equal. A
+      ``SecretStr`` does not, so it is refused.
+    """
 
     def __init__(self, message: str, path: Sequence[PathItem] = ()) -> None:
         super().__init__(message)
@@ -139,7 +152,21 @@ class UnsupportedValue(TerminalError, TypeError):
 
 
 class TooLarge(TerminalError):
-    """A state or a change over the size limit; ``path`` names its largest part."""
+    """A state or a change over the size limit; ``path`` names its largest part.
+
+    Notes:
+    - A value above ``max_state_bytes`` is refused when you assign it, before it is copied. The
+      whole state is checked when the change ends.
+    - If a value refers to one list several times, each occurrence is stored and counted. Messages,
+      results of effects and checkpoint metadata are measured in the same way.
+    - Repeated references, counted at 12 bytes per item, may add 1 GiB in ``headwater.plain``,
+      ``AgentState.to_document`` and LangGraph's serializer. The two functions have no other limit.
+    - They may add 16 MiB to the result of a durable tool in Pydantic AI or the OpenAI Agents SDK. A
+      refused result counts as an error of the tool.
+    - That check does not cover your own ``serde``, or fields that a class hides or serializes
+      itself. LangChain turns a tool's result into text first, so only its artifacts and commands
+      are checked.
+    """
 
     def __init__(
         self, what: str, size_bytes: int, limit_bytes: int, path: Sequence[PathItem] = ()
@@ -159,7 +186,15 @@ class ChangeRejected(TerminalError):
 
 
 class InvalidState(TerminalError):
-    """A state or snapshot that fails validation; ``check`` names the check."""
+    """A state or snapshot that fails validation; ``check`` names the check.
+
+    Notes:
+    - A state is invalid if ``status`` or ``session_id`` is empty, or if ``step`` is negative or
+      above ``max_steps``. Such a change is not published, and the session stays usable.
+    - You can still recover, restore, fork and import an invalid state that another writer has put
+      into the log. ``Recovered.invalid`` then holds this error, and the next change must correct
+      the state.
+    """
 
     def __init__(self, message: str, check: str) -> None:
         super().__init__(message)
@@ -330,7 +365,13 @@ class OutdatedService(RetryableError):
 
 
 class AgentOwned(RetryableError):
-    """Another process owns the agent; ``epoch`` is the owner's, 0 if it is not known."""
+    """Another process owns the agent; ``epoch`` is the owner's, 0 if it is not known.
+
+    Notes:
+    - You cannot take an agent from a client that still sends heartbeats. "Another session has it"
+      means that your own process is the owner: share one session, or leave the first ``with``
+      block. For a dead owner, use a ``timeout`` longer than its lease.
+    """
 
     def __init__(self, message: str, epoch: int = 0) -> None:
         super().__init__(message)
@@ -346,7 +387,13 @@ class ResultTimeout(RetryableError, TimeoutError):
 
 
 class InDoubt(RetryableError):
-    """An earlier change is undecided until the log has been read."""
+    """An earlier change is undecided until the log has been read.
+
+    Notes:
+    - Repeating a change, a ``send`` without a key or a shared state's ``update`` may apply it
+      twice. ``agent.flush()`` reports the outcome of a change, and ``tx.settle()`` that of a
+      transaction.
+    """
 
 
 class ChangesDropped(RetryableError):
@@ -367,6 +414,14 @@ class Unavailable(RetryableError):
 class KeyUnavailable(Unavailable):
     """An encryption key is missing or wrong, or its source does not answer. What it encrypts is
     unknown, not damaged.
+
+    Notes:
+    - Processes reread a key file by themselves, but need a restart for a variable. If a wrong key
+      replaced all keys in the file, put the right one back; running processes have not used the
+      wrong one. If a wrong key was added before the right one, the backup has re-encrypted its data
+      with it: move it to the end, and keep it until ``headwater encryption status --fail-on
+      master-key`` exits with 0. If the topic ``keys`` is gone, copy it back from a mirror, or
+      restore the backup, which needs only the master key.
     """
 
 

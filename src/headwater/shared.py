@@ -491,6 +491,10 @@ class SharedState:
         It is called again if another write comes first, and must have no side effects. Returns what
         it returned. With a ``transaction``, it is called once, and the fields change when that one
         commits, which raises :class:`Conflict` if another write comes first.
+
+        Notes:
+        - The function cannot be async. Its return value is never stored, even if it is a dict.
+        - What it returns or raises is based on the newest state, even if it changes nothing.
         """
         # No copy: a later read replaces the dict, and own writes add nothing about other writers.
         seen = self._seen

@@ -61,6 +61,36 @@ class Change:
 
     The block has the session's turn: changes of other threads and tasks wait for its end. An
     exception inside the block publishes nothing and leaves the state as it was.
+
+    Notes:
+    - A change is acknowledged when all in-sync replicas have it and the process still holds its
+      lease. A STRONG change is read back from the log, and so does not rely on clocks.
+    - The cost depends on the size of the change, not of the state. A change can be as large as
+      ``max_state_bytes``, and is atomic even if it needs several Kafka records.
+    - While the brokers are unreachable, changes are buffered. When the buffer is full, a change
+      blocks. After ``send_timeout`` it raises ``Unavailable`` without having sent anything.
+    - A cancelled task, Ctrl-C or a soft time limit never leaves a wrong state. If the outcome is
+      unknown, the caller's next change raises ``InDoubt``, and ``flush()`` reports the outcome. A
+      call that has raised ``CancelledError`` is no longer running.
+    - Changes run in the order in which they begin. So do ``replace``, ``checkpoint``, ``restore``,
+      ``flush``, ``release`` and transactions. The calls inside effects run concurrently.
+    - A change that is acknowledged is in the log once. After ``InDoubt``, a ``flush()`` in the same
+      thread or task reports on that change alone. Any other ``flush()`` reports all losses that
+      have not been reported yet.
+    - If a WEAK change is dropped, the next call from any caller raises the error, and that caller's
+      own change is not made.
+    - ``expected_version`` is compared with the version that includes the changes in flight.
+    - Only its caller sees a draft. The views of ``agent.state`` are live, so two reads may see
+      different versions. ``agent.copy()`` always returns one version.
+    - Beginning a change inside your own change, or in a task or thread that your change waits for,
+      raises ``ChangeRejected``. If two callers nest changes of two agents in opposite order, one
+      gets ``Conflict``. Waiting callers get ``Unavailable`` once a block has been open for
+      ``send_timeout`` plus 5 s.
+    - Modifying an object that you read from the draft is part of the change, while the object is
+      still in the state. You modify only your own copy if you read it from ``agent.state``, kept it
+      after its change, or assigned it earlier. Assign that copy to store it.
+    - If you extend a string, or assign a text that begins with it, only the new text is sent. A
+      string of under 64 characters is sent whole, unless you extend it twice in a row.
     """
 
     __slots__ = ("__weakref__", "_expected_version", "_level", "_session", "pending")

@@ -617,7 +617,11 @@ class Session(WritingSession):
         self._context.claims.give_up(self.agent_id, self._nonces(), late=bool(self._tried))
 
     def delete(self, *, erase: bool = False) -> None:
-        """Delete the agent, as :meth:`Client.delete` does; the next claim begins a new one."""
+        """Delete the agent, as :meth:`Client.delete` does; the next claim begins a new one.
+
+        Notes:
+        - If a step deletes its own agent, no further step runs, whatever the step returns.
+        """
         self._in_turn(self._delete, erase)
 
     def _delete(self, erase: bool = False) -> None:

@@ -387,7 +387,7 @@ class Transaction:
         headers: Headers = None,
     ) -> None:
         """Write a record to any topic, if the transaction commits. Consumers have to read committed
-        records, as they do by default.
+        records, which is librdkafka's default but not Java's.
         """
         self._check_open()
         self._outputs.append(_Output(topic, partition, key, value, headers))
@@ -395,6 +395,16 @@ class Transaction:
     def consume(self, consumer: Consumer, *messages: Message) -> None:
         """Mark ``messages`` as consumed if the transaction commits. ``consumer`` must have read
         them as a member of its group, and must not commit offsets by itself.
+
+        Notes:
+        - Pass all records of a batch. ``InputRevoked.inputs`` lists the refused ones, so that you
+          can run the block again without them.
+        - A rebalance raises ``Conflict``. Poll before you run the block again.
+        - After 25 refusals of one record the error becomes ``ChangeRejected``, which ends a loop
+          that retries every ``Conflict``.
+        - Headwater does not enforce the order of a partition's records.
+        - To consume records again on purpose, move the group's offset back with
+          ``consumer.commit(offsets=...)``. A ``seek()`` alone is not enough.
         """
         self._check_open()
         for message in messages:

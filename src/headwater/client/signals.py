@@ -36,6 +36,9 @@ def checkpoint_on_signals(
 
     That takes no longer than ``within``, and a second signal does not wait for it. For the main
     thread only, as Python's handlers are; :class:`ConfigError` in others.
+
+    Notes:
+    - The default signals are SIGTERM and SIGINT.
     """
     if threading.current_thread() is not threading.main_thread():
         raise ConfigError("signals can be handled in a process's main thread only")

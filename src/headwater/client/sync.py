@@ -146,6 +146,25 @@ class Client:
     """One process's connection: made by :func:`headwater.connect`, safe for several threads.
 
     Holds one producer for all agents; heartbeats begin with the first claim.
+
+    Notes:
+    - The connection has three producers, plus those for transactions.
+    - It keeps up to 10,000 agents and 64 MiB of packed states in memory, and drops an agent after a
+      minute without use.
+    - It keeps three readers of each of four kinds for recoveries. After a minute without use, one
+      of each kind remains, or eight in all if Kafka is distant. While readers are stalled it opens
+      up to 16 of a kind, plus one for each nested read, and closes these after 2 s without use.
+    - One consumer serves all sessions, watches, shared states and replicas. It receives every
+      record of the partitions in use. It buffers up to 16 MiB for followed agents, and about 8 MiB
+      of the newest records of all agents. It leaves an unused partition after about 30 s, or 5 s if
+      the partition is busy, and disconnects when none is left.
+    - Heartbeats continue until the connection closes. ``cancel``, ``stop`` and ``delete`` claim an
+      agent, so they start heartbeats too.
+    - Async calls use up to 72 threads for each event loop, which end after a second without use.
+    - A call that finds its agent missing or finished writes one record and reads again, because an
+      isolated broker can serve an old log. A login that may only read just reads again.
+    - Without a compactor, each recovery reads its whole partition. From 5,000 records on, that logs
+      a warning, at most every ten minutes.
     """
 
     def __init__(
@@ -369,6 +388,18 @@ class Client:
         If this process dies within the block, a node that runs ``kind``, the name of a
         :class:`HostedAgent`, continues the agent. Without ``kind`` the agent waits until a program
         opens it again.
+
+        Notes:
+        - An agent has one state, which every session continues. ``session`` and ``request`` only
+          label this run, in ``state.session_id`` and ``state.request_id``.
+        - The agent is released in the background if this call is cancelled, if the brokers do not
+          acknowledge a release, or if the program ends without closing its connection.
+        - Without a claim, opening an agent is an EVENTUAL read. The first open recovers it, and
+          another within a minute only asks where the log ends. A change or ``refresh()``, which is
+          a STRONG read, waits for one record's acknowledgement and for earlier records. The end of
+          the block waits for nothing.
+        - ``help("headwater.agent.change.Change")`` has the rules for threads, interruptions and
+          outages.
         """
         with (
             releasing(
@@ -407,6 +438,18 @@ class Client:
 
         Raises :class:`AgentNotFound`, :class:`InboxFull`, :class:`TooLarge` and
         :class:`Unavailable` if nothing was stored, and :class:`InDoubt` if that is not known.
+
+        Notes:
+        - The ``topic``, ``key`` and ``sender`` can each have 1,024 bytes. ``sender`` is free text.
+        - It also stores nothing if it raises ``UnsupportedValue``, or ``OutdatedService`` because a
+          node or service is too old for the agent's first message.
+        - With ``start``, a new agent's first step finds the message. ``task`` and ``labels`` apply
+          only to the first start. A reopened agent keeps its state and loses its outcome, and a
+          reopened child does not report to its parent again.
+        - A message reopens its agent at most once. A repeated ``key`` reopens none, but starts a
+          new agent after a deletion or an expiry.
+        - ``help("headwater.agent.inboxes")`` explains a full inbox, a sender that dies, and what a
+          restore, fork or deletion does to messages.
         """
         first = first_start(start, task, labels)
         return alone(self._sending(agent_id, first, payload, topic=topic, key=key, sender=sender))
@@ -438,6 +481,10 @@ class Client:
         :class:`ReplyExpired`; and the errors of :meth:`send`. After ``timeout`` it raises
         :class:`ResultTimeout`, and the agent may still take the message. If the brokers have not
         stored the message by then, it raises :class:`Unavailable` or :class:`InDoubt`.
+
+        Notes:
+        - ``help("headwater.life.calling")`` lists each outcome of a call, how long its reply is
+          kept, and the rules for calls between agents.
         """
         return self._call(agent_id, payload, topic, key, timeout).wait()
 
@@ -467,6 +514,12 @@ class Client:
         """Give an agent's messages that are set aside, or those with these ids, one more attempt.
         Returns their ids; a repeated call finds none. An agent that has finished is reopened.
         Raises :class:`AgentNotFound`, and :class:`AgentCancelled` if it never runs again.
+
+        Notes:
+        - Each message keeps its id and its place. If its failures also paused the agent, run
+          ``headwater resume``. If the caller dies, the compactor reopens the agent.
+        - A cancelled agent raises only if it has a message that is set aside. Drop that with
+          ``state.inbox.take(set_aside=True)``, or delete the agent.
         """
         self._check()
         unread = unread_messages(self._recovery, agent_id := check_agent_id(agent_id))
@@ -475,6 +528,30 @@ class Client:
     def transaction(self) -> Transaction:
         """``with hw.transaction() as tx``: changes of several agents, records for other topics and
         the offsets of an input, all or nothing; see :class:`Transaction`.
+
+        Notes:
+        - An agent that you only read gets no new version, and two transactions that only read it do
+          not conflict.
+        - An agent without an owner is not locked, so do slow work before the block. A block that
+          raises after reading several agents gets ``Conflict`` if an agent that it read earlier has
+          changed, because those states may never have existed together.
+        - Threads and tasks can run concurrent transactions. An agent that you own is locked from
+          ``tx.change`` to the end of the block. If two transactions wait for each other's agents,
+          one raises ``Conflict``.
+        - If several transactions of a connection lose to the same commit, their ``Conflict`` errors
+          are spread over up to 2 s, so that their retries do not collide.
+        - At STRONG and CAUSAL, a reader that has seen one of a transaction's changes sees all of
+          them. That also holds at EVENTUAL, unless a broker is isolated. At BOUNDED and WEAK, each
+          agent may be as stale as the level allows.
+        - After ``InDoubt``, the agents' open sessions raise it too, until you call ``tx.settle()``
+          or ``agent.flush()``.
+        - A transaction stays atomic if the client, Kafka's coordinator or a partition leader dies.
+        - A dead client's open transaction delays snapshots and the consumers of its output, but not
+          readers of other agents. A process that needs one of its agents aborts it after a second,
+          and Kafka does after 10 to 20 seconds. ``headwater heal`` aborts it once the failure is
+          confirmed, but only if the client has owned an agent and so has sent heartbeats.
+        - If slow brokers keep a transaction open for over a second, another process can abort it.
+          The client then sends it again.
         """
         self._check()
         upgrade = partial(self.open, claim=None) if self._upgrades.exist else None
@@ -489,6 +566,22 @@ class Client:
     ) -> SharedState:
         """A state that many processes write and none owns. ``conflicts`` decides how concurrent
         writes are resolved; without ``versions`` they are not detected, and the last one wins.
+
+        ``conflicts`` is ``LAST_WRITER_WINS`` or ``MULTI_VALUE`` from ``headwater.shared``, or a
+        function ``(field, theirs, mine)`` whose result is stored. ``MULTI_VALUE`` keeps all
+        concurrent values for ``read_all()``. Use the same choice in all processes.
+
+        Notes:
+        - A ``conflicts`` function is called for each write to the field until this object has read
+          its result. If one of the writes is a deletion, the later write wins instead.
+        - Threads that share one object count as one writer. To resolve their writes against each
+          other, call this method in each thread.
+        - Changes made in other ways, as with ``claim=None``, are never detected as concurrent.
+        - A shared state is an ordinary agent, so history, checkpoints and backups work on it.
+          Writes wait while a process owns it, as during a restore.
+        - A write returns once it is in the log, or raises ``InDoubt`` after ``send_timeout``.
+        - A process sends the writes that arrive during another write as one change. Processes whose
+          writes collide take turns, and that wait does not count against ``send_timeout``.
         """
         self._check()
         return self._shared.open(check_agent_id(agent_id), conflicts, versions)
@@ -525,6 +618,21 @@ class Client:
         """Read an agent without claiming it, at a consistency level; see :class:`ReadOptions`.
 
         Raises :class:`AgentNotFound`, :class:`Unprovable` and :class:`Unavailable`.
+
+        Notes:
+        - Every EVENTUAL read recovers the state. At other levels only the first read does, and the
+          connection then keeps the agent up to date in memory until it is evicted.
+        - Concurrent STRONG reads share one record. A read that is BOUNDED by a number of versions
+          costs as much as a STRONG read. So does a CAUSAL read, once per partition, after a
+          recovery, a transaction or a token with newer changes.
+        - Agents need no tokens among themselves. Each change records what its process had seen, and
+          readers of that change inherit the dependency.
+        - A token is valid only on its own cluster, and not after a restore from a backup. If it
+          points beyond the end of the log, that read raises ``TooStale``. Other reads and the
+          connection's own token are not affected.
+        - The result does not follow later changes. After an EVENTUAL read without options, each
+          access to its ``state`` makes a plain copy.
+        - ``AgentNotFound`` is only as fresh as the level.
         """
         self._check()
         if upgrade is not None:
@@ -628,6 +736,13 @@ class Client:
         Raises :class:`AgentNotFound`, and :class:`ConfigError` if the state shows that the agent is
         not a chat. After any other error, call it again with the same key. Only a turn's further
         stops with new keys can raise :class:`InboxFull`.
+
+        Notes:
+        - While a stopped turn is ending, another stop reaches the next queued message only if a
+          message was sent between the two stops.
+        - Upgrade all nodes before you use it. An older node may miss a stop, take it for a message,
+          or pause an agent that is cleaning up after one.
+        - ``help("headwater.functions.stopping")`` says which of a function's calls finish.
         """
         return bool(self._stop_turn(agent_id, key))
 
@@ -663,6 +778,10 @@ class Client:
 
         Raises :class:`AgentNotFound` for an id, and :class:`AgentOwned` if an owner keeps an agent
         for ``timeout``, after cancelling the others. After any other error, call it again.
+
+        Notes:
+        - ``help("headwater.life.cancelling")`` covers races, damaged agents and nodes that do not
+          answer.
         """
         self._check()
         names = cancel_ids(agent_ids, labels)
@@ -712,7 +831,11 @@ class Client:
         return self._life.statuses.finder.labels(check_agent_id(agent_id))
 
     def set_labels(self, agent_id: IdLike, labels: LabelsLike) -> None:
-        """Replace the labels of any agent: hosted, owned by a program, or not written yet."""
+        """Replace the labels of any agent: hosted, owned by a program, or not written yet.
+
+        Notes:
+        - ``help("headwater.life.selecting")`` has the limits of labels.
+        """
         self._check()
         self._directory.set_labels(check_agent_id(agent_id), as_labels(labels))
 
@@ -737,6 +860,9 @@ class Client:
         With ``waiting_for``, sorted, only agents whose :class:`Wait` names this topic, or one of
         several, unless they are stopped, paused or quarantined. "interrupt" also selects hosted
         graphs with an open question, and "*" selects agents that wait for any topic.
+
+        Notes:
+        - ``help("headwater.life.selecting")`` has the limits of labels, and the cost of listings.
         """
         self._check()
         statuses = None if status is None else as_statuses(status)
@@ -776,6 +902,10 @@ class Client:
         ``missed`` selects which runs still start if they are a minute late: "latest", "all", or
         none ("skip"). If a run is due before the previous run has finished, ``overlap`` says
         whether to "allow" it, "skip" it, or "wait". Raises :class:`ConfigError`.
+
+        Notes:
+        - ``help(headwater.Schedule)`` covers the forms of ``cron``, changed definitions and wrong
+          clocks.
         """
         return self._schedules.define(name, kind, cron, zone, task, labels, missed, overlap)
 
@@ -860,6 +990,12 @@ class Client:
 
         With ``until_finished`` it ends when :meth:`result` would, and its last item has a
         :class:`WatchOutcome` as its ``outcome``.
+
+        Notes:
+        - Once a watch has begun, it waits through broker outages. A slow reader does not delay
+          other watches.
+        - ``until_finished`` keeps waiting while the agent is queued, asleep, stopped, or paused by
+          a person. A watch that ends by ``timeout`` has no outcome.
         """
         return iter(self._watch(agent_id, after, timeout, until_finished))
 
@@ -882,6 +1018,13 @@ class Client:
 
         Proved like any recovery; migrations are not applied. Raises :class:`AgentNotFound`,
         :class:`PointNotFound`, which lists the available moments, and :class:`Unprovable`.
+
+        Notes:
+        - A version counts changes, restores and deletions. Version 0 has no state, so you cannot
+          restore or fork it.
+        - A time selects the state before the first record that was sent after it, by the sender's
+          clock. If retention has deleted those events, you get the newest earlier snapshot, with a
+          warning.
         """
         self._check()
         found = at(self._recovery, check_agent_id(agent_id), moment)
@@ -931,6 +1074,16 @@ class Client:
         :class:`AgentExists` where there is a ``new_id`` already, :class:`InvalidState` for a moment
         without a state, and errors as :meth:`at`. With ``later_effects``, the fork also does not
         repeat the effects that its origin has made since that moment.
+
+        Notes:
+        - The copy is the fork's version 1. It keeps the original's ``session_id`` and
+          ``request_id`` until its first change.
+        - A fork inherits no wait, result, cancellation, messages, open ``hw.call`` or children.
+          When you start it, it repeats the step that the original had reached.
+        - ``later_effects`` does not cover a key that has expired from the original's ledger.
+        - A fork of a hosted graph copies the original's thread when it first runs, so keep that
+          thread until then.
+        - ``help("headwater.agent.effects")`` has the rules for a fork's effects.
         """
         self._check()
         return self._history.fork(
@@ -953,6 +1106,13 @@ class Client:
     ) -> Restored:
         """Restore an agent to a moment: claims it, waiting as :meth:`agent` does, restores and
         releases it; see :meth:`Session.restore`.
+
+        Notes:
+        - The automatic checkpoint before a restore has the metadata keys ``restores`` (the version)
+          and ``reason``.
+        - Replies stay. A deferred call stays open only if the restored version had deferred it.
+        - Attached agents stay attached, and are not rewound.
+        - ``help("headwater.life.restoring")`` covers children, their reports, and deleted agents.
         """
         self._check()
         # Before the claim, which would create an agent that does not exist.
@@ -1010,6 +1170,23 @@ class Client:
         It marks the agent's head at the moment when the marker reaches the log; an owner uses
         :meth:`Session.checkpoint` for an exact version. Returns once readers can see it. Raises
         :class:`AgentNotFound`, and errors as there.
+
+        Notes:
+        - If an agent has too many checkpoints, retention deletes the type "automatic" first, then
+          "emergency", and "milestone" and "manual" last.
+        - ``metadata`` takes built-in values, but no objects, subclasses of builtins, ``timedelta``,
+          ``time`` or dict keys other than text. A datetime must be naive, or have a ``timezone`` or
+          ``ZoneInfo``.
+        - A checkpoint does not copy the state. Retention keeps the snapshots and events that it
+          needs, until it gets its own copy after ``compress_after``.
+        - You can recover every listed checkpoint. It is verified against the log's hash chain, and
+          against the state's hash if it has one, as by ``headwater checkpoint show``.
+        - ``Session.checkpoint`` records that hash. Without a claim, it raises ``Conflict`` if
+          another change came first.
+        - The compactor creates automatic checkpoints, so even a hung agent gets them. It writes
+          each exactly once, also across a crash, and without an event. An agent without new changes
+          gets none. The "time" trigger pauses while a network partition isolates the agent's node.
+        - ``max_kept`` never deletes the newest checkpoint, but ``keep`` does.
         """
         self._check()
         note = new_note(type, label, metadata, self_contained=self_contained)
@@ -1033,6 +1210,10 @@ class Client:
     def set_checkpoint_policy(self, agent_id: IdLike, **settings: Unpack[PolicySettings]) -> None:
         """:meth:`Session.set_checkpoint_policy` for any agent, without claiming it. Raises
         :class:`AgentNotFound`, and errors as there.
+
+        Notes:
+        - The policy is stored in the agent's log, so running services apply it and backups include
+          it. A restore keeps it, a fork does not copy it, and a deletion removes it.
         """
         self._check()
         head = head_of(self._recovery, check_agent_id(agent_id))
@@ -1058,6 +1239,10 @@ class Client:
 
         ``codec`` compresses the state: gzip, lz4, snappy, none, by-size or adaptive. Raises
         :class:`AgentNotFound`, :class:`PointNotFound` and :class:`Unprovable`.
+
+        Notes:
+        - "by-size" uses lz4 below 1 MB, snappy below 10 MB, and gzip above that. "adaptive" tries
+          all three.
         """
         self._check()
         return self._history.export_checkpoint(check_agent_id(agent_id), checkpoint_id, codec)
@@ -1070,6 +1255,10 @@ class Client:
 
         Raises :class:`AgentExists`, :class:`CorruptData` for a damaged file, and
         :class:`InvalidState` for a state that no agent can have.
+
+        Notes:
+        - A state that is larger than the file declares raises ``DecompressionBomb``.
+        - The new agent gets the checkpoint too.
         """
         self._check()
         return self._history.import_checkpoint(data, check_agent_id(new_id), session)
@@ -1094,6 +1283,9 @@ class Client:
 
         ``function(state, event)`` returns the new state, or changes ``state`` in place;
         ``event.apply(state)`` applies the recorded change. Writes nothing.
+
+        Notes:
+        - If ``function`` raises, only that agent's rehearsal fails.
         """
         self._check()
         return rehearse(self._recovery, optional_ids(agent_ids), function)
@@ -1195,6 +1387,16 @@ class Client:
         ``erase`` stops it on its node, and also works after a deletion. Its past is then unreadable
         at once, and leaves all storage within the setting ``erase_within``. Raises
         :class:`AgentNotFound`. After any other error, call it again.
+
+        Notes:
+        - Afterwards ``get``, ``recover``, ``send`` and ``result`` raise AgentNotFound, but a read
+          at a cached level can lag behind. After a plain deletion, ``at``, ``diff``, ``fork``,
+          ``restore`` and ``export_checkpoint`` work while retention keeps the version, and
+          ``checkpoints`` lists them until the id is reused. After an erasure they find nothing, and
+          history, rehearsals and dead letters omit the agent. The parent of an unfinished child
+          gets a message with an error.
+        - ``help("headwater.life.deleting")`` says when erased content is removed, and what an
+          erasure leaves.
         """
         self._check()
         timeout = optional_timeout(timeout) or timedelta(0)

@@ -1,4 +1,16 @@
-"""The numbers of agents by status, and the agents behind each number."""
+"""The numbers of agents by status, and the agents behind each number.
+
+Notes:
+- "failed" includes cancelled agents. Schedules are not counted.
+- Each count is followed by a pause of ten times its CPU time, up to ten seconds. Counts and lists
+  can lag behind an agent's own page by that much.
+- Counts include events that the compactor has yet to commit. If a partition has more than 20,000 of
+  them, the page warns that agents may be missing.
+- An agent that fell asleep during its cancellation before the console connected counts as waiting
+  until a list examines it.
+- Before the compactor's first commit and during some upgrades, counts and lists read whole
+  partitions of the index.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""The console's connection to Kafka: made for the first page, and closed when none is asked for."""
+"""The console's connection to Kafka: made for the first page, and closed when none is asked for.
+
+Notes:
+- It closes ten minutes after the last request for a page or ``/readyz``. Until then it holds the
+  routes, recent heartbeats, recent index entries and the active agents.
+- For ten minutes after the overview or a list was opened, it also reads the events that the
+  compactor has yet to commit.
+- While Kafka is unavailable, the overview, the incidents and the 16 most recent lists show their
+  last content with a warning. Other pages need Kafka.
+"""
 
 from __future__ import annotations
 

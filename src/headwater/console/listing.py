@@ -1,4 +1,14 @@
-"""The list of agents: a bounded part of those that the index's lists select, for each page."""
+"""The list of agents: a bounded part of those that the index's lists select, for each page.
+
+Notes:
+- Up to 1,000 selected agents are listed on numbered pages, with the most recently updated first.
+- With more, a page has up to 50 matches among the next 1,000, sorted by id. ``sort`` then sorts
+  each 1,000 separately, and ``owner`` omits finished and sleeping agents.
+- Cancelled agents are found by examining the failed ones.
+- With a label and a kind or status, the shorter list is scanned until 1,000 ids are in both.
+- Examining a finished or sleeping agent reads the index. The last 12,000 are cached, but a list
+  with ``waiting_for`` does not use that cache.
+"""
 
 from __future__ import annotations
 

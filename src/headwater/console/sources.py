@@ -1,4 +1,13 @@
-"""The page of what starts agents and holds them back: sources, limits, schedules, dead letters."""
+"""The page of what starts agents and holds them back: sources, limits, schedules, dead letters.
+
+Notes:
+- It shows each kind's ``max_running`` and the last 50 limits that each node has used, and counts
+  only permits on nodes. For a kind, "Waiting" is the longest queue that any node reports.
+- It covers the newest 500 dead letters, without their values and without redelivered ones.
+- Nodes from 0.9.0 on report lags in their heartbeats. For a source that no such node reads, the
+  console's login needs Describe on its topic and on the groups ``PREFIXsource.*``. Otherwise the
+  lag is unknown, and the source disappears a minute after its last node.
+"""
 
 from __future__ import annotations
 

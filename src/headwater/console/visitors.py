@@ -1,4 +1,22 @@
-"""Who sent a request to the console, and the log of what they requested."""
+"""Who sent a request to the console, and the log of what they requested.
+
+Notes:
+- Programs send ``Authorization: Bearer TOKEN``. ``/metrics`` needs the token, but ``/healthz`` and
+  ``/readyz`` do not. ``/readyz`` answers 200 while the console can read the cluster.
+- A wrong token is answered after a second, or at once with 429 while 64 such answers are pending.
+  The right token is never delayed or locked out. A guesser who does not wait for answers is not
+  slowed, so the token must be random.
+- After "Sign out", this process refuses copies of the cookie. In other instances and after a
+  restart, a copy stays valid until it expires.
+- Without a token or a proxy, a request's ``Host`` must be ``localhost`` or a loopback address. Any
+  port is accepted, so ``ssh -L`` works.
+- A proxy is recognised by the connection's address, never by ``X-Forwarded-For``. A user header
+  that appears twice is ignored. Other requests need the token, and are refused if none is set.
+- Requests are logged with a token, a proxy or ``-v``. ``login`` is proxy, token, cookie, loopback,
+  none or wrong-token, which is a warning. Text from a request is a JSON string of at most 300
+  characters. The log omits tokens, cookies, search terms, probes and static files, and has a page's
+  refreshes once a minute.
+"""
 
 from __future__ import annotations
 

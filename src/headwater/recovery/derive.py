@@ -60,6 +60,11 @@ class Derivations:
 
     Packages provide theirs under the entry point group ``headwater.derivations``, as functions that
     return a list of :class:`Derivation`. They are loaded when a derivation is first needed.
+
+    Notes:
+    - Nodes, ``headwater heal`` and ``headwater repair`` know only the derivations of entry points.
+    - If the log cannot verify an agent's state, a repair derives it again instead of falling back
+      to an older version.
     """
 
     def __init__(self) -> None:

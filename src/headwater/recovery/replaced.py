@@ -2,6 +2,12 @@
 
 Retention deletes the records of a replaced state like any others. So a repair first writes all that
 the proof needs, except the missing snapshot, to ``dead-letters``, where only an erasure removes it.
+
+Notes:
+- If a backup or replica with the missing snapshots turns up after a repair, you can read, fork or
+  restore the version that the repair replaced, but no earlier one. Do that before ``headwater
+  backup run`` writes to that backup again, because it drops pruned snapshots. A restore keeps the
+  current record of effects, and a fork gets the old one.
 """
 
 from __future__ import annotations

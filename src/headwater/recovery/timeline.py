@@ -1,4 +1,39 @@
-"""Reads an agent's timeline from its partition of events."""
+"""Reads an agent's timeline from its partition of events.
+
+Each entry is a ``headwater.log.timeline.Activity``. Entries are in log order, and their times come
+from the clocks of different machines.
+
+Notes:
+- A "step" lasts until it returned or failed. Its duration is stored with the session's next record.
+  Until then, or if the node died, it is open, and "1.2 s+" is the time to its last record.
+- A "change" covers consecutive changes outside of steps, and steps of nodes before 0.4.0.
+- A "message" lasts until the agent took it. Without a sender, it names the sending process.
+- A "wait" lasts until the next step began.
+- "claimed" and "released" are changes of owner. "moved" is a takeover, or a claim followed by a
+  step on another node.
+- An "effect" has the first 300 characters of its result or error. Its outcome is empty while the
+  call runs. Other kinds, such as "started" or "paused", are events in the agent's life.
+- The outcome "returned" includes a confirmed call, whose duration lasts until that decision.
+- "refused" means that a call raised an error of its ``raises=``, or that a class withdrew the
+  effect in the step that began it. A class's refusal has its error only if the step made another
+  call after it.
+- "failed" means that a function's call or its ``check`` raised another error. A repetition or
+  confirmation gets its own entry.
+- "unknown" means that the step or session ended without a result. If the effect is then withdrawn,
+  the outcome is "withdrawn".
+- A name such as ``book#6cb8dfb6.1`` has the called function, a digest of its arguments and a count.
+  ``~`` replaces ``#`` for an idempotent call. A saga's undo begins with ``undo:``, and a
+  framework's effect inside a call is ``CALL/NAME``. ``ctx.now()``, ``ctx.uuid()`` and
+  ``ctx.random()`` are not listed.
+- An idempotent call appears only when it has ended, and in a class only if it returned.
+- A traceback has at most 8,000 characters and no local variables. After a timeout, it shows the
+  stack at the deadline.
+- A node stores up to 10 tracebacks per agent per hour. Further failures have only their error, as
+  does a step that asks to be retried later. A traceback may be lost if its node dies just after the
+  failure.
+- Tracebacks are not part of the state, so ``get`` and ``watch`` never show them. An erasure removes
+  them.
+"""
 
 from __future__ import annotations
 

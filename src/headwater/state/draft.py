@@ -497,6 +497,11 @@ class StateView(Proxy):
     def attach(self, agent_id: IdLike, *, keep: bool = False) -> None:
         """Have another agent, such as a conversation, deleted and erased with this one. With
         ``keep``, a plain deletion and expiry leave it. Attach it before its first change.
+
+        Notes:
+        - Do not attach a state that other agents share, because whichever agent has the id is
+          deleted. A first write that races with the deletion raises Conflict, and a later retry
+          creates a new agent. A restore keeps the attachments, and a fork starts without them.
         """
         belongings.attach(self._recorder, agent_id, keep)
 
@@ -536,7 +541,12 @@ def read_only(
 
 
 def plain(value: Any) -> Any:
-    """A plain deep copy of a view, of a whole state (as a dict of its fields), or of any value."""
+    """A plain deep copy of a view, of a whole state (as a dict of its fields), or of any value.
+
+    Notes:
+    - The OpenAI and Anthropic SDKs accept the view ``agent.state.messages`` as ``messages=`` or
+      ``input=``. Pass a plain copy to other libraries, and inside a change.
+    """
     if isinstance(value, StateView | AgentState):
         return {name: plain(getattr(value, name)) for name in FIELDS}
     if isinstance(value, View):

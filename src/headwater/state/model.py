@@ -86,6 +86,14 @@ class AgentState:
 
     Two states are equal when every value is the same, types included: ``1``, ``1.0`` and ``True``
     differ, and a NaN equals a NaN.
+
+    Notes:
+    - Integers of any size, text with lone surrogates and the order of a dict are preserved.
+    - A datetime that is naive, or has a ``timezone`` or ``ZoneInfo``, comes back the same. With any
+      other ``tzinfo``, it comes back as the same moment and local time with a fixed offset.
+    - Assigning a part of a state stores a copy of it.
+    - Headwater adds nothing to ``execution_history``. It keeps effects and waits in
+      ``tool_contexts``.
     """
 
     agent_id: str

@@ -29,6 +29,19 @@ class StoredObject:
     It can be compared, copied and stored again without loss. Of a Pydantic model, ``unset`` names
     the fields that were not given, and ``as_json`` those that are stored in their JSON form.
     ``problem`` says why a named class could not be used.
+
+    Notes:
+    - Services and commands need none of your classes. ``headwater show --json`` prints an object as
+      ``{"$object": "shop:Plan", "fields": {...}}``.
+    - Reading an object never rewrites it. If a field's type has changed, it keeps its stored value.
+      A new field gets its default, and the SDKs' models get None for a missing field.
+    - A removed field stays as an attribute, so older code preserves what newer code wrote. Structs,
+      named tuples and dataclasses with slots lose it when you change them, assign them or pass them
+      to ``replace()``.
+    - A Pydantic model keeps its extra fields, missing fields and ``model_fields_set``. Private
+      attributes are not stored. They are initialised again, and ``model_post_init`` runs.
+    - A class in a script is the same class whether you run the script or import it as a top-level
+      module. A kind's ``types`` apply to its whole node.
     """
 
     type_name: str
