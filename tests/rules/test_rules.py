@@ -40,12 +40,15 @@ def test_every_cell_is_decided():
 
 def test_the_manual_has_the_table():
     found, events = {}, []
-    for line in (ROOT / "docs/life-rules.md").read_text().splitlines():
+    for line in (ROOT / "docs/statuses.md").read_text().splitlines():
         first, *others = (each.strip(" `").replace(" ", "_") for each in line.strip("|").split("|"))
         if first == "situation" or not others:
             events = others
-        elif events and first in set(Situation):
-            found |= {(first, event): each for event, each in zip(events, others, strict=True)}
+        elif events and first != "---":
+            row = dict(zip(events, others, strict=True))
+            for situation, event in product(map(Situation, first.split(",_")), row):
+                assert (situation, event) not in found
+                found[situation, event] = row[event]
     assert {cell: found.get(cell) for cell in RULES} == RULES
     assert {each: found[each, "status"].replace("_", " ") for each in STATUSES} == STATUSES
 

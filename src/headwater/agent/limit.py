@@ -63,6 +63,41 @@ class Limit:
     ``"10/5s"``, is the most blocks that begin in any such period. An error with ``Retry-After``
     from the OpenAI or Anthropic SDK, or a :class:`~headwater.RetryAfter`, that leaves a block
     pauses the limit. Outside of a step or an ``hw.agent()`` block, see :meth:`using`.
+
+    Notes:
+    - Enter a limit before you enter ``agent.effect``. If a step is interrupted while it waits
+      inside an effect, that effect is left unknown. The function of an idempotent effect may enter
+      the limit, and a recorded result then costs no permit.
+    - The wait for a permit has no timeout. In a class, ``asyncio.timeout`` can set one.
+    - When a block ends or a waiting task is cancelled, the caller continues at once. The release is
+      retried in the background until it is in the log.
+    - If a deadline, cancellation or deploy abandons a step inside a block, the permit returns when
+      the call ends, or after one ``lease`` at most.
+    - While the brokers stall, no permit is granted or lost. Afterwards, each holder has a full
+      lease to send a heartbeat.
+    - Waiting callers get ``Unavailable`` if the limit cannot be written for ``send_timeout``.
+    - If the connection is closed, waiting callers get ``SessionClosed``, and permits in use return
+      as if the process had died.
+    - As with any lock, an exception from a signal can strike just as you leave a block. Outside of
+      an agent, that permit returns only when you close the connection.
+    - A step that waits only for limits whose permits it already holds may be deadlocked. It times
+      out if that wait lasts a full deadline.
+    - If your step starts its own thread, that thread must call ``using(self.hw)``, and its wait
+      does not suspend the deadline. Neither restriction applies to ``asyncio.to_thread``. In a
+      hosted graph, waits for permits and retry times do not count towards ``turn_attempts``.
+    - Permits are granted in the order of the limit's log. Requests made between two of its records
+      are ordered by the callers' clocks. If more than 32 permits become free at once, later callers
+      in another process may get some of them first.
+    - Rates and pauses use wall clocks, so they are accurate to within the skew between your
+      machines. Up to 2 % of a rate can go unused.
+    - A limit is a state without an owner, and is not listed as an agent. Per-key limits are sharded
+      across 16 additional states, which store the keys as digests. Unused keys are removed in the
+      background while another key in their shard is in use.
+    - Each caller compares the limit's total use, across all processes, with the settings in its own
+      code. So during a rolling deploy, the fleet stays within the larger of the old and new
+      settings.
+    - Nodes whose code lacks the limit or ``max_running`` are not counted. ``max_running_per_label``
+      holds once all nodes of the kind have it.
     """
 
     def __init__(

@@ -24,6 +24,23 @@ class RetryAfter(Exception):
     """Raise it in a step to have the step repeated after a duration, or at a time. That does not
     count towards ``max_attempts``. It also pauses each :class:`~headwater.Limit` whose block it
     leaves. A time without a zone is local.
+
+    Notes:
+    - A limit's pause is stored in the log, and holds even if the step catches the exception.
+    - An error of the OpenAI or Anthropic SDK has the same effect if its response has a positive
+      ``Retry-After`` or ``retry-after-ms`` header. The response must have the status 408, 409, 429
+      or 5xx, and must lack ``x-should-retry: false``.
+    - The error may be the explicit cause of another exception, or a member of an exception group.
+      If a ``TerminalError`` is also among the causes, the step fails in the ordinary way.
+    - A header delays a step by at most an hour. No error pauses a limit for longer than that.
+    - The step is repeated after at least 0.1 s, any number of times. Meanwhile, the agent's status
+      is ``failing``.
+    - A header with zero, a negative number or a past date is ignored. The step backs off and uses
+      one of its ``max_attempts``, and no limit is paused.
+    - If headers keep asking for less than a second, the step's minimum delay doubles each time,
+      from 0.1 s up to 8 s, until a step completes. The limit pauses only for the time in the
+      header.
+    - Your own ``RetryAfter`` is never lengthened in this way. ``RetryAfter(0)`` always waits 0.1 s.
     """
 
     def __init__(self, when: datetime | DurationLike, reason: str = "") -> None:

@@ -96,6 +96,18 @@ class Wait:
     ``Wait()`` waits for any message. With ``until`` alone, no message ends the wait;
     ``topics="*"`` means any. A time without a zone is local. A time in the past, or a negative
     duration, ends the wait at once.
+
+    Notes:
+    - The node stores each wait as a change, including a class's ``pause``. It does not store a
+      ``pause`` or ``timedelta`` of a second or less, so such a delay may end early if the agent
+      moves.
+    - A message that arrived before or during the step ends the wait at once.
+    - If a step takes none of the messages that woke it, they do not wake it again. It runs again
+      when another message arrives, or when the agent is claimed again.
+    - If ``until`` is a number, it means seconds from now. A timestamp such as ``time.time() + 60``
+      is refused.
+    - A duration starts over each time a step returns it. However, if a step that ``wake`` has
+      caused returns the same duration as before, the original timer keeps running.
     """
 
     topics: tuple[str, ...] | None

@@ -1,5 +1,22 @@
 """The one way to wait for another agent or process: a reply, result, version, message, permit or
 claim. Within a hosted step, such a wait gives the step's thread away and ends with the step.
+
+Notes:
+- A waiting step does not count towards ``--threads``. While 2,000 steps wait on a node, their kinds
+  begin no further step there.
+- If the step times out, or its agent is cancelled or moved, a blocking wait raises
+  ``SessionClosed``, and an async step gets ``CancelledError``.
+- The deadline keeps running, except during a wait for a permit. The step also keeps its place in
+  ``max_running``. For a long wait, return a ``Wait``.
+- In an async step, await these calls on ``AsyncClient(self.hw)``, or they block the event loop.
+- A send to a full inbox does not wait. It raises ``InboxFull``.
+- A node does not release an agent for a step that waits to open it. To change a hosted agent, send
+  it a message.
+- If synchronous steps of one process wait for each other's replies or results without a timeout,
+  the last of them gets a ``ConfigError``. Any other cycle lasts until a timeout or a deadline, and
+  its steps are then repeated.
+- A thread that a step starts follows these rules only if it inherits the step's context, as with
+  ``asyncio.to_thread``.
 """
 
 from __future__ import annotations

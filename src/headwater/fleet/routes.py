@@ -1,4 +1,11 @@
-"""Routes: which node runs each agent, as the routes topic says."""
+"""Routes: which node runs each agent, as the routes topic says.
+
+If the topic is lost, the compactor creates it again (with ``create_topics=false``, run ``headwater
+doctor --fix``) and derives its records from the log. Running agents continue. Meanwhile ``pause``
+and ``migrate`` can fail, and a stopped or paused agent may appear as pending. Readers notice the
+new topic within seconds, and keep an agent's old route until a new one arrives, for an hour at
+most.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,46 @@
 The request is a note, which makes the compactor continue. The decision is a change under a claim,
 so an agent's chain orders it with the agent's own outcome. Parents come first: once an agent has
 that change it spawns no more, and its state lists all of its children.
+
+Notes:
+- A cancellation is permanent: ``start`` does nothing, and ``send(start=)`` raises
+  ``AgentCancelled``. A restore changes the agent's state, but leaves it cancelled. Deleting the
+  agent frees its id, and no earlier cancellation reaches a new agent with that id.
+- A cancellation needs no node, but a clean-up does. Until a node runs it, ``result`` and the parent
+  keep waiting. ``clean_up=False`` also ends a clean-up that has begun.
+- A running async step is cancelled. A synchronous step cannot be interrupted, but its further
+  changes are refused.
+- If the agent finishes at the same moment, the outcome that reaches its log first wins. The
+  descendants of a finished agent are cancelled anyway.
+- The parent of a cancelled child gets one report, with the error "it was cancelled: REASON".
+- A node runs the clean-up of a stopped, paused, queued or sleeping agent. The clean-up of a
+  quarantined agent waits for ``headwater start --force``.
+- If a program has the agent open, the call raises ``AgentOwned``, and the compactor completes the
+  cancellation once the agent is free.
+- If the state is damaged, the call raises ``Unprovable``. Repair the agent, or stop it.
+- An id that is absent or not hosted raises ``AgentNotFound`` after the others are cancelled. A
+  cancellation by label skips such ids.
+- If an agent cancels itself in a step, the call still cancels all other selected agents.
+- A function's idempotent call is interrupted. In a saga, or before a ``try`` that cleans up, it is
+  repeated, and the other undo calls run after five failures. If the function's code has an undo for
+  that call, the attempts continue for a day, and the alert AgentFailing names it. If it never
+  returns, the outcome names it.
+- All selected agents are first held: they begin no step and enter no limit. So queued agents do not
+  start in place of the running ones.
+- If you cancel by label, the call selects the agents once and reads each state. That includes
+  finished agents, which ``--dry-run`` also counts. ``labels={}`` is refused.
+- If the caller dies after it has written the one record that holds its request, the compactor
+  completes the cancellation. Held agents stay held until then.
+- If a node does not answer, the call waits. Each node of the selected kinds must confirm the hold,
+  or be silent for its lease. If a live node has not confirmed within ``timeout`` (at least one
+  lease), the call raises ``AgentOwned`` with that node's name. The agents stay held, and the
+  compactor cancels them once the node answers or ends. Nodes before 0.7.0 ignore holds, and may
+  begin a step of an agent that is not cancelled yet.
+- If a step is just beginning, it may still run. The node checks the hold and its lease right before
+  it calls ``step``. From then on, the step counts as running, even if its thread stalls before the
+  first line. Its changes and effects are refused once the agent is cancelled.
+- To continue a cancelled agent's work, fork it. The fork still has the results of calls that the
+  clean-up has undone, so it must make them under new keys.
 """
 
 from __future__ import annotations

@@ -4,6 +4,27 @@ at once: each child runs once, and its parent gets one report.
 A child is created by compare-and-set on its own chain. If that has a past, the spawn may have been
 done, and the child deleted since. But a child reports before its DELETE, and the change that takes
 a report crosses the spawn off. So the parent's inbox and then its state tell.
+
+Notes:
+- An open agent has ``state.children``, which maps each child's id to its kind, and
+  ``state.parent``. Copies such as ``hw.get(id).state`` have neither.
+- You can also spawn children outside of nodes, from any thread, and in a transaction.
+- Children start in batches once the change is committed. That time does not count towards the
+  step's deadline. After a crash, the next owner starts the rest.
+- Children keep running when their parent finishes.
+- A child's report goes to the agent that spawned it, never to a later agent with the same id.
+- A parent keeps every child's id, even after the child expires, so that no child runs twice. If
+  your agent starts others indefinitely, use ``self.hw.start``.
+- A reopened parent needs new ids for new children. If it has taken all reports,
+  ``Wait("children")`` without ``until`` raises ``ChangeRejected``.
+- A parent gets its child's report even if its inbox is full. If the child was cancelled,
+  quarantined or deleted, the report's error says so.
+- ``retry=True`` does nothing while the child runs, while its report is unread, or after it has
+  succeeded. Headwater does not limit the number of retries.
+- A retried child keeps its kind and labels. If its last step raised, that step runs again and finds
+  its recorded effects. If the child returned ``Failed``, it makes its effects without a key again.
+- A cancelled, deleted or quarantined child does not run again. Its parent gets a report with that
+  error. If you restore a parent while a retry runs, it still gets the report of that retry.
 """
 
 from __future__ import annotations

@@ -5,6 +5,24 @@ belongings, so that any process finds what is left. A note before the first of t
 compactor continue.
 
 The steps are staged calls, so that the expiries of a wave share their requests.
+
+Notes:
+- You can delete an agent whose state is damaged, but the call cannot find its children and attached
+  agents. If the damaged agent is a child, delete it before its parent.
+- Erasing a deleted agent also erases what belonged to it, as long as retention keeps its last
+  version. A hosted graph's thread is found even without that version, for example after an expiry.
+- A new agent with a deleted agent's id continues its version numbers, but starts with an empty
+  state. It has none of the old effects, messages, message keys, labels, waits, children or result.
+  It does not list the old checkpoints or snapshots, and a repair never falls back to them.
+- Once a deletion has begun, the compactor completes it after an error or a crash. That includes an
+  ``AgentOwned`` error for a child or an attached agent. Until the compactor has finished, the agent
+  still accepts messages, which are deleted with it.
+- To complete the deletion at once, repeat the call. It raises ``AgentNotFound`` if nothing was
+  left. You only *have* to repeat the call if you were erasing an agent that was already deleted.
+- The backup copies erasures every 10 s, and a restored cluster honours every erasure that was
+  copied.
+- docs/backup.md and ``consumers/retention/traces.py`` say when erased content is removed, and what
+  an erasure leaves.
 """
 
 from __future__ import annotations

@@ -2,6 +2,19 @@
 
 Retention seals each inbox at the head that it has checked, and then notes the expiry in the root's
 partition. A sender that meets a seal notes there that the family is spared. The first note counts.
+
+Notes:
+- An agent expires together with its *family*: its descendants, and the agents that it attached
+  without ``keep=True``.
+- Retention erases an agent only at the version that it checked, so an agent that changes at that
+  moment is kept. A change to another family member at that moment is erased with it, as with
+  ``hw.delete``.
+- Any message calls off an expiry that retention has not recorded yet. A send with ``start``, or a
+  source's record, also reopens the agent.
+- Once the expiry is recorded, a send with ``start`` or a source's record waits for the erasure, and
+  starts a new agent. That send raises ``Unavailable`` after ``send_timeout``. Any other send raises
+  ``AgentNotFound``.
+- ``consumers/retention/finished.py`` lists the agents that do not expire.
 """
 
 from __future__ import annotations

@@ -2,6 +2,18 @@
 
 The act of a start is the agent's first change, which decides between rival starts. Its labels, and
 a route without a node, which nodes pick up, are derived from that.
+
+Notes:
+- A new agent's kind can be any name, because its node may start later.
+- ``hw.stop`` returns once no further step can run, even if the agent has no node or its node is
+  dead. The agent keeps its state, its wait and its unread messages.
+- The command ``headwater stop`` asks the agent's node, and fails if that node is dead. It follows
+  an agent that moves meanwhile, and needs no node to stop a pending, sleeping or queued agent.
+- If an agent's owner has died, a call that needs the agent first waits until the lease has expired.
+- A paused or stopped agent that is woken takes its step when it continues. Several wakes may result
+  in one step. A wake is not a message, so ``take`` and ``hw.inbox`` do not show it.
+- Waking by a kind's name matches the name that an agent last ran under. Waking by a class also
+  wakes its ``former_kinds``.
 """
 
 from __future__ import annotations

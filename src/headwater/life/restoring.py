@@ -2,6 +2,43 @@
 
 The RESTORE is the one act. What precedes it may be repeated, and what it owes is in its runtime
 entries (`headwater.state.reports`), from which any process sends it.
+
+Notes:
+- An existing agent keeps its ledger and labels. Unread messages stay unread, and taken messages
+  stay taken. If it was stopped or finished, it waits for ``hw.start``.
+- Its children continue, and spawning them again does nothing. Its attached agents stay attached and
+  are not rewound, but a hosted graph rewinds its thread at its next run.
+- A deleted agent returns with the ledger that it had at its deletion, and waits for ``hw.start``.
+  An unfinished child continues, even if it was stopped or paused.
+- A deleted agent gets back the labels from its start, or from a thread's saver. Its unread messages
+  and the labels from ``set_labels`` are lost.
+- Children and attached agents that were deleted with it return at their last version. No child runs
+  twice.
+- Each report that the restored version had not taken arrives once, even if a later version took it.
+  Reports that it had taken do not arrive again, and an unread repeat is withdrawn.
+- The restored state has the hash of the original version, unless one of the things above has
+  changed since.
+- After you undo a deletion, ``undo_restore`` raises ``InvalidState``, because there was no state
+  before the restore. Delete the agent again instead.
+- If the id was reused, restoring a version of the earlier agent raises ``PointNotFound`` if it
+  would get the later agent's kind or children. Fork that version instead.
+- If the restoring process dies, the compactor completes the restore.
+- If the restore is interrupted and another process writes to the id, the restored children and
+  attachments are deleted again. A grandchild can remain if the new agent has spawned that
+  grandchild's parent again. Delete such a grandchild yourself.
+- A repeated report carries the child's outcome, or the error ``it was deleted``. The restoring
+  process sends it, or the compactor does if that process dies. Likewise, if a ``repair`` drops
+  changes that had taken reports, those reports arrive again.
+- Restoring a child does not make it report twice. If its parent has already received its outcome or
+  its deletion, the child sends nothing when it finishes again. Until the child has a new outcome, a
+  restore of the parent repeats the former outcome.
+- An agent's chains of snapshots follow each other without gaps, so snapshots alone lead to every
+  retained version.
+- Each record must match its checksum, and begin at the hash where the previous record ended. A
+  chain must end at the hash where the next chain or the indexed head begins. If a record is damaged
+  or missing, Headwater uses the previous chain and the events instead.
+- A checkpoint's state must also match the hash in the checkpoint. If snapshots and events no longer
+  lead to it, Headwater uses the checkpoint's own copy.
 """
 
 from __future__ import annotations

@@ -67,6 +67,52 @@ class Schedule:
     ``next_run`` is the first due time that it has not dealt with: None while it is paused, and in
     the past while it is behind. ``last_run`` is the due time of the agent ``last_run_id``.
     ``status`` is that of the schedule's own agent, normally "waiting".
+
+    Notes:
+    - A schedule is a hosted agent with the id ``headwater.schedule:NAME`` and the kind
+      ``headwater.schedule``. Its state has a fixed size.
+    - Between runs, a schedule waits and eventually sleeps. The compactor wakes it, so a sleeping
+      schedule is late while the compactor is down.
+    - Agent listings and ``recover_many()`` omit schedules, unless you ask for their kind or id.
+      Agent counts and a node's own list include them.
+    - A schedule is "pending" or "down" while no node has it. It is "failing" if it cannot start a
+      run or read the last one, which it retries indefinitely. It is "stopped" after
+      ``headwater stop`` or an interrupted deletion, and ``hw.schedule`` starts it again.
+    - Defining, pausing and deleting need no node. A paused schedule stays paused when you replace
+      its definition.
+    - A name is printable text of up to 400 bytes. A definition can have up to 63 labels, and must
+      fit in ``max_message_bytes``.
+    - When you create or resume a schedule, or change its ``cron`` or ``zone``, it counts from that
+      moment by your process's clock. Earlier runs that have not started are dropped. Any other
+      change also applies to missed runs.
+    - A run that is due just as you pause, change or delete the schedule may still start with the
+      old definition.
+    - The task keeps the state version that ``hw.start`` would have given it. Later runs are
+      upgraded from that version.
+    - If another agent has or once had a run's id, that run does not start.
+    - The node's clock decides when a run is due. If that clock is ahead, runs start early, and are
+      not repeated when their real time comes.
+    - When a node finds a schedule more than five minutes ahead of its own clock, it logs a warning
+      and continues from the present. If the compactor's clock was ahead too, the schedule may sleep
+      until the wrong time. To wake it, call ``hw.schedule`` with the same definition.
+    - With ``missed="latest"``, no missed run starts if a later run is due and still on time. A
+      takeover takes less than a minute, so it misses no runs.
+    - With ``overlap="wait"``, ``missed`` applies to a run that has waited too long. A run has
+      finished when it is done, failed, cancelled or deleted.
+    - In ``cron``, names of days and months may be short or full, in any case. Sunday is 0 or 7.
+      Quartz numbers it 1, so use names when you copy from Quartz.
+    - In the day fields, ``?`` means ``*``. ``L``, ``5L`` and ``MON#1`` are the month's last day,
+      last Friday and first Monday.
+    - A range may wrap around: ``21-4/2`` means the hours 21, 23, 1 and 3. A wrapping range of days
+      with a step assumes a month of 31 days.
+    - If you give both day fields, either may match. If one begins with ``*``, both must match, as
+      in Debian's cron. Write ``1-31/2`` for ``*/2`` to let either match.
+    - ``@hourly``, ``@daily``, ``@midnight``, ``@weekly``, ``@monthly``, ``@yearly`` and
+      ``@annually`` are due at the start of their period.
+    - When clocks skip an hour, one run at its end replaces all its fixed times. When they repeat an
+      hour, a fixed time runs only the first time.
+    - If the minute or hour begins with ``*``, or the seconds are not 0, nothing runs for a skipped
+      hour, and a repeated hour runs both times.
     """
 
     name: str

@@ -1,4 +1,30 @@
-"""Finds agents by label, kind, stage and wait: in the lists of the index, and in later events."""
+"""Finds agents by label, kind, stage and wait: in the lists of the index, and in later events.
+
+Notes:
+- A listing reflects every acknowledged start, outcome and label.
+- An agent is listed under ``waiting_for`` as soon as its wait is stored, also while it sleeps. It
+  disappears with the first change of its next step.
+- A listing reads the index's lists, and a filter by status also reads recent routes and heartbeats.
+  A listing costs more in these cases:
+  - If the index cannot tell an agent's outcome, a filter by status recovers that agent. This
+    affects agents that were restored after they had finished, and hosted agents from 0.3 until the
+    compactor has imported them.
+  - For a status that comes from heartbeats, such as ``failing``, the listing examines every agent
+    that has a route.
+  - If the only filter is a label with the value ``...``, the listing reads all ids with that label,
+    even for one page.
+  - If the compactor is behind, the listing reads all events that the compactor has not committed
+    yet.
+- ``waiting_for`` reads the index's list for each topic. If the index lacks an agent's wait, such as
+  a wait for more than 128 topics, the listing reads that agent's state. It reads the states of all
+  unfinished agents if no compactor has run yet, while a compactor older than 0.10.0 runs, and
+  briefly after an upgrade, a restore or a rebuild.
+- Label names and values are text of up to 1,024 characters. UUIDs and integers are converted to
+  text. You can label an id before its first change. ``hw.agents(labels=)`` then lists the id,
+  although it has no state or status yet, and does not expire.
+- Labels are not part of the state. A restore does not change them, and forks and children do not
+  inherit them. Backups include them, and deleting the agent deletes them.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,26 @@ agents that it still owns.
 
 If only the wall clock has ended the lease, it was probably set, and no step is cancelled: each
 agent is claimed again between two steps. Until then its session checks ownership as any other does.
+
+Notes:
+- A node renews its lease with heartbeats. Dedicated threads send the heartbeats, so a blocking call
+  in a step does not stop them. If these threads do not run for half a lease, the node stops sending
+  heartbeats, because it can no longer enforce its lease.
+- The lease expires if the brokers are unreachable or the process is suspended. The node is then
+  *fenced*, and does the following:
+  - It cancels all steps and closes all sessions within milliseconds, before another process may
+    claim the agents.
+  - It saves each state as an emergency checkpoint in ``emergency/AGENT/…`` under ``--data-dir``,
+    and keeps the last three. You can load one with ``headwater checkpoint import``. A read-only
+    node skips this, because it has changed nothing.
+  - Once the lease is renewed, it stops saving checkpoints, because the log has all states. It
+    gradually reclaims the agents that it still owns according to the log, and drops the others.
+  - It repeats the interrupted steps. An agent that was between two steps waits out the rest of its
+    pause.
+- When a paused virtual machine resumes, the node may notice only a jump of the wall clock. If the
+  clock jumps past the end of the lease, the node reclaims each agent between two steps. Running
+  steps continue, but their changes and effects raise ``Fenced`` if another process has taken the
+  agent.
 """
 
 from __future__ import annotations

@@ -74,6 +74,27 @@ class HostedAgent:
     allows any. ``types`` are the classes in its state, and ``migrations`` upgrade it, as for
     ``connect``. ``former_kinds`` are the names under which agents of a renamed class were started.
     The records of its ``sources`` become messages to agents of this kind.
+
+    Notes:
+    - The back-off begins at 0.5 s and doubles up to 60 s. A completed step resets it. Where an
+      agent would be paused for its failures, a child fails instead.
+    - ``headwater nodes --agents`` counts the failures in a row, and ``headwater audit`` lists each
+      one.
+    - The node cancels an async step that times out, but it can only abandon a thread. That thread
+      can no longer change the state, but it can still make external calls.
+    - If five steps in a row return None and record nothing, and the class has no ``pause``, the
+      node logs a warning and delays the next step. The delay doubles from 0.1 s up to 30 s. A
+      change or another return value resets it. If the step reads its inbox, a new message ends the
+      delay.
+    - Each async agent gets up to 32 threads for ``asyncio.to_thread``,
+      ``run_in_executor(None, ...)`` and the synchronous nodes of a graph, so its hung threads delay
+      no other agent. Headwater's own asynchronous calls do no blocking I/O on the loop.
+    - ``transitions`` are audited, but not enforced. A forbidden change of ``state.status`` is
+      accepted, and a detector reports it. The report stays in ``headwater failures`` until you run
+      ``headwater acknowledge``.
+    - For more, pass one of these names to ``help()``: "headwater.life.children",
+      "headwater.agent.waits" (waiting within a step), or "headwater.node.kind_queue"
+      (``max_running``).
     """
 
     kind: ClassVar[str] = ""
@@ -100,6 +121,17 @@ class HostedAgent:
         """Clean up after a cancellation. The node calls this instead of :meth:`step`, and calls it
         again after an error, a crash or a returned :class:`~headwater.Wait`. Asynchronous agents
         may make this an ``async def``.
+
+        Notes:
+        - The agent's outcome is the cancellation, whatever this method returns.
+        - Parents and children clean up in any order. A parent can wait for its children's reports.
+        - A clean-up cannot spawn children. Use ``self.hw.start`` instead.
+        - When a clean-up runs out of attempts, a child ends and reports the error. An agent without
+          a parent is paused, and ``result`` raises ``AgentCancelled``.
+        - It runs only if the agent was claimed by a node whose code has ``on_cancel``. So an agent
+          that never ran ends at once. After you deploy a class that adds the method, call
+          ``hw.wake(kind=)`` so that nodes claim the sleeping agents.
+        - It runs even if effects stay unknown, and sees them in ``agent.effect.pending()``.
         """
 
     def on_failure(self, agent: Any) -> Any:
@@ -109,11 +141,32 @@ class HostedAgent:
         If it makes effects and the agent runs again, the node stops the agent for a decision. Set
         ``continues_after_clean_up = True`` if this method resets the state, and the next run books
         under new keys. A restore to a version before the clean-up stops the agent even then.
+
+        Notes:
+        - The clean-up ends when this method returns None, ``Done`` or ``Failed``. Until then, the
+          agent is running or waiting, and its parent and ``result`` do not get the failure.
+        - If it returns ``Failed``, or a child's clean-up runs out of attempts, the error ends with
+          "its clean-up failed: REASON".
+        - It gets attempts of its own, and cancels no children. It does not run for a child that is
+          quarantined or deleted. A restore to a version before the failure ends it.
+        - A cancellation lets it finish, unless you pass ``clean_up=False``. If it has made effects
+          and the agent is cancelled before another step, ``on_cancel`` does not run.
+        - An agent with this method keeps its effects that have a key and are not idempotent,
+          however old, so ``agent.effect.find`` sees them. Store any other work that you must undo
+          in the state, including the work of children.
+        - The stop after a retry, reopening, restore or fork is the unknown effect
+          ``headwater.clean-up``, which ``decide_effects`` never gets. A parent keeps waiting
+          meanwhile. Correct the state, bearing in mind that finished children do not run again.
+          Then ``withdraw`` that effect to make every recorded effect again, or ``confirm`` it to
+          keep them all, and start the agent.
+        - An agent whose clean-up did not finish stops despite ``continues_after_clean_up``.
         """
 
     def decide_effects(self, agent: Any, effects: Sequence[RecordedEffect]) -> Any:
         """Settle ``effects`` whose outcome is unknown, by calling ``agent.effect.confirm()`` or
         ``withdraw()``. Asynchronous agents may make this an ``async def``.
+
+        The node calls this after it claims the agent, after a failed step, and before a clean-up.
         """
 
 

@@ -3,6 +3,49 @@
 A record is finished once it is in an inbox or a dead letter. An inbox keeps the highest offset of
 each partition, even when deleted, so the repeats of a successor or a stalled former member store
 nothing. That requires that each agent is given the records of a partition in order, without a gap.
+
+Notes:
+- A node begins each partition, including one that is added later, at the first of these positions
+  that exists: the stored progress, the group's offset, the offset of a former kind's group, the
+  first record at or after ``since``, and the oldest record.
+- If a node dies or stalls, others take its partitions after the group's session timeout. A node
+  leaves the group when it drains, is fenced or becomes read-only.
+- If the topic does not exist, nodes wait for it, and run their agents meanwhile.
+- If the topic is deleted and created again, nodes read it from the beginning, and the alert
+  SourceRewound fires. This needs topic ids (Kafka 2.8 or later).
+- If Kafka deletes records before they are read, one dead letter says how many, and the source
+  continues.
+- If you reset the group from your own program, leave the offset's metadata empty. That is how nodes
+  recognise a reset.
+- A backup's progress also applies under a new prefix. A backup has no progress if the source had
+  not been read yet, or if 0.6.0 or earlier made it. Then reset the group to a time before the
+  backup, before you start nodes. Inboxes drop the records that they already have, unless you read a
+  mirror of the topic.
+- A node buffers a few megabytes of each partition, and holds fewer than 700 of its records in
+  decoded form. It holds records back in two cases:
+  - An agent's inbox is full (``max_inbox_messages``, 1,000 by default). The node delivers to other
+    agents until 200 records are waiting, and then stops reading the partition. The inbox keeps room
+    for other senders.
+  - Too many agents of the kind are waiting: 200 for a node, 1,000 for ``max_running``, or 1,000 on
+    this node for a limit. The node starts no further agents, but still delivers to agents that
+    nodes already have.
+- With ``max_running_per_label``, a source queues up to 100,000 agents, so that it can reach the
+  records with other labels. From there up to 200,000, it starts an agent only if fewer than 200
+  agents with its labels are waiting.
+- If many agents are slow, lower ``max_inbox_messages`` or ``max_inbox_bytes`` to save memory.
+- To detect that a topic has reused offsets, nodes remember the timestamp and an 8-bit checksum of
+  the records at the last 64 offsets. They group older offsets into ranges, and remember each
+  range's span of timestamps. If a partition has grown back to exactly its former end, a running
+  node notices within 30 seconds.
+- If the new records do not all have later timestamps than the lost records, three errors are
+  possible:
+  - After a loss of more than 64 offsets, records just before the loss may be delivered again. Their
+    number is at most an eighth of the loss.
+  - The first new records are missed if their timestamps fit the span of their range, and the next
+    record in that range is later than all lost records. The alert names the offsets that you should
+    check.
+  - If the first new record has exactly the same timestamp as the record that it replaces, it is
+    missed with a chance of 1 in 256.
 """
 
 from __future__ import annotations

@@ -3,6 +3,35 @@
 Every node orders all pending routes of the kind, and its own agents that are due. Only the front
 asks for places, so neither the limit's state nor the work for one start grows with the backlog. An
 agent without a node is claimed after it has got its place (docs/decisions/0113).
+
+Notes:
+- An agent takes a place in ``max_running`` when it begins a step. It gives up the place when it
+  returns a ``Wait``, delays its next step by more than a second, finishes, fails a step, is paused
+  or leaves its node. A step that a cancellation interrupts keeps the place until its call returns
+  or its deadline passes. A clean-up needs no place.
+- If an agent becomes due on a node and gets no place within a second, the node releases it into the
+  queue. It later continues with a new instance of its class, and its failed attempts still count. A
+  queued agent has no node, which has these consequences:
+  - It does not count towards ``--max-agents``, and no crash is attributed to it.
+  - ``locate`` returns an empty ``node_id``, and a command for all agents of a node does not include
+    it.
+  - Every command still works on it. If the command needs a node, as ``pause`` does, a node claims
+    the agent first.
+- Queued agents begin in the order in which their steps became due, by the wall clocks of the
+  processes that started or woke them. There are four exceptions:
+  - Agents that became due within the same millisecond, such as the children of one step, are
+    ordered by id.
+  - An agent that is taken over or moved while it is due comes first, so a deploy does not put it
+    behind the backlog.
+  - A restore from a backup does not keep the order.
+  - If the node that should start an agent is full, another node takes over after two seconds. Later
+    agents can begin meanwhile.
+- With ``max_running_per_label``, each value of a label has its own places within the kind:
+  - An agent without the label is not limited by it, but ``max_running`` still applies.
+  - If several limits apply, the agent gets all its places at once, and holds none while it waits.
+  - Later agents pass a queued agent until all of its labels have room at the same time.
+  - If ``hw.set_labels`` changes a value, a queued agent keeps its turn under the new value. A
+    running agent counts under the old value until it gives up its place.
 """
 
 from __future__ import annotations

@@ -1,5 +1,23 @@
 """A node: one process that hosts agents. This module creates its parts, and starts and stops
 them.
+
+Notes:
+- ``headwater node run`` starts the node under a supervisor process. The supervisor has no
+  connection to Kafka, so it survives a crash of the Kafka client. It restarts a dead node after
+  half a second, and doubles that delay each time, up to 30 s.
+- The supervisor also kills a node that has not reported to it for a minute. If both processes are
+  suspended, for example while a laptop sleeps, the suspension counts as 6 s at most. When the
+  supervisor ends, every process that the node started ends too. Pass ``--no-supervise`` to run the
+  node under your own supervisor. To debug a step, use ``headwater up --reload``.
+- If the node's lowest memory limit comes from a control group, as in a container, the node reports
+  the memory of the whole group, minus inactive file cache. This includes your tools' subprocesses
+  and any other process in the group. Otherwise the node reports its own resident memory.
+- Your container needs no init program. When a ``headwater`` command is the container's first
+  process, it reaps the processes that your tools leave behind.
+- If a bug in Headwater ends one of the node's own threads, the node logs the error, drains and
+  exits with 1. The supervisor restarts it. The threads of its connection, which read the index,
+  events and inboxes, log the error and restart within 30 s. Until then, recoveries and watches that
+  depend on them raise ``Unavailable``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,20 @@
 """Whether an error of a source's function is about its record, or about a service that it calls.
 
 HTTP clients are recognised by the names of their modules, so that none has to be installed.
+
+Notes:
+- The errors of httpx, requests, urllib, urllib3, aiohttp and the Schema Registry client are
+  recognised, even as the cause of another exception.
+- The record waits after a failed connection, a timeout or a broken response, and if the JSON of a
+  response with status 200 cannot be parsed. After a minute, the alert SourceBlocked fires.
+- The record becomes a dead letter for the statuses 400, 404, 409, 410, 413, 414, 415 and 422, and
+  if the URL or request cannot be built. It waits for any other status of 400 or above.
+- It also waits if a Schema Registry response is a 404 for the path, or lacks the registry's error
+  code.
+- urllib3 does not raise for an error status. Assign its response to a variable, so that Headwater
+  can find it.
+- With any other client, raise ``RetryableError``, ``ConnectionError`` or ``TimeoutError`` to make
+  the record wait.
 """
 
 from __future__ import annotations

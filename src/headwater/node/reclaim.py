@@ -8,6 +8,17 @@
 
 Agents of a failed node are moved by the strategy for NODE_FAILURE
 (``consumers/strategies/node_failure.py``). Where both claim an agent, the log accepts one claim.
+
+Notes:
+- An agent's route records which node should run it. A restarted node claims the agents that are
+  still routed to it. Paused agents stay paused.
+- After a recent crash, the node skips agents that had not completed a step, because one of them may
+  have caused the crash. ``headwater heal`` starts these agents and counts their crashes. If
+  ``heal`` is not running, the node claims them later as orphans. After a crash, the node also
+  refuses START commands that were issued before it started.
+- An interrupted move can leave an agent with a route to a node but no owner. The node claims such
+  an agent after 30 s. If a program has taken an agent with ``claim="steal"``, the node checks four
+  times a second whether it can take the agent back.
 """
 
 from __future__ import annotations

@@ -3,6 +3,23 @@
 A run assigns each letter to an agent by a note, and the first note counts. Every process then
 delivers the letter at the same position: the note's offset, in a stream of the run that wrote it.
 So an inbox drops repeats as it does those of a source, and for as long.
+
+Notes:
+- A dry run lists each record's agent, but does not check whether that agent accepts messages.
+- The command holds the whole ``dead-letters`` topic in memory.
+- A letter leaves the list when it is delivered, when ``key`` shows that it is a duplicate, or when
+  ``where`` or ``since`` now skips it. So to drop a letter, let ``decode`` accept it and ``where``
+  reject it. An agent gets its letters oldest first, after the records that it already has.
+- The command delivers no record twice, even if it runs twice at once. However, it cannot tell that
+  a reset of the group's offsets has delivered the same record. If you use both, set the source's
+  ``key``.
+- If several kinds read the topic, a letter goes only to the kind that failed.
+- A letter from a release before 0.7.0 does not name its kind, so select one class that reads the
+  topic. If the original record is gone, the letter's timestamp is used.
+- A record above 1.1 MB is read from its original topic, so you need a node's ACLs.
+- If an inbox stays full or the command is killed, the next run delivers the letter to the same
+  agent, even if ``agent_id`` has changed.
+- An erased letter is never delivered.
 """
 
 from __future__ import annotations

@@ -1,6 +1,20 @@
 """Warm replicas of other nodes' agents, kept up to date so that a takeover reads only a short tail.
 
 Each agent has one replica, on the standby of its partition (:mod:`headwater.fleet.assignment`).
+
+Notes:
+- A *warm replica* is an in-memory copy of another node's agent and its inbox, which a node keeps up
+  to date from the log. In a takeover, the node claims these agents first, and has to read only the
+  end of their logs.
+- ``--replicas`` and ``--replica-memory`` limit the number and stored size of a node's replicas.
+  They take several times that size in memory.
+- Each agent has one replica. It is on the partition's *standby*, the node that gets the agent if
+  its current node fails. If no other node runs the kind, a node of another kind keeps the replica.
+  When the standby changes, the new one waits three seconds before it loads replicas, so that
+  takeovers come first.
+- Replicas are also a source for recoveries. If the log can no longer prove an agent's state, the
+  node with the replica claims the agent and writes the state back. It does so only if the replica's
+  chain hash matches the log.
 """
 
 from __future__ import annotations

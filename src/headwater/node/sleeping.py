@@ -1,4 +1,14 @@
-"""Releases agents that only wait: to sleep, after long or on a full node, or to their queues."""
+"""Releases agents that only wait: to sleep, after long or on a full node, or to their queues.
+
+Notes:
+- A sleeping agent has no owner or route. If a node is more than 90 % full, it puts the
+  longest-waiting agents to sleep early.
+- The compactor wakes an agent when a message arrives for it, when you call ``hw.wake``, or 1.5 s
+  before its timer is due. The agent's assigned node then claims it, and runs it with that node's
+  code. While the compactor is down, wakes are delayed but never lost.
+- Nodes put agents to sleep only while a compactor sends heartbeats, and no service or node is older
+  than 0.4.0.
+"""
 
 from __future__ import annotations
 

@@ -66,6 +66,48 @@ class Source:
     ``decode`` and ``decode_key`` are functions of bytes, or deserializers of confluent-kafka. By
     default values are JSON, and keys stay bytes. A record is skipped if ``where`` is false for it,
     if it is older than ``since``, or if it has no value, unless ``tombstones`` is set.
+
+    Notes:
+    - A step may run before its first message arrives. If the inbox is empty, return a ``Wait``. Do
+      not block for a record, which may be behind a backlog that needs the agent's place in
+      ``max_running``.
+    - The message's ``sender`` names the record, as in ``tickets[3]@1234``. If the record has a
+      ``traceparent`` header, the agent's steps continue that trace.
+    - To write a result to a topic exactly once, send it in the transaction that records it. A later
+      record reopens the agent, so set a flag in that change if you want only one result for each
+      agent.
+    - JSON may have a byte order mark, be in UTF-16, and contain ``NaN``, ``Infinity`` or a lone
+      surrogate. A character whose UTF-8 bytes are cut off becomes U+FFFD.
+    - If your function raises ``ValueError`` for bytes that begin with a UTF-8 byte order mark,
+      Headwater calls it again without the mark.
+    - Each Schema Registry deserializer needs its own extra: ``confluent-kafka[avro]``,
+      ``confluent-kafka[json]`` or ``confluent-kafka[protobuf]``. Use the synchronous deserializers.
+      Headwater is tested with Avro and JSON Schema. The payload must be a value that a state can
+      hold, so convert a Protobuf message with ``payload=``.
+    - ``agent_id`` and ``key`` may return text, UTF-8 bytes, a UUID or a number. ``7``, ``7.0`` and
+      ``"7"`` name the same agent. A lone surrogate in an id, a key or a label is escaped. A binary
+      key needs a ``decode_key``, such as ``int.from_bytes``.
+    - ``key`` may return None. Its keys share a namespace with those of ``send``. A duplicate does
+      not reopen its agent.
+    - Ids that begin with ``headwater.inbox:``, ``headwater.schedule:`` or
+      ``headwater.cancellation:`` are reserved. A record that names one becomes a dead letter, and
+      ``start``, ``send``, ``spawn``, a fork or an import raises ``ConfigError``. Calls that open,
+      read, repair or delete a state accept every id.
+    - A record whose id begins with ``langgraph/``, ``langgraph-page/``, ``openai-agents/`` or
+      ``pydantic-ai/`` becomes a dead letter, unless that agent has already been started.
+    - After a node dies, a dead letter can be listed twice.
+    - If the record's agent is known, the letter's Kafka key is the agent's id, and the original key
+      is in the ``headwater.key`` header. Erasing the agent erases these letters, and any letters
+      that were redelivered to it. Headwater never changes your own topic.
+    - In a test, ``harness.dead_letters`` holds the letters, and ``feed`` raises where a node would
+      wait.
+    - Each kind has its own consumer group, ``PREFIXsource.KIND.TOPIC``. Several kinds can read one
+      topic if they use different agent ids. Nodes read only committed records. Each agent gets the
+      records of one partition in order, but there is no order across agents or partitions.
+    - If a class's ``sources`` contains no ``Source``, Headwater assumes that the attribute is your
+      own, and ignores it.
+    - For more, pass one of these names to ``help()``: "headwater.node.intake" (offsets and
+      backlogs), "headwater.node.outages", or "headwater.node.redelivering" (dead letters).
     """
 
     topic: str

@@ -1,4 +1,27 @@
-"""Claims the agents that have no node yet, as soon as this node has room for them."""
+"""Claims the agents that have no node yet, as soon as this node has room for them.
+
+Notes:
+- The nodes that run a kind divide the partitions evenly among themselves, and share a partition
+  where the numbers require it. New, woken and queued agents, including children, go to the node
+  that their partition is *assigned* to.
+- A node reads only the partitions that it needs. These are its assigned partitions, and the
+  partitions of its agents, its warm replicas and the recipients of its messages.
+- If the assigned node is *saturated*, other nodes take its new agents. A node is saturated in any
+  of these cases:
+  - It refuses agents, for example because it is full.
+  - It is overloaded and delays new agents.
+  - It holds more than 3 * A + 64 agents, where A is the average on the nodes that could take them.
+    This can happen when most ids fall into one partition.
+- If an agent is still unclaimed after two seconds, any node of its kind may claim and keep it. The
+  nodes that lose this race log that the agent "was not started here".
+- A drain or a takeover moves agents to the nodes that are running at that moment, so the load is
+  uneven right after a deploy. Once the set of nodes has been stable for 30 s, the moved agents
+  return to their assigned nodes. They move between steps, so no step is interrupted. Paused,
+  failing and throttled agents stay where they are. No other agents move when a node joins.
+- Unlike ``hw.start``, the command ``headwater start`` chooses a node itself. If you place an agent
+  with ``headwater start`` or ``headwater migrate``, it stays on that node until it sleeps, is
+  queued, or the node stops.
+"""
 
 from __future__ import annotations
 
