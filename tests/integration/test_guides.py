@@ -39,6 +39,7 @@ SCRIPTS = {name: code for _, name, code in PROGRAMS if "print(" in code}
 TESTS = [name for _, name, _ in PROGRAMS if name.startswith("test_")]
 TESTS_WITHOUT_FIXTURES = [name for _, name, code in PROGRAMS if re.search(r"test_\w+\(\):", code)]
 HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" in PAGES[page]}
+OWNER, COLLEAGUE, MANAGER = ({"Cookie": f"session=s{n}"} for n in (1, 2, 3))
 
 
 @pytest.fixture(scope="module")
@@ -86,7 +87,7 @@ def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
     names = [name for _, name, _ in PROGRAMS]
-    served = "streaming", "approvals_page", "expenses", "portal"
+    served = "leaves", "portal"
     assert sorted(names) == sorted({*SCRIPTS, *TESTS, *served})
 
 
@@ -115,54 +116,44 @@ def test_a_readers_tests_pass_under_pytest():
     assert done.returncode == 0, done.stdout
 
 
-def test_a_browser_gets_the_streamed_answer_also_when_it_reconnects():
-    with TestClient(sys.modules["streaming"].app) as browser:
-        assert "EventSource" in browser.get("/").text
-        for _ in range(2):
-            *events, last = browser.get("/answers/7").text.split("\r\n\r\n")[:-1]
-            texts = [json.loads(each.removeprefix("data: ")) for each in events]
-            outcome = json.loads(last.removeprefix("event: end\r\ndata: "))
-            assert texts[-1] == outcome["value"] == "The river rises here."
-            assert all(texts[-1].startswith(each) for each in texts)
-
-
-def test_the_approvals_page_lists_an_expense_until_its_first_decision():
-    expenses = [{"id": "taxi", "amount": 40}, {"id": "tea", "amount": 3}]
-    with TestClient(runpy.run_path("approvals_page.py")["app"]) as browser:
-        for each in expenses:
-            browser.put("/expenses/{id}?amount={amount}".format(**each))
-        eventually(lambda: browser.get("/approvals").json() == expenses, 60, "both wait")
-        assert browser.get("/approvals?after=taxi").json() == expenses[1:]
-        for answer in ("no", "yes"):
-            assert browser.post(f"/approvals/taxi?answer={answer}").json() == "no"
-            assert browser.get("/approvals").json() == expenses[1:]
-        hw = browser.app.state.hw.client
-        eventually(lambda: hw.status("taxi") == "failed", 60, "it is refused")
-        hw.restore("taxi", 1)
-        browser.put("/expenses/taxi?amount=40")
-        assert browser.post("/approvals/taxi?answer=yes").json() == "yes"
-        browser.portal.call(browser.app.state.hw.cancel, "tea")
-        assert browser.post("/approvals/tea?answer=yes").status_code == 409
-        assert browser.post("/approvals/none?answer=yes").status_code == 404
-
-
-def test_only_the_portals_manager_approves_an_expense():
-    owner, colleague, manager = ({"Cookie": f"session=s{n}"} for n in (1, 2, 3))
+@pytest.fixture
+def portal(folder):
+    (folder / "approvals.html").write_text(re.search(r"(?s)```html\n(.*?)```", PAGES["http.md"])[1])
     with TestClient(runpy.run_path("portal.py")["api"]) as browser:
+        yield browser
 
-        def waiting():
-            return browser.get("/approvals/expense?waiting_for=approval", headers=manager).json()
 
-        browser.put("/my/expense/hotel", json={"purpose": "hotel", "cents": 30000}, headers=owner)
-        eventually(lambda: waiting()["ids"] == ["web:expense:employee-1:hotel"], 60, "it asks")
-        full = f"/approvals/expense/{waiting()['ids'][0]}"
-        [question] = browser.get(full, headers=manager).json()["state"]["data"]["interrupts"]
-        for path, who, status in (
-            ("/my/expense/hotel", owner, 404),
-            (full, owner, 401),
-            (full, manager, 200),
-        ):
-            url = f"{path}/answers/approval/{question['id']}"
-            assert browser.post(url, json=True, headers=who).status_code == status
-        assert browser.get("/my/expense/hotel/result", headers=owner).json()["value"] == "approved"
-        assert browser.get("/my/expense/hotel/result", headers=colleague).status_code == 404
+def waiting(portal):
+    return portal.get("/approvals/leave?waiting_for=approval", headers=MANAGER).json()["ids"]
+
+
+def test_only_the_first_decision_of_the_portals_manager_counts(portal):
+    assert "/approvals/leave" in portal.get("/").text
+    own, agent_id = "/my/leave/summer", "web:leave:employee-1:summer"
+    portal.put(own, json={"days": 10}, headers=OWNER)
+    eventually(lambda: waiting(portal) == [agent_id], 60, "it asks")
+    full = f"/approvals/leave/{agent_id}"
+    [question] = portal.get(full, headers=MANAGER).json()["state"]["data"]["interrupts"]
+    for path, who, answer, status in (
+        (own, OWNER, True, 404),
+        (full, OWNER, True, 401),
+        (full, MANAGER, "yes", 422),
+        (full, MANAGER, True, 200),
+        (full, MANAGER, True, 200),
+        (full, MANAGER, False, 409),
+    ):
+        url = f"{path}/answers/approval/{question['id']}"
+        assert portal.post(url, json=answer, headers=who).status_code == status
+    assert waiting(portal) == []
+    assert portal.get(f"{own}/result", headers=OWNER).json()["value"] == "approved"
+    assert portal.get(f"{own}/result", headers=COLLEAGUE).status_code == 404
+
+
+def test_the_portals_stream_ends_with_the_result_also_after_a_reconnection(portal):
+    portal.put("/my/leave/dentist", json={"days": 1}, headers=OWNER)
+    for _ in range(2):
+        text = portal.get("/my/leave/dentist/events", headers=OWNER).text
+        first, *_, last = map(json.loads, re.findall(r"(?m)^data: (.*)", text))
+        assert first["patch"][0]["path"] == ""
+        assert "event: end" in text
+        assert last == {"status": "done", "value": "approved", "error": None}

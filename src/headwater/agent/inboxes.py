@@ -1,4 +1,36 @@
-"""The inboxes that one connection sends to and receives from."""
+"""The inboxes that one connection sends to and receives from.
+
+Notes:
+- An inbox is a separate state, whose id starts with ``headwater.inbox:``. Listings leave it out,
+  but ``verify``, backups and ``repair`` treat it as an agent. Senders remove taken messages each
+  time it has grown by 32 messages or 256 KiB.
+- Connections that send to one agent write one after the other. Each write takes about two round
+  trips, and stores up to 100 messages. Queueing does not count against ``send_timeout``, unless a
+  send loses 64 times in a row to senders that do not queue.
+- After a partial rebuild, an agent may have seen ids that its inbox has lost. A sender logs a
+  warning and continues above them. So on topics that were ever rebuilt, a send reads the agent
+  first, unless its connection has sent to it in the last minute. It raises `Unavailable` if this,
+  or an expiry, takes all of ``send_timeout``.
+- Each source is one group of senders, and all sends and calls are another. A full inbox accepts a
+  group's messages until they use a quarter of either limit, and a group's first message always
+  fits. Children's reports are never refused, and count toward no group.
+- A send with ``start`` starts or reopens its agent even if it raises `InboxFull`. A source's
+  waiting record also reopens a finished agent, and does so again after each run that takes a
+  message.
+- If a sender dies between the start and the message, the agent runs without the message, so send it
+  again with the same key. If the sender dies later, the compactor routes or reopens the agent
+  within seconds. It also does so if a finished agent still has an owner a second after the send.
+  Until then, the status is done or failed, and ``hw.result`` waits.
+- ``headwater start`` without ``--task`` or ``--label`` only commands a running node. Such an agent
+  stores no outcome if it returns ``DONE``, so a message does not reopen it.
+- Compaction, retention and backups keep messages and keys. After a restore, ``replace`` or repair,
+  unread messages stay unread and taken ones stay taken. But if a repair has lost the events that
+  took messages, those that the inbox still holds are delivered again.
+- A fork or an imported checkpoint gets no messages and no open calls. Its message ids continue
+  above the original's.
+- A deletion removes the messages and keys. Undoing it brings back only the keys of deferred and
+  recently answered calls.
+"""
 
 from __future__ import annotations
 

@@ -66,6 +66,21 @@ class Update:
     it replaces the whole state, and versions before it may have been left out. ``restarted`` marks
     the first change after a claim: the former owner may have left a step unfinished. ``deleted``
     marks the last update. With ``until_finished``, the last one has the ``outcome``.
+
+    Notes:
+    - A patch uses ``add``, ``replace``, ``remove`` and ``text``. Migrations are not applied to it.
+    - You get a reset for version 1, after a restore, and when a watch cannot resume. It cannot
+      resume if its events were deleted, if ``after`` is unknown or belongs to a deleted agent, or
+      across more than 10,000 versions, 4 MiB of changes or 200,000 records of the partition.
+    - On ``restarted``, discard unfinished output. A node also claims an agent after a failed step.
+    - Values that JSON lacks are tagged, as in ``{"$date": "2030-01-02"}``. The integer key 1
+      becomes ``"$int:1"``.
+    - An outcome's ``status`` is done, failed, cancelled or deleted. It is paused or quarantined if
+      the agent's failures need a person. If the outcome comes without a new version, the last item
+      has an empty patch or repeats the state, so a reader that reconnects still gets it.
+    - To stream tokens, extend a string in WEAK changes, or assign a text that begins with the
+      stored one. The log and the patch carry only the new text, at about 200 bytes a token. A
+      string of under 64 characters is sent whole, unless you extend it twice in a row.
     """
 
     agent_id: str

@@ -48,6 +48,20 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
 
     A tool call that was begun and did not return is unknown, and is not repeated before that is
     decided. ``idempotent`` names the tools that may be repeated, as models may; True means all.
+
+    Notes:
+    - A recorded call applies its writes to the graph's channels again, but streams no events. If a
+      retry, a fallback or a summary had handled a call's error, it raises the same error again.
+    - A tool's effect has the tool's name and the key ``TOOL_CALL_ID@TASK_ID``. If other middleware
+      calls it again within a task, and the arguments differ or the tool is idempotent, that is a
+      separate effect whose key ends in ``/1``, ``/2`` and so on.
+    - In an async run, an exception in one tool cancels the parallel tools, which become unknown
+      too.
+    - If other middleware calls a model directly, as for a summary, a repeated task calls it again.
+    - If you continue an interrupted run with new input or on another thread, it misses results, and
+      stops before its next tool that is not idempotent.
+    - The file tools of deepagents are idempotent while the files are in the graph's state.
+    - The saver's ``serde`` serializes and encrypts results, but not the text of an exception.
     """
 
     def __init__(self, *, idempotent: Iterable[Any] | bool = ()) -> None:

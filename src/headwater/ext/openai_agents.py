@@ -106,6 +106,23 @@ class HeadwaterSession:
 
     With ``durable``, the calls are effects of :func:`headwater.current_agent`, if there is one: a
     repeated step reads what its first attempt read, and writes nothing twice.
+
+    Notes:
+    - An id that is too long, or is not valid text, is hashed. ``agent_id`` has the result.
+    - Each call reads the whole conversation. ``session_settings`` sets the default limit.
+    - A write finishes even if its task is cancelled. ``Unavailable`` means that nothing was stored.
+      After ``InDoubt``, read the items to find out.
+    - To keep two runs from interleaving, put an ``hw.agent()`` block around each, on another agent
+      than the session's own.
+    - An ``EncryptedSession`` cannot be durable.
+    - Compaction after a turn is skipped if another process changes the items meanwhile.
+      ``run_compaction()`` keeps added items after the summary. If items were removed or compacted,
+      it raises ``Conflict`` and changes nothing.
+    - Atomic compaction relies on private hooks of the SDK. If one is missing, it raises
+      ``ConfigError`` and leaves the session intact.
+    - ``run_compaction()`` is not atomic around an ``EncryptedSession``, and misses concurrent
+      writes inside one. No compaction is atomic if a subclass overrides ``get_items`` or
+      ``add_items``.
     """
 
     def __init__(
@@ -274,6 +291,13 @@ class HeadwaterSession:
 class DurableModel(Model):
     """``model``, with its responses recorded in the ledger of :func:`headwater.current_agent`, if
     there is one. A repeated step gets them again, with the same call ids.
+
+    Notes:
+    - A response is found by the agent's name and input. The instructions may differ.
+    - Failed attempts, usage, ``end_turn`` and ``checkpoint_reason`` are recorded too. A recorded
+      stream has no deltas.
+    - Until ``state.step`` advances, the ledger holds each response, and the conversation as each
+      run read it.
     """
 
     def __init__(self, model: Model) -> None:
@@ -343,6 +367,16 @@ class DurableModel(Model):
 def durable_tool(tool: FunctionTool, *, idempotent: bool = False) -> FunctionTool:
     """A copy of ``tool`` whose calls are effects of :func:`headwater.current_agent`, if there is
     one. An interrupted call is an unknown effect, unless the tool is ``idempotent``.
+
+    Notes:
+    - The effect is named ``TOOL/CALL_ID/...``. Pass ``context.tool_call_id`` to the service that
+      the tool calls, so that ``decide_effects`` can ask about it.
+    - The run raises ``EffectUnknown`` until the effect is decided, and also if it diverges. The
+      model does not see that error.
+    - An output that is not JSON data is recorded as its ``str()``, which is what the model sees.
+    - To prevent repeats across runs, a tool can use ``current_agent().effect(name, key=...)``.
+      Without this wrapper, give it ``failure_error_function=None``. An unknown effect then raises a
+      ``UserError``; otherwise the SDK tells the model that the tool failed, and continues.
     """
     if not isinstance(tool, FunctionTool):
         raise ConfigError(f"expected the result of @function_tool, not {type(tool).__name__}")

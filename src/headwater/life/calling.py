@@ -1,4 +1,33 @@
-"""Calls: sends a message, and reads the agent's reply from its log."""
+"""Calls: sends a message, and reads the agent's reply from its log.
+
+Notes:
+- A call is a message whose ``sender`` is ``headwater.call``. It is open while that message is
+  unread or its reply is deferred.
+- ``timeout`` covers the whole call, but leaves at least 3 s to store the message, and more if the
+  brokers are distant. With ``timeout=0``, a call stores its message and looks for the reply once,
+  within ``read_timeout`` plus ``send_timeout``.
+- A call waits while its agent sleeps, is queued, has no node, or was stopped or paused by a person.
+- It raises `AgentFailed` if the agent fails, has no attempts left or is quarantined. It raises
+  `AgentCancelled` if the agent is cancelled and ``on_cancel`` does not reply. It raises
+  `AgentNotFound` after a deletion, even if the id is used again.
+- It raises `CallFailed` if the agent finishes without a reply and no message reopens it. It also
+  does so if the message is set aside, and can then be repeated after a redelivery.
+- A new call to a finished agent stores nothing. If a call raises while its message is unread, the
+  agent can still take the message after it is resumed or reopened.
+- A repeated key gets the first reply, whatever its payload or name, also after the agent has
+  finished or was restored. That includes a key from ``send``, but a hosted graph replies only to
+  calls. Keys and replies end with a deletion or an expiry, and a fork gets neither.
+- An agent keeps 10,000 replies to keys, within a quarter of ``max_state_bytes``. If a reply had to
+  make room, its key raises `ReplyExpired` while it is among the inbox's newest 10,000 keys. After
+  that, the key makes a new call.
+- An agent also keeps its last 100 replies to calls without a key, for ten minutes and within 1/64
+  of ``max_state_bytes``. Old replies are removed only when a new one is stored.
+- Replies are part of the state, so they are encrypted, backed up and visible to watches. To get
+  objects back, pass their classes to ``connect(types=...)``.
+- A step that calls another agent needs a key, because the step may be repeated. An async step
+  awaits ``AsyncClient(self.hw).call(...)``. A blocking call there raises `ConfigError`, as does a
+  call to the step's own agent. A Harness runs one step at a time, so test these on a broker.
+"""
 
 from __future__ import annotations
 

@@ -74,6 +74,23 @@ def host(
 
     ``node_id`` is the beginning of the node's name, so each worker process has its own. The other
     options are those of ``headwater node run``. With ``sleep_after=None``, no agent sleeps.
+
+    Notes:
+    - If one of the node's own threads fails, the node logs the error and restarts in the process.
+      It replaces its event loop if a step blocks that for too long.
+    - Failing steps are logged under ``headwater``, even if your logging configuration disables
+      existing loggers. Breakpoints work if the process has a terminal.
+    - A step can use an object of your own loop through ``asyncio.run_coroutine_threadsafe``.
+    - No step begins during ``grace``, so one that waits for another agent of this node uses all of
+      it. An interrupted step runs again later. The block ends even if Kafka does not answer.
+    - If no other node exists, the agents are then ``pending``, and no node failure is reported. The
+      alert NoNodeForKind fires after ``max_overdue``, which is a minute by default.
+    - If the process is killed, the services move its agents. A restart on the same machine also
+      gets the former node name and resumes them, if the user's data directory is writable.
+    - With Celery's ``--pool threads``, open the node on ``worker_init`` and close it on
+      ``worker_shutdown``.
+    - With encryption, the block removes the text of uncaught errors and warnings from the process's
+      log, because it could quote a state.
     """
     check_real_threads()
     try:

@@ -74,6 +74,14 @@ class Message:
     """A message to an agent. Its ``id`` is greater than that of each earlier one to this agent.
 
     ``attempts`` counts the changes that took it and failed; after too many it is ``set_aside``.
+
+    Notes:
+    - Ids have gaps, and ``sent_at`` is by the sender's clock.
+    - A change fails if its block raises or leaves an invalid state. Cancellations, crashes, failed
+      transactions, retryable errors and errors that say when to try again do not count.
+    - A message that is set aside ends no wait, takes up room in the inbox, and keeps the agent from
+      expiring. Its alert stays open even if the agent finishes or sleeps. You can drop it within
+      ``hw.agent(id, claim="steal")``, also for a finished or cancelled agent.
     """
 
     id: int
@@ -185,7 +193,16 @@ class InboxDraft(RuntimeDraft, Protocol):
 
 
 class Inbox:
-    """``state.inbox``: the messages that were sent to the agent and not taken yet."""
+    """``state.inbox``: the messages that were sent to the agent and not taken yet.
+
+    Notes:
+    - ``take`` needs a change or a transaction, and is never awaited. ``"*"`` selects all names.
+    - It sees each message that was sent before the session opened, before ``agent.refresh()``, or
+      through the same connection. Others appear as the process receives them.
+    - A node loads the inbox before each step. Elsewhere, a session's first ``take`` or ``peek``
+      blocks to read it, unless the session has waited for a message or the agent has taken one.
+    - ``tool_contexts["headwater.runtime"]`` records what was taken and replied. Do not edit it.
+    """
 
     __slots__ = ("_draft", "_source")
 
@@ -264,6 +281,12 @@ class Inbox:
     def defer(self, message: Message) -> int:
         """Let the caller of a message that this change has taken wait for a later change. Returns
         the message's id: keep it in the state, and pass it to :meth:`reply`.
+
+        Notes:
+        - An agent can have 10,000 deferred replies at once.
+        - After a restore, ``replace`` or repair, a call stays deferred if the new state had
+          deferred it and it has no reply. The others raise `CallFailed`, until the restore is
+          undone.
         """
         message_id, has_key = self._awaiting(message)
         runtime, source = runtime_of(self._draft.document), self._source

@@ -38,6 +38,18 @@ def app(
     ``connection`` returns the worker's open connection, since a mounted app has no lifespan.
     ``authorize(request, action)``, plain or async, runs before a request's body is read. It returns
     a :class:`Caller`; anything else gives 401. It may raise an ``HTTPException``, such as a 403.
+
+    Notes:
+    - A start returns 201, or 200 if the agent exists, which then keeps its first task. Messages,
+      cancellations and stops return 202. A cancellation's body may have a ``reason``.
+    - A repeated ``Idempotency-Key`` sends nothing, whatever the body, for up to 24 hours.
+    - ``?wait=SECONDS`` can be at most 30, and a list's ``?limit=`` at most 1,000. Its ids are
+      sorted.
+    - An answer returns the agent's next reply or its result, or else null. If the agent returns
+      ``Failed``, the response is a 409 ``AgentFailed``.
+    - A reply ``{"__interrupt__": [...]}`` leaves out the questions that are not exposed.
+    - A stream's event ids are versions, and ``?after=VERSION`` resumes as ``Last-Event-ID`` does.
+      Versions that change no shown field are left out. An event with ``reset`` has the whole state.
     """
     if not (find_spec("fastapi") and find_spec("sse_starlette")):
         raise ConfigError(f"serving agents over HTTP needs an extra: {install_hint('web')}")

@@ -38,6 +38,9 @@ class Caller:
     every agent of the exposed kinds, under the ids that Python and the command line use.
 
     The agents that it starts get its ``labels``, and it reaches only agents that have them.
+
+    Notes:
+    - A caller with both ``labels`` and ``all_agents`` cannot start agents.
     """
 
     id: IdLike | int
@@ -91,6 +94,20 @@ class Exposed:
 
     ``name`` begins the URLs, and is part of the agents' ids. It defaults to the kind's name, so
     pass the old one when you rename a kind.
+
+    Notes:
+    - By default, Pydantic drops a body's unknown fields.
+    - A class asks no questions, so it takes its approvals as calls.
+    - A chat's first message starts its agent, unless that needs a task.
+    - An AG-UI run uses only ``resume``, and the last message if that is the user's and has a new
+      id. A long chat can leave out its history, state and tools to stay within ``body_bytes``.
+    - A run lasts until the agent waits for its user again. Its outcome is ``success`` with any
+      reply as ``result``, ``interrupt`` with each question's name as ``reason``, or ``cancelled``
+      after a stop or a cancellation.
+    - The error ``Waiting`` means that the agent asks a question that is not in ``answers``, or
+      needs an operator. After ``Reconnect``, the turn continues. Any other error means that the
+      turn or the agent has failed, or that an answer was refused.
+    - Offer a stop button from ``RUN_STARTED`` on. A stop drops the draft and ends the open run.
     """
 
     def __init__(

@@ -1,4 +1,51 @@
-"""LangGraph on Headwater: a checkpoint saver, and graphs that nodes run and recover."""
+"""LangGraph on Headwater: a checkpoint saver, and graphs that nodes run and recover.
+
+Notes:
+- A chat's attempt fails if the graph or ``result()`` raises, or at its ``deadline``.
+  ``max_attempts`` applies if it is below ``turn_attempts``. An outage of Kafka, an unknown effect
+  and a graph that does not fit its checkpoint never fail a turn.
+- A failed turn drops an invalid update. If it has changed nothing, it is undone with its input.
+- After a stop, ``data["turn_stopped"]`` is True until the next input runs. Queued inputs stay. A
+  graph without ``follow_up`` ignores a stop, and an ``@entrypoint`` keeps nothing of the turn.
+- At a stop, a running tool or effect finishes within the ``deadline``, and can still call models
+  and tools. Its graph node then has one second to return. After a crash between the two, the
+  superstep runs again with the recorded result. An unknown effect must be decided first.
+- A stop cancels models, sub-agents in tools, idempotent effects without a key, and other code. Code
+  on a thread runs until it uses a LangChain model, a tool or an effect, and its update is dropped.
+- Each open tool call of a stopped turn gets its result, with the update of its ``Command``, or else
+  an error. If unfinished graph nodes had finished other calls, a call of the tool
+  ``finished_before_stop`` lists them, with the first 2,000 characters of each result.
+- ``data["stream"]`` maps the id of each AI message to its ``node`` and ``text``, also for
+  subgraphs, and leaves out tool calls. It is removed when the result or the questions are stored. A
+  repeated step empties it, but a ``RetryPolicy`` leaves the partial text beside the new one.
+- A streamed entry is ``internal`` if its model runs in a ``ToolNode``, a graph node named
+  ``tools``, or a middleware's ``before_*`` or ``after_*`` hook. AG-UI leaves those out.
+- A model that cannot stream appears in one piece. Do not keep ``agent.change()`` open while a model
+  streams.
+- A deploy also pauses an agent if it renames or removes a deferred graph node, the target of a
+  ``Send`` or an unfinished entrypoint, or changes ``defer`` for a graph node with several
+  predecessors. ``state.status`` stays running or interrupted. After a rollback, ``hw.result``
+  raises ``AgentFailed`` until a node has claimed the agent. A renamed ``@task`` runs again.
+- If ``update_state`` drops the only graph node that is due, the agent is paused or the turn fails.
+  An update with ``as_node`` counts as that graph node's result.
+- After a restore, ``undo_restore`` or a repair, the thread keeps its later state until the agent
+  runs, and the rewind drops any edit. The dropped history stays stored until the thread is deleted.
+  ``data["thread_mark"]`` records the thread's position.
+- A version from the middle of a run continues from that run's last checkpoint. With the middleware,
+  a tool gets its recorded result if the undone run called it with the same arguments in the same
+  ``state.step``.
+- A fork of a finished graph repeats no graph node. A fork with another ``task``, or of an idle
+  chat, begins an empty thread, unless you call ``copy_thread`` first. A thread that has the fork's
+  id stays if a program wrote it, and is replaced if a deleted hosted graph left it.
+- If you restore only the thread, a chat continues from it. An agent is paused if its thread has
+  lost the open question.
+- A checkpoint of the agent does not keep its thread's version. If that version or its pages are
+  gone, the restored agent is paused. Undo the restore, or use a later version.
+- If an older release wrote the restored version and the thread has passed it, the agent is paused.
+  Restore ``langgraph/ID`` to the same time, and resume the agent.
+- If an older release wrote the forked version, or its thread is missing, a fork that has asked or
+  called a tool through the middleware is paused. Call ``copy_thread``, and resume it.
+"""
 
 from importlib import metadata
 

@@ -111,6 +111,21 @@ class HostedGraph(HostedAgent, TakesStops):
     With ``stream_tokens``, ``data["stream"]`` has what its models have said so far in a run.
 
     Erasing the agent erases its thread. Without ``keep_thread``, deletion and expiry reach it too.
+
+    Notes:
+    - ``state.status`` is running, interrupted, idle (a chat between turns), done or failed. A chat
+      is never done or failed. One step lasts until the graph ends or asks.
+    - Compile the graph with a :class:`HeadwaterSaver` to set that saver's options.
+    - A graph without any input fails. An input is malformed if it is not a dict, or has an invalid
+      entry or a value that a reducer or Pydantic rejects. A chat skips it, and ``data["refused"]``
+      has the reason until the next input.
+    - If a reply exceeds ``max_message_bytes``, the turn counts, but the call raises ``CallFailed``.
+    - A new input to an existing thread leaves the tool calls of its open questions without results.
+    - Graphs run with ``durability="sync"``. If a subgraph with ``checkpointer=False`` inherits
+      that, LangGraph raises an ``AttributeError`` on ``_put_checkpoint_fut``. Remove that argument,
+      or invoke the subgraph with ``durability="async"``.
+    - ``help("headwater.ext.langgraph")`` has the rare cases of turns, streams, deploys and
+      restores.
     """
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
@@ -148,12 +163,34 @@ class HostedGraph(HostedAgent, TakesStops):
     def identify(self, question: Any) -> Any:
         """The part of a question, given as JSON's types, that its answer belongs to; by default
         all. Leave out what differs each time the node runs, such as a timestamp.
+
+        Notes:
+        - Equal questions of one task get their answers in the order of the calls.
+        - If the graph node now asks another question first, an answer is kept until its own is
+          asked. ``data["refused"]`` says so, and ``hw.call`` returns the other question.
+        - After ``update_state`` has scheduled the graph node again, an answer is used only if
+          exactly one of its tasks asks that question. One with several questions asks all again.
+        - An answer is unused if the graph continues without asking again, or was resumed from
+          outside. A step that records a late answer does not run the graph, even after a wake.
+        - An answer stays unread if its id is unknown, or 20 later questions have been closed.
+        - Outside of a hosted run, answers are matched by position. Answers that such a run, or
+          0.3.0, left in a task go to its first questions. A ``RemoteGraph`` gets its answer by id,
+          once it has repeated the question.
         """
         return question
 
     def identify_call(self, name: str, given: Any) -> Any:
         """The part of a subgraph's input, or of a ``@task``'s ``(args, kwargs)``, by which a
         repeated call finds its progress; by default all. Leave out what is random.
+
+        Notes:
+        - The ids of messages are ignored, as is any time within the last ten minutes, whether it is
+          a ``datetime``, ISO text or a Unix timestamp.
+        - A UUID or long hexadecimal id is ignored if it is neither in the graph node's input nor in
+          an earlier result, unless an earlier call had exactly that input.
+        - Objects other than containers, dataclasses and Pydantic models are compared by ``repr``.
+        - Equal calls are matched in order. Calls that were first made outside of a hosted run, or
+          by 0.3.0, are matched by position.
         """
         return given
 

@@ -85,6 +85,29 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     both, and ``"refuse"`` raises :class:`~headwater.Conflict` in the one that saves second.
     ``labels`` are keys of a run's ``configurable`` or ``metadata`` whose values label its thread,
     for :meth:`threads`. Recently used threads stay in memory, up to about ``cache_bytes``.
+
+    Notes:
+    - ``hw`` can be synchronous or asynchronous, and ideally has ``follow_index=True`` and no
+      ``migrations``. ``setup()`` and ``with`` are optional. They connect at once, and leaving the
+      block closes nothing. If a call is interrupted, repeat it.
+    - A refused run's work is not undone. A run or an ``update_state`` that names a
+      ``checkpoint_id`` forks in both modes.
+    - A label has the value from the last run that set it. :meth:`threads` may list a thread whose
+      first write failed.
+    - Older history moves to agents named ``langgraph-page/...``, which are deleted with the thread.
+      ``hw.fork`` would depend on them, so use :meth:`copy_thread`.
+    - A checkpoint that does not fit, with its pending writes and transcripts, raises
+      :class:`~headwater.TooLarge`. The ``START`` task's writes are stored with the next checkpoint.
+    - The command line and the console show the ``messages`` channel without importing your classes.
+      For a delta channel, they assume a reducer like ``add_messages``.
+    - The Agent Server (langgraph-api 0.16) forwards only basic methods. It rebuilds a
+      ``DeltaChannel`` from each checkpoint since the last snapshot, and cannot read a
+      ``TranscriptChannel``.
+    - An ``EncryptedSerializer`` encrypts the deltas. Thread ids, labels, times and sizes stay
+      readable. ``compress`` deflates each change against earlier ones, so sizes reveal repeated
+      content. Turn it off if an attacker can both put text into a thread and read the topics. Only
+      the deltas of values above 512 bytes then leak.
+    - Threads have layout version 1, which the promise on stored data covers.
     """
 
     _pinned: Any = None
@@ -373,7 +396,17 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             thread.write(*batch)
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """Keep only what the threads need to continue. With ``"delete"``, delete the threads."""
+        """Keep only what the threads need to continue. With ``"delete"``, delete the threads.
+
+        Notes:
+        - It keeps the latest checkpoint of the thread, and of each unfinished or persistent
+          subgraph. It also keeps those since a delta channel's snapshot if their writes exceed an
+          eighth of ``max_state_bytes``.
+        - Like :meth:`delete_for_runs`, it does not erase content. Deleted checkpoints stay in past
+          versions until retention removes them.
+        - If a delta channel needs writes of deleted checkpoints, ``get_state`` names a parent
+          ``ID:past``. That is not in the history, and running from it raises ``PointNotFound``.
+        """
         if strategy not in ("keep_latest", "delete", "delete_all"):  # the Agent Server's word
             raise ValueError(
                 f"strategy must be 'keep_latest' or 'delete', not {describe(strategy)}"
@@ -396,7 +429,11 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             thread.keep(lambda history: {i.key for i in history.infos() if not matches(i)})
 
     def delete_thread(self, thread_id: str) -> None:
-        """Erase a thread, and the hosted agent that runs it. A run in progress fails."""
+        """Erase a thread, and the hosted agent that runs it. A run in progress fails.
+
+        Notes:
+        - That run gets ``PointNotFound``, and its writes are dropped. You can reuse the id.
+        """
         self._store.thread(thread_id).delete()
 
     # The same for asyncio. A call that is cancelled still ends, in the background.

@@ -59,6 +59,21 @@ class HeadwaterDurability(BaseDurabilityCapability[AgentDepsT]):
 
     A tool that was interrupted or raised is an unknown effect, unless ``idempotent`` names it, or
     is True. The other arguments are those of Pydantic AI's own engines.
+
+    Notes:
+    - A run repeats an earlier one if it has the same Headwater agent, ``state.step``, agent name,
+      prompt, history and denied approvals. Identical runs in one block each make their own calls.
+    - Advancing ``state.step`` frees the recorded results. Never do that during a run.
+    - Instructions, ``deps``, tool results and a history processor's summaries are not compared. A
+      summarising agent is called again, unless it has this capability too.
+    - To confirm an unknown effect, pass the tool's return value as JSON data.
+    - Interrupted tool discovery and event handlers run again. If a retry or a fallback had handled
+      a call's error, the call raises the same error again.
+    - ``ModelRetry``, approvals and deferred calls are recorded as results. An exception in one tool
+      interrupts the parallel tools.
+    - An output function, or an async tool with ``durable=False``, can make its own effect with a
+      key.
+    - It is tested with Pydantic AI's conformance suite for engines, except for the MCP case.
     """
 
     engine_spec = DurabilityEngineSpec(

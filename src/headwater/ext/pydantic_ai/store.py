@@ -43,6 +43,12 @@ class HeadwaterConversationStore(ConversationStore):
     """Keeps each conversation in the agent ``pydantic-ai/CONVERSATION_ID``; ``delete`` erases it.
 
     Safe across processes. Without ``hw`` it uses the process's default connection.
+
+    Notes:
+    - ``fork`` copies the entries with their ids, and they outlast a deletion of the original.
+    - A scope is stored as a label. ``list_conversations`` reads every conversation in the scope, or
+      all of them if you pass none.
+    - ``read_entry`` searches all conversations, unless this task has just read the right one.
     """
 
     def __init__(self, hw: Client | AsyncClient | None = None) -> None:
