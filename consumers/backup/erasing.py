@@ -2,6 +2,9 @@
 
 It needs only the record of the erasure, not retention's tombstones. The tier has, for each
 partition, the offset in ``checkpoints`` below which all erasures are done.
+
+By default, a partition is rewritten at most once in 6 hours. A restore honours every erasure that
+was copied, even before that.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """Retention: the only job that deletes records, by a policy that says what is kept.
 
 ``python -m consumers.retention`` makes a pass every few minutes, ``headwater prune`` a single one.
+
+``prune`` may run beside ``retain``: each pass fences the other process, which makes its pass later.
+A killed instance leaves no partial deletions, but its open transaction can hide newer snapshots for
+up to 20 s, or until another instance starts. After a recent erasure, retention reads all of
+``audit`` every three hours.
 """
 
 from .job import PassResult, Retention

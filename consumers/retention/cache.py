@@ -7,6 +7,18 @@ batch of agents in memory.
 
 All records of an agent are one value with a checksum, so no plan is made from a part of them. With
 encryption, values have a key of the file's own, which is in the file under the master key.
+
+The file is under ``$XDG_DATA_HOME/headwater/retention`` (by default ``~/.local/share``, or
+``~/Library/Application Support`` on macOS). It holds no content or labels, and takes about 400
+bytes per idle agent, or more than twice that during a rebuild.
+
+Retention rebuilds it if it is missing or damaged, if the topics were replaced or truncated, or if
+its master key was retired. It also rebuilds a file that was unused for 12 h, half of
+``delete.retention.ms``, because it may have missed a tombstone; if the brokers use a shorter time,
+put that into the setting ``topics``. During a rebuild the service reports ready, but deletes
+nothing. A changed period or policy re-evaluates all agents from the file. If the file is in use or
+not writable, retention warns and uses a temporary file, or else memory. ``prune`` and ``doctor``
+always build their own temporary cache. A deleted agent's entry is removed with its last snapshot.
 """
 
 from __future__ import annotations

@@ -3,6 +3,30 @@ after their last change.
 
 The cache only names candidates. Each is checked against its log, and erased only if it and its
 inboxes are still as they were checked. The candidates of a partition share waves.
+
+Retention looks for due agents at least every five minutes, and works through a backlog without a
+pause. If it is killed, the compactor and the next instance complete its expiries, of which several
+hundred can then lack their audit record.
+
+A family does not expire while a child is unfinished or has changed within the keep time, or while
+one of its states or inboxes is damaged. A set-aside message keeps it until that is taken or
+dropped, and a message with ``start`` until the agent has run for it. Any other unread message
+restarts the keep time, and is then erased with its agent. Calling off an expiry changes no state,
+status or result. Once an expiry is recorded, a send with ``start`` waits for it, for
+``send_timeout`` at most.
+
+``idle_keep`` also spares shared states, agents that a running program owns, and agents whose
+attached agents are not all idle. Inboxes and pages go only with their agent. An attached agent is
+spared until it is detached or its holder is deleted, but its idle time counts meanwhile.
+
+A spared agent is checked again after a tenth of the keep time, when it changes, or when this
+instance erases one of its children. A damaged family counts as overdue, and is checked again within
+half an hour.
+
+Only the holder's state records an attachment. So no idle agent expires until every state that is
+large or has attachments has been read, or while the compactor is more than ``max_compactor_lag``
+behind. For a damaged state, the attachments last read are used. An intact but unreadable one stops
+all idle expiry until it is repaired. Finished agents still expire.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Instances find each other by a header of their heartbeats, since retention has no right to a
 consumer group. A share is only a preference: claims and seals decide between two expiries.
 Another header announces a pass, which the other instances do not interrupt.
+
+Instances with the same ``finished_keep`` and ``idle_keep`` divide the partitions. Each still reads
+all partitions into its cache, so the gain is less than linear. The announcement protects a pass for
+10 to 15 minutes. A killed instance leaves claims on up to 640 agents and their belongings, which
+the next one takes over at about 32 agents per lease.
 """
 
 from __future__ import annotations

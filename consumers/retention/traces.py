@@ -3,6 +3,35 @@
 Dead letters hold their events; failures and the audit hold the text of their exceptions. Also,
 brokers delete and compact closed segments only, and close one only when a record arrives that is
 ``segment.ms`` newer than its first. So idle partitions get a record that means nothing.
+
+Besides what the manual lists, an erasure leaves the following. The *margin* is ``erase_within``
+minus ``snapshots_keep``, which is 48 hours by default.
+
+- The last offset that the agent received from each partition of a source, so that the same record
+  cannot start it again. A source also keeps timestamps and 8-bit checksums of a few hundred
+  records.
+- Hashes of its labels, until the index's lists are merged. They can confirm a guess.
+- Dead letters, failures and audit records that are written more than ``snapshots_keep`` + 1/4
+  margin (36 hours) after the erasure.
+- The record of a node's failure, which lists its agents and says why one could not be moved.
+- The reason of a command to a whole node, or to more than 20 of its agents.
+- Changes that an open watch has not yielded yet. It yields them, and then ends.
+- The last segment of each partition of a ``kafka:`` tier, until that partition gets another record
+  1/8 margin (6 hours) later.
+
+All other content is removed within these times. The rest of ``erase_within`` is left for the
+brokers, which by default delete a file within six minutes.
+
+- Events, with inboxes and tracebacks, take ``snapshots_keep`` + 1/2 margin (48 hours).
+- Snapshots, checkpoints, labels, routes, failures, dead letters, and the texts in audit records,
+  heartbeats and commands take 5/8 margin (30 hours). Those texts stay readable until then, and a
+  plain deletion does not remove them.
+- The backup and the replica take 3/8 margin (18 hours).
+- A node's emergency files take 10 minutes, or 1/8 margin if that is less.
+- Retention's cache, which has no content, takes ``snapshots_keep`` + 5/8 margin (54 hours).
+
+A broker that is offline for longer than ``delete.retention.ms`` can miss tombstones for good. That
+was reported for Kafka 3.9 to 4.2, and has not been reproduced here.
 """
 
 from __future__ import annotations

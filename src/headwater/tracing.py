@@ -3,6 +3,31 @@
 Headwater never imports OpenTelemetry. Spans have ids, names and numbers, and of an exception only
 the type: its message may quote a state. Between processes a span is named by its W3C
 ``traceparent``, which is empty for none.
+
+The names of these spans and of their attributes begin with ``headwater.``:
+
+- ``step`` covers a hosted agent's step (``agent_id``, ``kind``).
+- ``effect`` covers a call whose result is not yet recorded (``agent_id``, ``effect``). It never has
+  the key, the arguments or the result.
+- ``change`` lasts until the acknowledgement (``agent_id``, and for a block ``level`` and
+  ``version``).
+- ``transaction`` covers a commit.
+- ``recovery`` covers reading and verifying a state, but in bulk only verifying (``agent_id``,
+  ``bulk``).
+- ``strategy`` covers an attempt to repair a failure (``strategy``, ``failure_id``).
+
+Steps and effects also have the ``gen_ai.`` attributes of the operations ``invoke_agent`` and
+``execute_tool``, whose conventions are still in development. The provider's name is left to the
+model's SDK.
+
+Starts, sends, spawns and reports store the current ``traceparent``, and a source takes it from each
+record's header. ``tracestate`` and baggage are not propagated. A step's parent is the span that
+sent the oldest of the messages that woke or reopened the agent. Failing that, it is the sender of
+the last traced message taken, or else the span that started the agent. A step also links to each
+message that it takes. The context is stored with the agent, so it survives moves and long waits.
+
+The instrumentation of confluent-kafka does not trace Headwater's clients. To trace a record of
+``transaction.send``, pass ``traceparent`` in its ``headers``.
 """
 
 from __future__ import annotations

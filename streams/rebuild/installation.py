@@ -1,4 +1,15 @@
-"""The topics during a rebuild: the checks before it, and the replacement of the two tables."""
+"""The topics during a rebuild: the checks before it, and the replacement of the two tables.
+
+A rebuild is refused while any process sends heartbeats, and no process can connect to half-written
+tables. It needs the rights to delete and create the two topics, and to delete records from
+``layout``. A table that still exists keeps its settings. If an administrator has recreated both,
+they are used as they are.
+
+Before it deletes a table, it checks its rights, the replication, ``max.message.bytes`` and any
+policy on topic settings. For the policy it validates the creation of ``snapshots-trial`` and
+``index-trial``, and warns if it lacks that right. Where brokers refuse old timestamps, records get
+the present time, so their retention begins anew.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,17 @@
 """The steps of a rebuild. Every run begins anew, from the events and the backup.
 
 A partial one appends its mends to the events, and then replays them as any later run will.
+
+So another rebuild from the same or a newer backup keeps all repairs and later changes, and an
+unrepaired agent stays unprovable. Once the services run, ``heal`` repairs such agents within about
+a minute. A repair undoes reactions to messages but not their effects, so the messages stay taken.
+An inbox keeps the messages that were sent after the missing events. An unfinished hosted agent
+whose start is missing counts as lost.
+
+If a backup with the missing events turns up, pass it with ``--from``. Agents that have not changed
+since the first rebuild get their lost changes back, and repaired ones keep their present state. Any
+other agent that continued without its lost changes is unprovable, and its repair undoes its work
+since the first rebuild.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Lets sources deliver the records of lost events again, to the agents that lack them."""
+"""Lets sources deliver the records of lost events again, to the agents that lack them.
+
+Sources continue from their positions in the backup. Their records start a lost agent anew, which
+repeats its effects. Dead letters and the records of deleted agents are left out. So are skipped
+records, unless that decision was itself in the missing events.
+"""
 
 from __future__ import annotations
 

@@ -100,7 +100,11 @@ class CompactorMetrics:
         yield gauge("compactor_lag_seconds", "Age of the oldest of them.", ages, "partition")
         yield gauge("compactor_parked", "Whether the partition is parked.", parked, "partition")
         stages = {stage.name.lower(): n for stage, n in self._compactor.stages().items()}
-        yield gauge("agents", "The agents of this compactor's partitions.", stages, "stage")
+        about = (
+            "The agents of this compactor's partitions; sum over the instances. A routed agent is "
+            "on a node, waits for one, or is stopped. Owned and idle agents are not hosted."
+        )
+        yield gauge("agents", about, stages, "stage")
         if (reconciler := self._compactor.reconciler) is not None:
             yield gauge(
                 "compactor_reconciler_failing",

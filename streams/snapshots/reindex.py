@@ -2,6 +2,9 @@
 
 Without its head the agent cannot be recovered, and the compactor parks the partition at its next
 event.
+
+The compactor continues within seconds of the repair. The repair is refused if events after the last
+snapshot were deleted, because they may have included a claim.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Backups from which an empty cluster could be restored."""
+"""Backups from which an empty cluster could be restored.
+
+``headwater up`` and ``doctor`` check the configured backup, or the newest one in the default
+directory, which is beside the local Kafka's data. After a rebuild, ``up`` chooses a new default
+location. If a configured location belongs to other topics, it warns and runs without a backup.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,13 @@
 
 A lost agent becomes a deleted one. An inbox continues above the ids that its agent has taken, and a
 parent gets each report that could no longer come. A survey of the mended states finds no more.
+
+- A lost agent's children keep running, and a parent that waits for it gets an error.
+- Lost labels and statuses get earlier or initial values, so a stopped agent may run again.
+- An agent can still reply to a lost call, but a caller that repeats its key makes a new call.
+- Lost permits are granted again, and do not count against the rate.
+- A source with lost progress is read again from the listed offset. If none is listed, replay it
+  from a time before the backup. Its other lost messages also return only if you replay it.
 """
 
 from __future__ import annotations

@@ -3,6 +3,19 @@ there up to a consistent cut of the log. See docs/decisions/0073.
 
 The events are in *tail files*, each with a range of offsets in its name. They are saved before the
 moment, and deleted once a later moment has them in its segments.
+
+A restored cluster has every change that was acknowledged before the cut, and each transaction
+completely or not at all. No message, report or child appears without its cause. This holds with any
+number of instances, a lagging compactor or an interrupted later pass. It has these limits:
+
+- If writes never pause, the cut is chosen by timestamps. If the writers' clocks then differ by more
+  than a write takes, a record from the last milliseconds may lack its cause. Transactions, and
+  causes that a header names, are still complete.
+- If a former leader reports an outdated end offset, that partition is cut too early until the next
+  pass.
+- There is no moment if a release before 0.4.0 wrote the backup, a full copy was interrupted, or
+  retention deleted uncopied events. ``backup verify`` and ``restore-cluster`` then warn, and use
+  each partition's newest snapshots.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A partial restore: surveys what is left of a damaged backup, and appends the mends to it."""
+"""A partial restore: surveys what is left of a damaged backup, and appends the mends to it.
+
+It cannot use the segments after a missing one, and its agents may come from different moments.
+"""
 
 from __future__ import annotations
 

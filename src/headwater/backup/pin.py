@@ -2,6 +2,11 @@
 
 A backup keeps it in each partition of ``checkpoints``. Retention deletes nothing that was not
 copied, and a recovery that needs the backup finds its address here.
+
+Its key is ``!backup``, so a backup to a second location overwrites the first one's position. An
+address with credentials is not stored, and the setting ``backup`` always takes precedence. Events
+that a checkpoint needs stay until the backup has that checkpoint's own snapshot. After ``--hold``,
+retention ignores the backup and escalates a DATA_INCONSISTENCY.
 """
 
 from __future__ import annotations

@@ -5,6 +5,17 @@ because a single producer writes each partition, without transactions. The secon
 snapshots with rewritten references, then checkpoints, the index, the compactor's positions, and
 finally the derived routes. So no record ever refers to a missing one. After a crash, run the
 restore again: its records replace the earlier ones, which have the same keys.
+
+- Each agent gets its version, chain hash and state hash back, in topics with the backup's number of
+  partitions. A read of a time before the restore returns the newest snapshot of that time.
+- A restore, even a dry run, is refused while a service sends heartbeats under the target prefix.
+- If the target's ``index`` was ever written to, the restore fences the compactors, and needs the
+  right to their transactional ids.
+- It reads the whole backup, and holds one partition's keys in memory. Its total counts inboxes as
+  agents, which that of ``backup verify`` does not.
+- Of earlier failures, only stops for unknown effects are reported again.
+- ``headwater verify`` may then skip each agent's first claim, which follows an event in the old
+  cluster.
 """
 
 from __future__ import annotations

@@ -2,6 +2,38 @@
 
 An escalation is either that of a failure, or that of a :class:`Condition`. The latter has no other
 records, and its id ends with the name of its alert.
+
+Restarting the process that observed a problem does not resolve its alert. An alert that is resolved
+by hand fires again if its cause remains. A problem with an agent, a compactor or the backup must
+last for 5 s to fire, and be gone for 5 s to resolve. ``doctor`` shows it at once, even without
+``heal``.
+
+- BrokersUnreachable fires once the lease of ``heal`` has been expired for five leases, and at least
+  10 s. Each instance sends it directly, even if it has never reached Kafka. After the outage,
+  compactors, backup and retention have a minute to catch up before their alerts fire.
+- CompactorLag resolves at half of ``max_compactor_lag``.
+- ReconcilerFailing fires after a minute, also if the compactor cannot read ``routes``.
+- BackupFailing fires after two failed passes in a row.
+- BackupStale fires after a third of ``--hold``. Retention raises it, so it also covers a backup
+  that is stopped or runs from cron.
+- ExpiryOverdue also fires if retention has not run for an hour, even without keep times, because
+  erasure needs it too. A delay of up to ten minutes is normal.
+- AuditOverdue gives a new detector 15 minutes to catch up.
+- AgentFailing quotes the error from when it fired, and ``doctor`` shows the latest. It resolves
+  when a step succeeds, or the agent is paused, stopped, quarantined or deleted.
+- AgentPaused does not fire for a pause by a person, or for a child, which fails instead.
+- MessageSetAside also covers agents that programs open. It resolves when all such messages are
+  taken or dropped, or the agent is deleted. A cancelled agent never takes them.
+- EffectUnknown covers only hosted agents.
+- SourceDeadLetters and SourceRewound cover the last hour. The former also resolves if its node
+  restarts. The latter names one partition, and the node's log names any others.
+- SourceUnread fires after one to two times ``max_overdue``. It needs the group's committed offsets,
+  which exist once the source has read a record, and ``Describe`` on the group and its topic.
+- ServiceDown fires if no new instance starts within 10 s. A clean shutdown causes only a warning in
+  ``doctor``.
+- ServiceCrashLooping reports no further crashes, and resolves when an instance has run for a
+  minute.
+- DrillFailed resolves when the drill passes, and DrillOverdue when it runs, even by hand.
 """
 
 from __future__ import annotations

@@ -2,6 +2,24 @@
 
 Agents of a kind that wait for the same thing form a *line*. A line moves when an agent leaves it
 that has waited for a while: new agents that pass a stuck one are no movement (docs/decisions/0122).
+
+The agent must have waited for half of ``max_overdue``. Give ``heal``, the nodes and ``doctor`` the
+same limits.
+
+- There is one alert for each kind and cause. It counts the agents when it fires, and names the
+  three that have waited longest.
+- An alert can take 30 s longer than its limit. If a compactor is stuck, the time counts from the
+  compactor's own alert.
+- ScheduleBlocked can take a minute longer. The schedule continues within a minute of its run's end.
+- NodesFull fires after ``max_queue_stall``, or after ``max_overdue`` if no agent on those nodes
+  works.
+- Without ``heal``, ``doctor`` reports only a missing kind or compactor, because one check cannot
+  tell whether a line moves.
+- While the compactor is down, ``heal`` tracks up to 50,000 changed or due agents. Beyond that, only
+  CompactorLag fires.
+- The metrics of pending and queued agents are updated every 5 s. Above 25,000 such agents the
+  interval is a second per 5,000, which also delays alerts. Queued agents count as pending if no
+  node hosts their kind.
 """
 
 from __future__ import annotations

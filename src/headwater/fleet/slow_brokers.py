@@ -1,4 +1,8 @@
-"""When Kafka counts as slow, and the condition that says so."""
+"""When Kafka counts as slow, and the condition that says so.
+
+The alert fires if heartbeats, or requests to the slowest broker, took 100 ms or more during three
+quarters of the last 90 s. It resolves below one quarter.
+"""
 
 from __future__ import annotations
 

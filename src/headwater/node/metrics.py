@@ -1,4 +1,9 @@
-"""A node's readiness and metrics, by kind of agent."""
+"""A node's readiness and metrics, by kind of agent.
+
+``agents_failed_total`` is approximate: a node that dies before the next scrape loses its count, and
+starting a failed agent counts it again. Programs that open agents themselves have no endpoint, but
+their changes count in ``compactor_events_total``.
+"""
 
 from __future__ import annotations
 

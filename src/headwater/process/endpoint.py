@@ -1,6 +1,22 @@
 """``/metrics``, ``/healthz`` and ``/readyz`` of a service or node.
 
 Metrics are read from the counters that a process keeps anyway, when they are scraped.
+
+All names begin with ``headwater_``, and no label contains an agent id. The endpoint also serves
+prometheus-client's default registry, with the metrics that agents register. Services that share a
+process each report the CPU and memory of the whole process.
+
+If the port is taken, the process tries the next 31, and then any free port. So give each process
+its own ``metrics_listen`` if its port must survive a restart. A node also answers at ``--listen``.
+
+A process is ready if Kafka acknowledges its heartbeats, and it is working or on standby:
+
+- A node has read routes and heartbeats, and is not fenced, read-only or draining.
+- A compactor is in its group, its loop runs, and its partitions are loaded and not parked.
+- A detector or ``heal`` has read its topics, is in its group, and its loop runs.
+- The backup is in its group, and its last pass has not failed.
+- Retention's last two passes have not both failed.
+- The worker of insights reports progress.
 """
 
 from __future__ import annotations

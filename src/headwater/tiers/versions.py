@@ -1,4 +1,8 @@
-"""Whether an S3 bucket keeps the values that a tier deletes or replaces."""
+"""Whether an S3 bucket keeps the values that a tier deletes or replaces.
+
+The check needs ``s3:GetBucketVersioning`` and ``s3:GetLifecycleConfiguration``, and warns if it
+lacks them. It does not cover object locks, replication to other buckets, or other object stores.
+"""
 
 from __future__ import annotations
 
