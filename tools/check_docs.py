@@ -124,8 +124,8 @@ def problems(root: Path) -> Iterator[str]:
         found: list[str] = []
         if file.suffix == ".md":
             found = [*broken_links(file), *named_commits(file)]
-        elif file.suffix in SOURCE_SUFFIXES:
-            found = list(broken_references(file, root))
+        if file.suffix in SOURCE_SUFFIXES or file.name == "epilogs.md":
+            found += broken_references(file, root)
         yield from (f"{file.relative_to(root)}: {problem}" for problem in found)
     yield from unlisted(root)
     yield from too_long(root)

@@ -126,7 +126,7 @@ def long_functions(tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 
 def second_ways(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """Line and complaint for each call that does the job of a mechanism in docs/source-map.md."""
+    """Line and complaint for each call that does the job of a mechanism in the source map."""
     if not path.startswith(("src/", "streams/", "consumers/")):
         return
     names = {name for _, name in imported(tree)}

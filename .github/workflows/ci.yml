@@ -1,4 +1,4 @@
-# The jobs are described in docs/contributing.md. Check this file with `actionlint`.
+# The jobs are described in docs/internals/contributing.md. Check this file with `actionlint`.
 name: CI
 
 on:

@@ -1,4 +1,4 @@
-# Headwater's services, console and nodes, on a Kafka of your own. See docs/kubernetes.md.
+# Headwater's services, console and nodes, on a Kafka of your own. See docs/deployment.md#kubernetes.
 #
 #   cp compose/kubernetes/secret.env.example compose/kubernetes/secret.env    # and fill it in
 #   kubectl apply -k compose/kubernetes

@@ -1,5 +1,5 @@
 """Finds a consistent cut of ``events`` while it is written: no record below the cut depends on one
-above it, and no transaction is on both sides. The argument is in docs/decisions/0073.
+above it, and no transaction is on both sides. The argument is in docs/decisions/recovery.md.
 """
 
 from __future__ import annotations

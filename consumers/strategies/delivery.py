@@ -1,4 +1,11 @@
-"""Delivers notifications in the background, and retries those that fail."""
+"""Delivers notifications in the background, and retries those that fail.
+
+A delivery succeeds only with a 2xx status or exit code 0. Redirects are not followed, and a command
+may run for 10 s. A failed delivery is retried for 12 hours, at intervals that grow from 1 s to 60
+s. Up to 1,000 notifications wait for each receiver. After a 429 or a ``Retry-After``, delivery
+pauses for the requested time, between a second and an hour, or else for 10 s. If an instance dies,
+the next one delivers the rest, so a duplicate is possible.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Alerts that a process sends directly, because Kafka or the strategies are down."""
+"""Alerts that a process sends directly, because Kafka or the strategies are down.
+
+These alerts exist only in the sender's memory. After its restart they may fire again, or their
+resolution may never be sent.
+"""
 
 from __future__ import annotations
 

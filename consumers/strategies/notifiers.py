@@ -1,4 +1,14 @@
-"""Notifies people by the log, by a command, or by a webhook for Alertmanager or Slack."""
+"""Notifies people by the log, by a command, or by a webhook for Alertmanager or Slack.
+
+Logs and the audit show only the scheme, host and port of a URL. Alertmanager gets alerts at
+``/api/v2/alerts`` if the URL has no path, and again every minute, because it forgets them in a
+restart. The label ``cluster`` holds ``bootstrap_servers``, so give all instances the same
+addresses. For escalated failures, including dead services and unknown effects, ``alertname`` is
+``HeadwaterEscalation``; the annotation ``alert`` always has the manual's name. Slack gets at most
+one message a second, and ``--webhook`` also uses its format for a URL on Slack's host. A command
+gets the escalation as JSON, with ``alert``, ``advice``, ``command``, ``prefix`` and ``cluster``.
+The suggested command includes ``--prefix`` unless that is the default.
+"""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ _SESSION_MEMBERS = {
     "renew": "_prepare_retry",
     "troubled": "_needs_settling",
 }
-_INTERNAL = "it is internal to Headwater: see docs/compatibility.md"
+_INTERNAL = "it is internal to Headwater: see docs/upgrading.md#former-names-and-changed-behaviour"
 
 COMPACTOR_FLAGS = {
     "--checkpoint-trigger": "HEADWATER_CHECKPOINTS_TRIGGER",

@@ -81,7 +81,7 @@ class PolledTimeout:
 def next_in_phase(last_s: float, interval_s: float) -> float:
     """When to repeat what was done at ``last_s``: after an interval, or up to a fifth sooner, until
     it falls on the clock's multiples of the interval. A machine's periodic work then comes in one
-    burst, which costs fewer wake-ups and fetches (docs/decisions/0086).
+    burst, which costs fewer wake-ups and fetches (docs/decisions/kafka.md).
     """
     if not math.isfinite(last_s):
         return last_s

@@ -1,7 +1,7 @@
 """``headwater rebuild``: derives ``snapshots`` and ``index`` again, by replaying ``events``.
 
 The compactor's code folds each partition into temporary files, where every state is proved. Only
-then are the two topics replaced. See docs/decisions/0108.
+then are the two topics replaced. See docs/decisions/recovery.md.
 
 ``events``, ``checkpoints``, ``layout`` and, with encryption, ``keys`` must be intact. Checkpoints,
 inboxes, labels, sleeping agents and skipped records keep working, and erased agents stay erased. A

@@ -35,7 +35,9 @@ SAID = ["one", "two", "three", "four"]
 def way_out(*lost):
     are_tables = set(lost) <= {"snapshots", "index"}
     return (
-        "headwater rebuild.*docs/replay.md" if are_tables else "restore-cluster.*docs/disasters.md"
+        "headwater rebuild.*docs/replay.md"
+        if are_tables
+        else "restore-cluster.*docs/backup.md#lost-topics"
     )
 
 

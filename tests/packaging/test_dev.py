@@ -87,16 +87,18 @@ def test_docs_check_limits_the_pages_and_the_written_words(tmp_path):
     ]
 
 
-def test_docs_check_finds_broken_links_in_messages_and_alerts(tmp_path):
+def test_docs_check_finds_broken_links_in_messages_alerts_and_help(tmp_path):
     for name, text in {
         "compose/rules.yml": "runbook: docs/a.md#lag\nrunbook: docs/a.md#gone",
         "src/cli.py": 'fail("See docs/a.md. Or docs/b.md, or https://example.org/docs/c.md")',
+        "src/epilogs.md": "See docs/d.md.",
     }.items():
-        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     assert manual(tmp_path, {"a.md": "## Lag\n"}) == [
         "compose/rules.yml: links to docs/a.md#gone, but that page has no such heading",
         "src/cli.py: links to docs/b.md, which does not exist",
+        "src/epilogs.md: links to docs/d.md, which does not exist",
     ]
 
 

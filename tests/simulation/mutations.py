@@ -569,7 +569,7 @@ _OF_LIVES = (
         focus="life.",
     ),
 )
-"""The causes for which the log decides a life (decision 0071)."""
+"""The causes for which the log decides a life."""
 
 _OF_SCALE = (
     # A message arrives between a node's last look at the inbox and its note.

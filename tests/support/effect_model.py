@@ -33,7 +33,7 @@ class EffectModel:
         self._versions: dict[Place, tuple[int, bool]] = {}
         self._restored = False
         self._counts_resets = False
-        """Whether the agent has come to an effect; see docs/effect-rules.md."""
+        """Whether the agent has come to an effect; see docs/classes.md."""
         self._open(hw, agent_id)
 
     def _open(self, hw: headwater.Client, agent_id: str) -> None:

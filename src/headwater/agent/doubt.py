@@ -1,6 +1,6 @@
 """Settles what is in doubt: claims the agent again, and reads what stands before that claim.
 
-Why that is final, and reading alone is not: docs/decisions/0001.
+Why that is final, and reading alone is not: docs/decisions/ownership.md.
 """
 
 from __future__ import annotations

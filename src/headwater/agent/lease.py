@@ -6,10 +6,10 @@ heartbeat, and proves by a record of its own that it missed none: so no other pr
 agent while its owner holds a lease. When a lease expires, a new *generation* begins: agents that
 were claimed in an older one must be claimed again, at a new epoch, before an acknowledgement alone
 counts again. That also fences claims that were decided during the gap and have not reached the log
-yet (docs/decisions/0002).
+yet (docs/decisions/ownership.md).
 
 For its owner, a lease also ends when it has run out by the wall clock, since the machine may have
-been paused. A claimer never reads the wall clock (docs/decisions/0103).
+been paused. A claimer never reads the wall clock (docs/decisions/ownership.md).
 """
 
 from __future__ import annotations

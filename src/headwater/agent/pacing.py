@@ -1,5 +1,5 @@
 """Holds large records back under a broker's quota, so that heartbeats stay in time
-(docs/decisions/0100).
+(docs/decisions/kafka.md).
 """
 
 from __future__ import annotations

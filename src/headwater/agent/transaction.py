@@ -3,7 +3,7 @@
 The changes are collected in drafts. At the end of the block their records are sent in one short
 Kafka transaction, and it is committed only if each is the next one that its agent's log admits: so
 either all changes count, or none. Agents that were only read are validated after these records are
-in the log, which makes transactions serializable. Why this is so: docs/decisions/0026 and 0035.
+in the log, which makes transactions serializable. Why this is so: docs/decisions/ownership.md.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """The moment that a backup restores: a place in each partition's segments, and the events from
-there up to a consistent cut of the log. See docs/decisions/0073.
+there up to a consistent cut of the log. See docs/decisions/recovery.md.
 
 The events are in *tail files*, each with a range of offsets in its name. They are saved before the
 moment, and deleted once a later moment has them in its segments.

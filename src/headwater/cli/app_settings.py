@@ -1,5 +1,5 @@
 """The variables that an application sets when it is imported, as by ``load_dotenv()``. ``headwater
-up APP`` uses them for everything that it starts (docs/decisions/0134).
+up APP`` uses them for everything that it starts (docs/decisions/development.md).
 """
 
 from __future__ import annotations

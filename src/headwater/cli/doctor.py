@@ -178,7 +178,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield from (_warning(*each) for each in exposures(config, cluster))
         ended = []
     except KeyUnavailable as error:
-        ended = [_problem("encryption", str(error), "nothing is damaged; see docs/encryption.md")]
+        ended = [_problem("encryption", str(error), "nothing is damaged; see docs/security.md")]
     except TopicsReplaced as error:
         cause, _, advice = str(error).partition(". To recover, ")
         ended = [_problem("data", cause, advice)]

@@ -39,7 +39,7 @@ _WAIT_S = 0.05
 
 
 class ReadOptions(TypedDict, total=False):
-    """How a read behaves; see ``docs/consistency.md``."""
+    """How a read behaves; see ``docs/state.md#consistency-levels``."""
 
     level: LevelLike | None
     """Its promise; by default the one that the options below imply, or else the configuration's."""

@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Level(StrEnum):
-    """What a read or a change promises, the strongest first. See ``docs/consistency.md``."""
+    """What a read or a change promises, the strongest first. See ``docs/state.md``."""
 
     STRONG = "STRONG"
     """A read includes every change that was acknowledged before it began. A change returns once it

@@ -100,7 +100,7 @@ RULES = {
         "doctor", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
     ),
     "CompactorLag": AlertRule(
-        "Recoveries get slower, and the backup falls behind. Start a compactor, or one more.",
+        "Recoveries get slower, and sleeping agents wait. Start a compactor, or one more.",
         "compact", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
     ),
     "PartitionParked": AlertRule(

@@ -5,7 +5,7 @@ Every process computes it from the heartbeats. It is only a preference: claims d
 Each pair of a partition and a node has a hash, as in rendezvous hashing (Thaler and Ravishankar,
 "Using name-based mappings to increase hit rates", 1998). In the order of these hashes, the node
 takes as much of the partition as is left and fits its even share. So all nodes get the same share,
-and fewer pairs are used than there are partitions and nodes together (docs/decisions/0118).
+and fewer pairs are used than there are partitions and nodes together (docs/decisions/nodes.md).
 """
 
 from __future__ import annotations

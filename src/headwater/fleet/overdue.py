@@ -1,7 +1,8 @@
 """Finds the agents that should run and do not, and the cause for each kind. Pure.
 
 Agents of a kind that wait for the same thing form a *line*. A line moves when an agent leaves it
-that has waited for a while: new agents that pass a stuck one are no movement (docs/decisions/0122).
+that has waited for a while: new agents that pass a stuck one are no movement
+(docs/decisions/nodes.md).
 
 The agent must have waited for half of ``max_overdue``. Give ``heal``, the nodes and ``doctor`` the
 same limits.

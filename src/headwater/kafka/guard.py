@@ -34,7 +34,7 @@ log = logging.getLogger("headwater.kafka")
 
 RECOVER = (
     "To recover, stop all processes and run `headwater restore-cluster --from URL` with a backup, "
-    "under a new prefix or on an empty cluster; see docs/disasters.md"
+    "under a new prefix or on an empty cluster; see docs/backup.md#lost-topics"
 )
 REBUILD = (
     "To recover, stop all processes and run `headwater rebuild`, which derives snapshots and index "

@@ -1,4 +1,4 @@
-"""Overlaps the reads of a process whose Kafka is distant; see docs/decisions/0140.
+"""Overlaps the reads of a process whose Kafka is distant; see docs/decisions/kafka.md.
 
 Near its brokers, a process reads in turn: threads and further readers would cost more than they
 save.

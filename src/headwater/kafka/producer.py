@@ -2,7 +2,7 @@
 
 A broker accepts any first sequence number from a producer that it does not know. If it refuses one
 batch and accepts the next, librdkafka reports both as delivered: the first without an offset, and
-not in the log. See docs/decisions/0101.
+not in the log. See docs/decisions/kafka.md.
 """
 
 from __future__ import annotations

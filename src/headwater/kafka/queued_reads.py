@@ -1,4 +1,4 @@
-"""Short reads that queue for a reader share its next request; see docs/decisions/0140."""
+"""Short reads that queue for a reader share its next request; see docs/decisions/kafka.md."""
 
 from __future__ import annotations
 

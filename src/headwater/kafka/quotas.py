@@ -78,7 +78,7 @@ class _ProcessThrottling:
         if self._warnings.allow() is not None:
             log.warning(
                 "%s: raise producer_byte_rate, consumer_byte_rate or request_percentage, or write "
-                "less; see docs/quotas.md", self.text,
+                "less; see docs/sizing.md#quotas", self.text,
             )  # fmt: skip
 
 

@@ -1,7 +1,7 @@
 """How long brokers take to answer, from which follows how long to wait for them.
 
 A fixed timer takes a busy or distant broker for a dead one, and answers with more requests. See
-docs/decisions/0102.
+docs/decisions/kafka.md.
 """
 
 from __future__ import annotations

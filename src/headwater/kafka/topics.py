@@ -300,7 +300,7 @@ def create_missing(
     if missing == [KEYS] and not config.create_topics:
         raise TopicMismatch(
             f"encryption_key is set, but {config.topic('keys')} does not exist: encryption is not "
-            "on yet, or that topic was deleted; see docs/encryption.md"
+            "on yet, or that topic was deleted; see docs/security.md#encryption"
         )
     if missing and not config.create_topics:
         names = ", ".join(config.topic(spec.name) for spec in missing)

@@ -1,6 +1,6 @@
 """Keeps whole families from beginning a step, before their members are ended one by one.
 
-Otherwise each member would hand its place or permit to the next one (docs/decisions/0114).
+Otherwise each member would hand its place or permit to the next one (docs/decisions/lives.md).
 """
 
 from __future__ import annotations

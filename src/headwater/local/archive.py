@@ -37,7 +37,7 @@ _JVM_FLAGS = (
     "-Xms64m",
     "-Xss512k",
     "-XX:+UseSerialGC",
-    # C2 would double the broker's CPU time under its first load (docs/decisions/0085).
+    # C2 would double the broker's CPU time under its first load (docs/decisions/development.md).
     "-XX:TieredStopAtLevel=1",
     "-XX:-UsePerfData",
     "-XX:+ExitOnOutOfMemoryError",

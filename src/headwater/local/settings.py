@@ -1,6 +1,6 @@
 """The broker settings, as pure functions: lean for one broker, fast to fail over for three.
 
-The figures behind them are in ``docs/decisions/0006-the-local-kafka.md``.
+The figures behind them are in ``docs/decisions/development.md``.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
 ================ ==========================================================================
 
 Times are in ms since 1970. The ids are among those of inboxes, which every release leaves out of
-listings and expiry (docs/decisions/0090).
+listings and expiry (docs/decisions/messages.md).
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class LifeEvent(StrEnum):
 
 
 class Reaction(StrEnum):
-    """What an event does. ``docs/life-rules.md`` defines each."""
+    """What an event does. ``docs/statuses.md`` defines each."""
 
     IGNORE = auto()
     REFUSE = auto()
@@ -92,7 +92,7 @@ class Reaction(StrEnum):
 
 class Awaited(StrEnum):
     """What an agent needs before it can do work that is due. `fleet/overdue.py` watches all but
-    the last two. ``docs/life-rules.md`` has the alerts of each.
+    the last two. ``docs/statuses.md`` has the alerts of each.
     """
 
     CLAIM = auto()

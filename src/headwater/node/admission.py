@@ -1,7 +1,7 @@
 """Admission control: an overloaded node begins less work, before it loses its lease.
 
 Late heartbeats, or a late watchdog, limit the rate of steps, claims and deliveries. A backlog of
-begun work holds new agents back. No limit is ever zero (docs/decisions/0106).
+begun work holds new agents back. No limit is ever zero (docs/decisions/nodes.md).
 """
 
 from __future__ import annotations

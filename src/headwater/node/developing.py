@@ -1,5 +1,5 @@
 """The node of ``headwater up APP``: it logs what its agents do, gives them new code, and ends
-quickly (docs/decisions/0127).
+quickly (docs/decisions/development.md).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Every node orders all pending routes of the kind, and its own agents that are due. Only the front
 asks for places, so neither the limit's state nor the work for one start grows with the backlog. An
-agent without a node is claimed after it has got its place (docs/decisions/0113).
+agent without a node is claimed after it has got its place (docs/decisions/lives.md).
 
 Notes:
 - An agent takes a place in ``max_running`` when it begins a step. It gives up the place when it

@@ -2,7 +2,7 @@
 
 A step that is interrupted in such a call leaves an unknown effect, which a person has to decide. So
 an action first bars further calls, and then waits while the step is in one: at most until the
-step's deadline. See docs/decisions/0133.
+step's deadline. See docs/decisions/effects.md.
 """
 
 from __future__ import annotations

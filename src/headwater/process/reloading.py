@@ -1,4 +1,4 @@
-"""Notices when a source file that this process has imported is saved (docs/decisions/0127)."""
+"""Notices when an imported source file is saved (docs/decisions/development.md)."""
 
 from __future__ import annotations
 

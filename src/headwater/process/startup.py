@@ -64,7 +64,7 @@ def _prctl(option: int, argument: int | bytearray) -> None:
 
 def _fork_from_reaper() -> None:
     """Continue in a child. A process that waits for any child takes the exit statuses that
-    ``subprocess`` waits for, so the reaper must have no other work (docs/decisions/0104).
+    ``subprocess`` waits for, so the reaper must have no other work (docs/decisions/nodes.md).
     """
     from headwater.config.settings import started_as
 
