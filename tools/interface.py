@@ -33,12 +33,16 @@ NOT_EXPORTED = (
     "headwater.agent.transaction.Transaction",
     "headwater.effects.AsyncEffectLedger",
     "headwater.effects.EffectLedger",
+    "headwater.ext.langgraph.acopy_threads",
+    "headwater.ext.langgraph.copy_threads",
     "headwater.reads.ReadOptions",
     "headwater.reads.ReadResult",
+    "headwater.recovery.derive.Derivation",
     "headwater.shared.AsyncSharedState",
+    "headwater.shared.MULTI_VALUE",
     "headwater.shared.SharedState",
 )
-"""Classes that calls take or return."""
+"""Classes that calls take or return, and names that the manual does not import."""
 
 FOR_PLUGINS = {
     "headwater.consumers.detectors": "Detector FailureEvent FailureType Finding Severity",

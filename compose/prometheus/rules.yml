@@ -59,6 +59,8 @@ groups:
           runbook: docs/monitoring.md#backupstale
       - alert: HeadwaterExpiryOverdue
         # Only retention knows the keep times, so its silence counts, too.
+        # The alert also fires if no instance has reported the metric for an hour, but one did within the last day.
+        # If you ended expiry on purpose, silence the alert for a day.
         expr: >-
           max(headwater_expiry_overdue_seconds) > 3600
           or max(headwater_alerts{alert="ExpiryOverdue"}) > 0
@@ -198,6 +200,7 @@ groups:
           runbook: docs/monitoring.md#servicedown
       - alert: HeadwaterServiceMissing
         # A target that service discovery drops has no `up` at all. Nodes may be scaled to zero.
+        # The alert fires after two minutes, for a service that Prometheus saw within the last day, or for the whole job.
         expr: >-
           (count by (service) (last_over_time(up{job="headwater",service!="node"}[1d])) unless on (service) up{job="headwater"})
           or absent(up{job="headwater"})

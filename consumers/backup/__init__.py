@@ -23,6 +23,11 @@ Each pass checks that the location still holds all that was copied; after an idl
 an error for what Kafka no longer has. But if an agent needs a snapshot that only the lost copy had,
 the backup fails and names the agent. It then copies that partition to no location, and recoveries
 wait, until the copy returns or you run ``headwater backup release``.
+
+Notes:
+- Segments and snapshots have checksums. Damage raises an error that names the segment, and does not
+  affect agents that do not need the damaged data.
+- Once you set ``encryption_key``, the backup also encrypts the data that it stored earlier.
 """
 
 from .copier import Copier, Copies

@@ -8,6 +8,11 @@ addresses. For escalated failures, including dead services and unknown effects, 
 one message a second, and ``--webhook`` also uses its format for a URL on Slack's host. A command
 gets the escalation as JSON, with ``alert``, ``advice``, ``command``, ``prefix`` and ``cluster``.
 The suggested command includes ``--prefix`` unless that is the default.
+
+Notes:
+- An alert for Alertmanager has the labels ``alertname``, ``failure_id``, ``type``, ``severity``,
+  ``component``, ``prefix`` and ``cluster``. Except for escalated failures, ``alertname`` is the
+  alert's name with a prefix, such as ``HeadwaterAgentPaused``.
 """
 
 from __future__ import annotations

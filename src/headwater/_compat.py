@@ -1,6 +1,10 @@
 """Former spellings of the public interface. Each still works, and warns with its replacement.
 
 Imports nothing of Headwater but errors, so that every module can use it.
+
+Notes:
+- ``from headwater import *`` provides the former result types, such as ``Checkpoint``, without a
+  warning. Former module paths and ``SchemaTooNew`` give no warning either.
 """
 
 from __future__ import annotations

@@ -127,6 +127,10 @@ class TopicMismatch(ConfigError):
 class TopicsReplaced(TopicMismatch):
     """The topics are not those that the data was written in: they are a copy, were deleted and
     created again, or were truncated. Nothing is read from them, and nothing is repaired.
+
+    Notes:
+    - Headwater also deletes nothing and backs up nothing in this state, and ``headwater doctor``
+      exits with 1.
     """
 
 

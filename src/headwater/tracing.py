@@ -28,6 +28,11 @@ message that it takes. The context is stored with the agent, so it survives move
 
 The instrumentation of confluent-kafka does not trace Headwater's clients. To trace a record of
 ``transaction.send``, pass ``traceparent`` in its ``headers``.
+
+Notes:
+- Steps and effects have the agent's id in ``gen_ai.agent.id`` and ``gen_ai.conversation.id``. A
+  step has its kind in ``gen_ai.agent.name``, and an effect has its name in ``gen_ai.tool.name``.
+  The type of an exception is in ``error.type``.
 """
 
 from __future__ import annotations

@@ -91,6 +91,8 @@ class Change:
       after its change, or assigned it earlier. Assign that copy to store it.
     - If you extend a string, or assign a text that begins with it, only the new text is sent. A
       string of under 64 characters is sent whole, unless you extend it twice in a row.
+    - If a partition's failover takes longer than the lease, the writer reads its change back from
+      the log before it reports success.
     """
 
     __slots__ = ("__weakref__", "_expected_version", "_level", "_session", "pending")

@@ -68,6 +68,8 @@ class EffectLedger(FormerLedger):
     - A repeated step gets the exceptions of its interrupted attempt again; see
       :mod:`headwater.agent.failed_calls`. For restores and forks, see
       :mod:`headwater.agent.effects`.
+    - An *attempt* is one call of a hosted ``step()``, one ``hw.agent()`` block, or one session from
+      ``hw.open()`` to ``release()``. It is *interrupted* if it raises or its process dies.
     """
 
     def __init__(
@@ -108,13 +110,17 @@ class EffectLedger(FormerLedger):
           counts. If kept effects would fill the state, the oldest ones past ``effects_keep`` expire
           with a warning.
         - Without a key, asking again in the same ``state.step`` raises ``ChangeRejected`` in the
-          same session, or once a hosted ``step()`` has returned. A restore to before that return
-          undoes it.
+          same session, or once a hosted ``step()`` has returned. After a restore to before that
+          return, the step counts as not having returned.
         - After a restart or restore, an effect without a key returns its result if the inputs are
           the same (see :mod:`headwater.agent.call_inputs`). With other inputs, an idempotent call
           is made again, and any other raises ``ChangeRejected``.
         - Lowering ``state.step`` makes effects without a key new. After a restore to a step whose
           results were removed, an idempotent call is made again, and any other is unknown.
+        - If a later hosted step reuses a non-idempotent effect with a key, the effect is kept until
+          ``state.step`` changes again. Once the agent has finished, only ``effects_keep`` counts.
+        - After a restore to before the agent's first effect, lowering ``state.step`` makes effects
+          new only once the agent has come to an effect again.
         """
         return Effect(*self._context, name, key, idempotent, result_type, generated)
 
@@ -168,6 +174,8 @@ class EffectLedger(FormerLedger):
           ``effects_wait`` passes without one of them asking for its result.
         - Give a key to any call that a correct repetition may skip or reach late. A step that
           leaves a result unused and makes no new call logs a warning.
+        - If a repeated step asks for such a call with other inputs, the effect is listed as
+          unknown. The error is then both an ``EffectUnknown`` and a ``ChangeRejected``.
         """
         unused = self._writer.attempt().unused(self._entries())
         return [self._loaded(each) for each in unused if each.finished]
@@ -196,6 +204,7 @@ class EffectLedger(FormerLedger):
         Notes:
         - ``headwater effects confirm`` and ``withdraw`` also close the alert of a stopped agent. If
           your code decides the effect instead, close the alert with ``headwater resolve``.
+        - The alert's component is ``effects:AGENT_ID``.
         """
         self._writer.write(partial(self._confirm, key, result), None)
 

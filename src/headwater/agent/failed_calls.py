@@ -11,7 +11,8 @@ Notes:
 - A step should store a refusal in the state before it returns a ``Wait``. After an undo, it should
   return ``Failed`` instead of raising the refusal again. A failure also ends the step as an
   explicit cause, or as a member of an exception group.
-- A failure's effect is unknown until it is decided, and confirming it removes the failure. The call
+- Unless a failed call is idempotent, its effect is unknown until it is decided. Confirming the
+  effect removes the failure. The call
   is made again if its inputs differ, or after a restore to before a forgotten failure.
 - Cancellations and Headwater's own errors are not recorded, so a timeout belongs inside the call.
 - An exception is rebuilt without its constructor, with the arguments and attributes that are JSON

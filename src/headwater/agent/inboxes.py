@@ -30,6 +30,9 @@ Notes:
   above the original's.
 - A deletion removes the messages and keys. Undoing it brings back only the keys of deferred and
   recently answered calls.
+- A redelivery reopens a finished agent even if the message was sent without ``start``. Repeating it
+  changes nothing, unless the message has failed again or the new run has finished without taking
+  it.
 """
 
 from __future__ import annotations

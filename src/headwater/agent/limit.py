@@ -98,6 +98,9 @@ class Limit:
       settings.
     - Nodes whose code lacks the limit or ``max_running`` are not counted. ``max_running_per_label``
       holds once all nodes of the kind have it.
+    - Prefer ``asyncio.TaskGroup`` for parallel calls in a step. When one call raises,
+      ``asyncio.gather`` leaves the others running.
+    - Each ``key`` has its own permits, rate and pause.
     """
 
     def __init__(

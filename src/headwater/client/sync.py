@@ -1395,8 +1395,8 @@ class Client:
           ``checkpoints`` lists them until the id is reused. After an erasure they find nothing, and
           history, rehearsals and dead letters omit the agent. The parent of an unfinished child
           gets a message with an error.
-        - ``help("headwater.life.deleting")`` says when erased content is removed, and what an
-          erasure leaves.
+        - ``help("headwater.life.deleting")`` covers damaged agents, reused ids and interrupted
+          deletions. docs/backup.md says what an erasure leaves.
         """
         self._check()
         timeout = optional_timeout(timeout) or timedelta(0)

@@ -67,10 +67,7 @@ class CheckpointPolicy:
         if self.every_steps < 1:
             raise ConfigError(f"every_steps must be at least 1, not {self.every_steps}")
         if self.max_kept < 1:
-            raise ConfigError(
-                f"max_kept must be at least 1, not {self.max_kept}: the newest checkpoint is "
-                "always kept"
-            )
+            raise ConfigError(f"max_kept must be at least 1, not {self.max_kept}")
         for name in ("keep", "compress_after"):
             if getattr(self, name) < timedelta(0):
                 raise ConfigError(f"{name} must not be negative: {getattr(self, name)}")

@@ -171,6 +171,7 @@ class Config:
     - The snapshot cache may still return versions that retention has deleted.
     - ``snapshots_listed`` counts merged snapshots as one.
     - ``operations_sampled`` selects the same agents in all processes.
+    - A ``max_state_bytes`` above 80 MiB counts as 80 MiB, and gives a ``DeprecationWarning``.
     """
 
     bootstrap_servers: str
@@ -398,8 +399,9 @@ class Config:
         - The file may be UTF-8 or UTF-16, with or without a byte order mark. It is limited to 1 MiB
           and 50,000 names and values, and a dotted key is limited to 32 parts.
         - Quotes around a variable's value are removed, except in ``HEADWATER_KAFKA_*``.
-        - Unknown variables are ignored, with a warning if the name looks like a typo. So are the
-          variables that Kubernetes sets for services, such as ``HEADWATER_KAFKA_PORT``.
+        - Unknown variables are ignored, with a warning if the name looks like a typo. The variables
+          that Kubernetes sets for services, such as ``HEADWATER_KAFKA_PORT``, are ignored silently.
+        - In the file's ``[kafka]`` table, you can write a property's name with or without quotes.
         """
         merged = _merged(environ, settings)
         if not merged.get("bootstrap_servers"):

@@ -37,4 +37,7 @@ Notes:
   policy allows only the console's own script, style sheet and icon.
 - Commands are quoted for a POSIX shell. An id with control characters needs a shell that supports
   ``$'...'``, such as bash or zsh.
+- The button in the header says "Live" while a page refreshes, and "Retrying" while the console or
+  Kafka does not answer.
+- The time that an agent took to finish includes all of its waits.
 """

@@ -1,5 +1,5 @@
 """Drills: cause a failure on purpose, and measure detection and recovery.
 
 A drill runs on shadow agents, which are copies on nodes of its own, or on a real node. See
-``docs/cli.md#test-and-rehearse``.
+``headwater drill --help``.
 """

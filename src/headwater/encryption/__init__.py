@@ -38,6 +38,7 @@ Notes:
 - A running process keeps its data keys after you remove a master key, until you restart it.
 - Child processes receive the setting in their environment. No error, log line or ``repr`` shows a
   key.
+- A record that fails to decrypt counts as damaged only if its data key is known to be correct.
 """
 
 from headwater.encryption.keyring import (

@@ -62,6 +62,10 @@ class HeadwaterMiddleware(AgentMiddleware[Any, Any]):
       stops before its next tool that is not idempotent.
     - The file tools of deepagents are idempotent while the files are in the graph's state.
     - The saver's ``serde`` serializes and encrypts results, but not the text of an exception.
+    - If ``ToolErrorMiddleware`` comes after this middleware, its message is the recorded result. In
+      the opposite order, the effect stays unknown, and a node stops the agent until you decide it.
+    - The ``general-purpose`` sub-agent of deepagents has all of the main agent's tools, but does
+      not inherit this middleware.
     """
 
     def __init__(self, *, idempotent: Iterable[Any] | bool = ()) -> None:

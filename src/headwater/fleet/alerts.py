@@ -24,6 +24,8 @@ last for 5 s to fire, and be gone for 5 s to resolve. ``doctor`` shows it at onc
 - AgentPaused does not fire for a pause by a person, or for a child, which fails instead.
 - MessageSetAside also covers agents that programs open. It resolves when all such messages are
   taken or dropped, or the agent is deleted. A cancelled agent never takes them.
+- AgentFailing, AgentPaused, MessageSetAside and StateTooNew fire separately for the first ten
+  agents of a kind. Any further agents share one alert for ``kind:NAME``.
 - EffectUnknown covers only hosted agents.
 - SourceDeadLetters and SourceRewound cover the last hour. The former also resolves if its node
   restarts. The latter names one partition, and the node's log names any others.

@@ -1,4 +1,15 @@
-"""Which of the user's librdkafka properties each kind of client gets."""
+"""Which of the user's librdkafka properties each kind of client gets.
+
+Notes:
+- Headwater manages its own topics, groups, offsets and schemas. It therefore ignores ``group.id``,
+  ``auto.offset.reset``, ``enable.auto.*``, ``auto.commit.*``, ``partition.assignment.strategy``,
+  ``schema.registry.*``, ``basic.auth.*``, ``topic.auto.*``, ``topic.enable.auto.*`` and
+  ``topic.blacklist``.
+- ``session.timeout.ms`` and ``heartbeat.interval.ms`` apply only with the classic group protocol.
+- In a transaction, ``socket.timeout.ms``, ``message.timeout.ms`` and ``delivery.timeout.ms`` are
+  limited to the transaction's timeout.
+- The entries of ``default.topic.config`` follow the same rules as all other properties.
+"""
 
 from __future__ import annotations
 

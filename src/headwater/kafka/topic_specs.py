@@ -1,4 +1,11 @@
-"""Headwater's topics, and what each must be."""
+"""Headwater's topics, and what each must be.
+
+Notes:
+- No process connects if a topic has the wrong ``cleanup.policy``. The same applies if ``events``
+  has a size limit, or if ``events``, ``layout``, ``audit`` or ``dead-letters`` has a time limit.
+- By default, a topic with an hour's retention begins a new segment every 10 minutes, and a topic
+  with a day's retention every 4 hours.
+"""
 
 from __future__ import annotations
 

@@ -23,6 +23,8 @@ Notes:
   copied.
 - docs/backup.md and ``consumers/retention/traces.py`` say when erased content is removed, and what
   an erasure leaves.
+- An erasure raises ``OutdatedService`` while a service or node of 0.2.0 runs, because an older
+  compactor would treat it as a plain deletion.
 """
 
 from __future__ import annotations

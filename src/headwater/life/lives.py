@@ -14,6 +14,8 @@ Notes:
   in one step. A wake is not a message, so ``take`` and ``hw.inbox`` do not show it.
 - Waking by a kind's name matches the name that an agent last ran under. Waking by a class also
   wakes its ``former_kinds``.
+- ``hw.stop`` gives a running step five seconds to finish. If a function is in a call that is not
+  idempotent, that call gets 20 s to return.
 """
 
 from __future__ import annotations

@@ -113,6 +113,10 @@ class Schedule:
       hour, a fixed time runs only the first time.
     - If the minute or hour begins with ``*``, or the seconds are not 0, nothing runs for a skipped
       hour, and a repeated hour runs both times.
+    - ``zone`` is an IANA time zone name or a ``ZoneInfo``. ``hw.schedule`` logs the meaning of
+      ``cron`` at level INFO, and warns you if the seconds seem to be in the last field.
+    - Nodes of a release without schedules do not run them. If a schedule is failing, ``headwater
+      nodes --agents`` shows its error.
     """
 
     name: str

@@ -137,6 +137,10 @@ class EmbeddedNode:
         """Start the node now, without a block, as in a notebook. It runs until you close the
         client, or the process exits. If you redefine one of its classes and host that, the new
         node replaces this one.
+
+        Notes:
+        - Celery's worker processes skip Python's exit handlers, so you must close the client there
+          yourself.
         """
         return _RunningHost(self._config, self._kinds, self._settings, lambda: None).client
 

@@ -9,6 +9,13 @@ Even while Kafka is down, a stop takes a bounded time and loses no acknowledged 
 At its limit, a process exits with 1, and a ``with`` block logs a warning and returns. An unanswered
 request keeps its thread and connection until it times out. A cancelled task closes its block in the
 same way, also in a cancel scope of anyio.
+
+Notes:
+- Headwater logs to the loggers whose names begin with ``headwater.``.
+- Without the extra ``cli``, you can start the compactor with ``python -m
+  headwater.streams.snapshots``. The modules ``headwater.consumers.retention`` and
+  ``headwater.consumers.backup`` work in the same way. All three take the same options and variables
+  as their commands.
 """
 
 from __future__ import annotations

@@ -24,6 +24,12 @@ _SI_KERNEL = 0x80
 def prepare_process() -> None:
     """Call this first in each program, before it has threads or children. A process that inherits
     orphans forks, and the call returns in the child.
+
+    Notes:
+    - Commands and services raise their soft limit of open files to 10,240, or to the hard limit if
+      that is lower. The library changes no limit.
+    - They also enable ``faulthandler``, so after a crash in native code their log ends with the
+      stacks of all threads. For your own program, set ``PYTHONFAULTHANDLER=1``.
     """
     is_own_program.set()
     if not faulthandler.is_enabled():

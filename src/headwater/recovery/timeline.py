@@ -33,6 +33,7 @@ Notes:
   failure.
 - Tracebacks are not part of the state, so ``get`` and ``watch`` never show them. An erasure removes
   them.
+- An effect that returned None has an empty result.
 """
 
 from __future__ import annotations

@@ -94,6 +94,8 @@ class AgentState:
     - Assigning a part of a state stores a copy of it.
     - Headwater adds nothing to ``execution_history``. It keeps effects and waits in
       ``tool_contexts``.
+    - A new state has the status "new" and the step 0. Its ``task``, ``max_steps`` and
+      ``request_id`` are None, and its ``session_id``, lists and dicts are empty.
     """
 
     agent_id: str

@@ -45,6 +45,13 @@ Notes:
   Restore ``langgraph/ID`` to the same time, and resume the agent.
 - If an older release wrote the forked version, or its thread is missing, a fork that has asked or
   called a tool through the middleware is paused. Call ``copy_thread``, and resume it.
+- A stopped turn also keeps the updates of finished graph nodes within a subgraph that is itself a
+  graph node. Answers to the turn's closed questions are refused.
+- A deploy can change graph nodes and edges that no checkpoint's pending work depends on. A renamed
+  graph node does not get the answer to its old question.
+- The rewind after a restore includes the thread's subgraphs and answers.
+- The self-test for an untested LangGraph needs no Kafka, and runs none of your code. If it fails,
+  the node does not start, and answers wait in their inboxes.
 """
 
 from importlib import metadata

@@ -126,6 +126,9 @@ class HostedGraph(HostedAgent, TakesStops):
       or invoke the subgraph with ``durability="async"``.
     - ``help("headwater.ext.langgraph")`` has the rare cases of turns, streams, deploys and
       restores.
+    - An entry of ``data["interrupts"]`` also has any ``response_schema``, as JSON Schema. An entry
+      of ``data["unused"]`` has ``id``, ``answer`` and ``reason``. ``data["failed"]`` is removed
+      when the next input runs.
     """
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
@@ -176,6 +179,8 @@ class HostedGraph(HostedAgent, TakesStops):
         - Outside of a hosted run, answers are matched by position. Answers that such a run, or
           0.3.0, left in a task go to its first questions. A ``RemoteGraph`` gets its answer by id,
           once it has repeated the question.
+        - An answer belongs to the task that asked and to the question's value, whatever the order
+          of the calls. A question with another value has another id.
         """
         return question
 
@@ -191,6 +196,8 @@ class HostedGraph(HostedAgent, TakesStops):
         - Objects other than containers, dataclasses and Pydantic models are compared by ``repr``.
         - Equal calls are matched in order. Calls that were first made outside of a hosted run, or
           by 0.3.0, are matched by position.
+        - If one graph node calls unnamed subgraphs with the same input, Headwater mistakes a new
+          subgraph for a changed one, and may pause the agent.
         """
         return given
 

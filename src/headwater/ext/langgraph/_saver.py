@@ -406,6 +406,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
           versions until retention removes them.
         - If a delta channel needs writes of deleted checkpoints, ``get_state`` names a parent
           ``ID:past``. That is not in the history, and running from it raises ``PointNotFound``.
+        - The strategy ``"delete_all"``, which the Agent Server uses, means the same as
+          ``"delete"``.
         """
         if strategy not in ("keep_latest", "delete", "delete_all"):  # the Agent Server's word
             raise ValueError(
