@@ -337,6 +337,7 @@ class FunctionContext(BaseFunctionContext):
     ) -> list[Any]:
         """Wait for children. Returns the result of each, or a false :class:`Failed` if it has
         failed or is later than ``timeout``. Late ones continue, unless you pass ``cancel_rest``.
+        A child that finishes before its cancellation takes effect is not late.
         """
         return list(self._gather(children, timeout, cancel_rest))
 
@@ -366,7 +367,7 @@ class AsyncFunctionContext(BaseFunctionContext):
     ) -> _Later[T]: ...
     def run(self, call: Any, /, *args: Any, **options: Any) -> _Later[Any]:  # type: ignore[misc]
         """Make a call once. A plain function runs on a thread. Cancelling the caller's task does
-        not interrupt a call, so put any timeout inside of it.
+        not interrupt a call, so put any timeout inside of it. See :meth:`FunctionContext.run`.
         """
         return cast("_Later[Any]", self._run(call, args, options))
 
@@ -379,11 +380,11 @@ class AsyncFunctionContext(BaseFunctionContext):
     @overload
     def receive(self, *topics: str, timeout: _Time) -> _Later[Message | None]: ...
     def receive(self, *topics: str, timeout: _Time | None = None) -> _Later[Any]:
-        """Wait for the next message."""
+        """Wait for the next message; see :meth:`FunctionContext.receive`."""
         return cast("_Later[Any]", self._receive(topics, timeout))
 
     def ask(self, topic: str, question: Any = None, **options: Unpack[AskOptions]) -> _Later[Any]:
-        """Show a question, and return its answer."""
+        """Show a question, and return its answer; see :meth:`FunctionContext.ask`."""
         return cast("_Later[Any]", self._ask(topic, question, **options))
 
     def spawn(
@@ -394,13 +395,13 @@ class AsyncFunctionContext(BaseFunctionContext):
         labels: LabelsLike | None = None,
         key: _Key = None,
     ) -> _Later[str]:
-        """Start a child."""
+        """Start a child; see :meth:`FunctionContext.spawn`."""
         return cast("_Later[str]", self._spawn(kind, task, labels, key))
 
     def gather(
         self, children: Iterable[str], *, timeout: _Time | None = None, cancel_rest: bool = False
     ) -> _Later[list[Any]]:
-        """Wait for children."""
+        """Wait for children; see :meth:`FunctionContext.gather`."""
         return cast("_Later[list[Any]]", self._gather(children, timeout, cancel_rest))
 
     def stream(self, text: str | None) -> Awaitable[None]:

@@ -377,7 +377,8 @@ def crash_at_every_point(
 
     With ``max_faults``, it then tries ``samples`` sequences of up to so many faults, which ``seed``
     chooses. A fault is a crash, or a ``ConnectionError`` before or after the call of an effect. A
-    step that raises such an error is repeated at once, and uses up no attempt.
+    step that raises such an error is repeated at once, and uses up no attempt. A function's
+    clean-up waits on a timer before it repeats an interrupted call, so advance the clock for that.
 
     Returns the number of points. An exception gets a note that names its faults.
     """

@@ -8,12 +8,13 @@ from types import ModuleType
 import pytest
 
 import headwater
-from headwater.testing import Harness
+from headwater.testing import Harness, crash_at_every_point
 from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/effects.md").read_text(encoding="utf-8")
 PROGRAM, SHIPPING, GATHERING, TEST = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
 UNDO = "saga.undo(refund, receipt, check=find_refund)"
+END = "    return receipt\n\n\nif __name__"
 
 
 @pytest.fixture
@@ -82,7 +83,7 @@ def test_a_clean_up_stops_for_an_unknown_refund_until_it_is_decided(load):
 
 def test_a_cancellation_during_the_last_call_refunds_the_charge(load):
     last = '        await ctx.run(ship, check=lambda: "shipped")\n'
-    bank = load('    return "sold"', last, more="def ship():\n    return 'shipped'\n")
+    bank = load(END, last + "if __name__", more="def ship():\n    return 'shipped'\n")
     lose_first_reply(bank, "ship")
     with Harness(bank.purchase, retry=True) as harness:
         harness.start("p", kind=bank.purchase, task=30)
@@ -93,7 +94,7 @@ def test_a_cancellation_during_the_last_call_refunds_the_charge(load):
 
 @pytest.mark.parametrize(("shipment", "balance"), [("shipped", 30), (None, 0)])
 def test_a_shipment_after_the_saga_is_refunded_only_if_it_was_not_made(load, shipment, balance):
-    bank = load('    return "sold"', indent(SHIPPING, "    "))
+    bank = load(END, indent(SHIPPING, "    ") + "if __name__")
     bank.ship = bank.find_shipment = lambda _: shipment
     bank.SoldOut = LookupError
     lose_first_reply(bank, "ship")
@@ -104,15 +105,51 @@ def test_a_shipment_after_the_saga_is_refunded_only_if_it_was_not_made(load, shi
         assert (harness.status("p"), bank.balance()) == ("cancelled", balance)
 
 
-def test_a_cancelled_parent_refunds_its_finished_children(load):
-    parent = "@headwater.function\nasync def parent(ctx):\n"
-    spawns = "children = [await ctx.spawn(purchase, each) for each in (10, 20, 500)]\n"
-    bank = load('return "sold"', "return receipt", parent + indent(spawns + GATHERING, "    "))
+@pytest.mark.parametrize("has_faults", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("act", "expected"),
+    [
+        (lambda h, child: h.send(child, True, topic="approval"), ("done", 30)),
+        (lambda h, child: h.send(child, False, topic="approval"), ("failed", 0)),
+        (lambda h, _: h.advance("1h"), ("failed", 0)),
+        (lambda h, _: h.cancel("p"), ("cancelled", 0)),
+    ],
+)
+def test_a_parent_keeps_the_payments_of_all_its_children_or_none(load, act, expected, has_faults):
+    parent = "@headwater.function\nasync def parent(ctx, amounts):\n"
+    bank = load(more=parent + indent(GATHERING, "    "))
+
+    def scenario(harness):
+        bank.charges.clear()
+        bank.refunds.clear()
+        harness.start("p", kind=bank.parent, task=[10, 20])
+        first, second = harness.agents(waiting_for="approval")
+        harness.send(first, True, topic="approval")
+        act(harness, second)
+        assert (harness.status("p"), bank.balance()) == expected
+
+    if has_faults:
+        crash_at_every_point(scenario, bank.parent, bank.purchase, max_faults=3, samples=30)
     with Harness(bank.parent, bank.purchase) as harness:
-        harness.start("p", kind=bank.parent)
-        harness.send(harness.agents(waiting_for="approval")[0], True, topic="approval")
-        harness.cancel("p")
-        assert (harness.status("p"), len(bank.refunds), bank.balance()) == ("cancelled", 2, 0)
+        scenario(harness)
+
+
+@pytest.mark.long
+def test_a_cancellation_from_inside_the_charge_is_refunded_under_faults(load):
+    real = (bank := load()).charge
+
+    def scenario(harness):
+        def charge(*args):
+            receipt = real(*args)
+            harness.hw.cancel("p")
+            return receipt
+
+        bank.charge, bank.charges, bank.refunds = charge, {}, []
+        harness.start("p", kind=bank.purchase, task=30)
+        harness.advance("1m")
+        assert (harness.status("p"), len(bank.charges), bank.balance()) == ("cancelled", 1, 0)
+
+    crash_at_every_point(scenario, bank.purchase, max_faults=3, samples=30)
 
 
 @pytest.mark.parametrize(("later_effects", "balance"), [(False, 60), (True, 30)])
@@ -125,14 +162,20 @@ def test_a_fork_from_before_the_charge(load, later_effects, balance):
         assert bank.balance() == balance
 
 
-def test_a_fork_inside_the_saga_refunds_the_same_charge(load):
-    bank = load()
+def test_a_fork_inside_the_saga_refunds_once_with_an_idempotency_key(load):
+    bank = load(UNDO, "saga.undo(refund, receipt, ctx.uuid(), idempotent=True)")
+    refunds = {}
+    bank.refund = lambda receipt, key: refunds.setdefault(key, receipt)
     with Harness(bank.purchase) as harness:
         harness.start("p", kind=bank.purchase, task=30)
         harness.hw.fork("p", harness.hw.get("p").version, "fork")
         harness.start("fork", kind=bank.purchase)
         harness.advance("2d")
-        assert bank.balance() == -30
+        assert (harness.status("p"), harness.status("fork"), len(refunds)) == (
+            "failed",
+            "failed",
+            1,
+        )
 
 
 def test_a_fork_after_a_clean_up_charges_again_once_that_is_withdrawn(load):
