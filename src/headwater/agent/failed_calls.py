@@ -12,8 +12,8 @@ Notes:
   return ``Failed`` instead of raising the refusal again. A failure also ends the step as an
   explicit cause, or as a member of an exception group.
 - Unless a failed call is idempotent, its effect is unknown until it is decided. Confirming the
-  effect removes the failure. The call
-  is made again if its inputs differ, or after a restore to before a forgotten failure.
+  effect removes the failure. The call is made again if its inputs differ, or after a restore to
+  before a forgotten failure.
 - Cancellations and Headwater's own errors are not recorded, so a timeout belongs inside the call.
 - An exception is rebuilt without its constructor, with the arguments and attributes that are JSON
   values of up to 4 KiB. An HTTP ``response`` keeps ``status_code``, ``headers``, ``text`` and

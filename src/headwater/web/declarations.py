@@ -85,7 +85,7 @@ class Exposed:
     function's annotations or the ``answer_type`` name the class, and otherwise JSON.
 
     ``show`` names the readable fields of the state, such as "messages" or "data.stage". A stream
-    can also replay their earlier values. Results and replies are sent whole. The reason of a
+    can also stream their earlier values. Results and replies are sent whole. The reason of a
     failure or refusal can quote state, so it is sent only with ``reasons``.
 
     ``chat`` is the topic on which a function receives its user's texts, or "input" for a graph
