@@ -285,6 +285,19 @@ tests:
       - {alertname: HeadwaterScheduleBlocked, eval_time: 30m}
   - interval: 1m
     input_series:
+      - {series: 'headwater_alerts{alert="TopicLost"}', values: 0x9 1x9 0x30}
+    alert_rule_test:
+      - {alertname: HeadwaterTopicLost, eval_time: 9m}
+      - alertname: HeadwaterTopicLost
+        eval_time: 19m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: A topic on which the states depend no longer exists.
+              runbook: docs/monitoring.md#topiclost
+      - {alertname: HeadwaterTopicLost, eval_time: 30m}
+  - interval: 1m
+    input_series:
       - {series: 'headwater_alerts{alert="AgentsNotClaimed"}', values: 0x9 1x9 0x30}
     alert_rule_test:
       - {alertname: HeadwaterAgentsNotClaimed, eval_time: 9m}

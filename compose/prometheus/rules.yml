@@ -22,6 +22,12 @@ groups:
         annotations:
           summary: Kafka is slow, with a round trip of {{ $value | humanizeDuration }}.
           runbook: docs/monitoring.md#brokersslow
+      - alert: HeadwaterTopicLost
+        expr: max(headwater_alerts{alert="TopicLost"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A topic on which the states depend no longer exists.
+          runbook: docs/monitoring.md#topiclost
       - alert: HeadwaterCompactorLag
         expr: max(headwater_compactor_lag_seconds unless headwater_compactor_parked == 1) > 60
         for: 1m

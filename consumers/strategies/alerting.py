@@ -24,6 +24,7 @@ from headwater.fleet.components import SERVICES, agent_with_effects, process_com
 from headwater.fleet.conditions import Condition
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Escalation, EscalationStatus, ProcessRole, RouteStatus
+from headwater.kafka.guard import guard_of
 from headwater.kafka.topics import connect_topics
 from headwater.recovery.partition_states import partition_states
 
@@ -75,6 +76,7 @@ class AlertWatch:
         self._unwritten: deque[Escalation] = deque()
         self._lag_due_s = self._no_retention_s = math.inf
         self._lag = 0
+        self._guard = guard_of(config)
         self.overdue = OverdueWatch(config, fleet)
         self.sources = UnreadSources(config)
 
@@ -114,6 +116,7 @@ class AlertWatch:
                     self._live, self._fleet.route, self._fleet.route_conditions(), open_
                 ),
                 *self._crash_loops(now_s),
+                *self._lost_topics(),
                 *self._uncompacted(now_s),
                 *self._missing_retention(now_s),
                 *self.overdue.conditions(self._live, open_, now_s),
@@ -148,8 +151,8 @@ class AlertWatch:
         if name == "ServiceStalled":
             same = [p for p in self._live if process_component(p.beat.role, p.node_id) == component]
             return all(each.conditions is not None for each in same)
-        if name in ("MessageSetAside", "StateTooNew", "DrillFailed", "DrillOverdue"):
-            return True  # routes are always known
+        if name in ("MessageSetAside", "StateTooNew", "DrillFailed", "DrillOverdue", "TopicLost"):
+            return True  # routes are always known, and no instance starts without the topics
         if kind == "kind":
             nodes = self._instances(ProcessRole.NODE)
             return bool(nodes) and all(each.all_listed for each in nodes)
@@ -191,6 +194,10 @@ class AlertWatch:
             if crashes >= _CRASHES and not self._runs_steadily(role, last_s):
                 message = f"`headwater {SERVICES[role]}` crashed {crashes} times in five minutes"
                 yield Condition("ServiceCrashLooping", f"service:{role.lower()}", message)
+
+    def _lost_topics(self) -> Iterator[Condition]:
+        if names := ", ".join(sorted(self._guard.missing)):
+            yield Condition("TopicLost", "fleet", f"the brokers no longer have {names}")
 
     def _uncompacted(self, now_s: float) -> Iterator[Condition]:
         """Compactors report their own lag. It is measured here only while none runs."""

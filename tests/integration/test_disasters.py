@@ -22,7 +22,7 @@ from headwater.tiers import open_tier
 from headwater.upgrade.topic_set import TopicSet
 from streams.snapshots.store import take_over_and_write
 from tests.support.clusters import fresh_config
-from tests.support.processes import eventually
+from tests.support.processes import eventually, programs
 from tests.support.restoring import restored
 from tests.support.stage import compacting
 from tests.support.stored import command
@@ -366,3 +366,27 @@ def test_a_backup_is_restored_under_the_same_names(headwater_kafka, original, tm
     TopicSet(config).delete(spec.name for spec in ALL)
     restored(config, str(tmp_path))
     assert said(config) == SAID
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("lost", ["index", "snapshots", "events"])
+def test_a_deleted_topic_fires_an_alert_until_it_is_rebuilt(headwater_kafka, tmp_path, lost):
+    config, names = settings(headwater_kafka), ["services", "compactor", "strategies"]
+    with headwater.connect(config) as hw:
+        say(hw, *SAID)
+    with programs(config, tmp_path) as started:
+        services = started.start("before", "headwater", ["-v", *names])
+        services.await_logged("started: node-failure")
+        TopicSet(config).delete([lost])
+        services.await_logged(f"the brokers no longer have {config.topic(lost)}")
+        if lost != "events":
+            services.end()
+            assert command(config, "rebuild", "--yes").returncode == 0
+            assert "no longer have" in command(config, "failures", "--json").stdout
+            started.start("after", "headwater", names)
+            eventually(
+                lambda: "no longer have" not in command(config, "failures", "--json").stdout,
+                90,
+                "the alert resolves",
+            )
+            assert said(config) == SAID

@@ -101,6 +101,10 @@ RULES = {
         "Agents are slow, and no node is at fault. Check the brokers' load, disks and network.",
         "doctor", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,
     ),
+    "TopicLost": AlertRule(
+        "No process can start. Rebuild the tables or restore the backup, as this command advises.",
+        "doctor", severity=Severity.CRITICAL,
+    ),
     "CompactorLag": AlertRule(
         "Recoveries get slower, and sleeping agents wait. Start a compactor, or one more.",
         "compact", FailureType.PERFORMANCE_DEGRADATION, Severity.MEDIUM,

@@ -61,6 +61,10 @@ class TopicGuard:
     def __init__(self, config: Config, ids: Mapping[str, str | None]) -> None:
         self.ids = dict(ids)
         self.failure: str | None = None
+        self.missing: set[str] = set()
+        """The topics that did not exist in the last two answers. That causes only an alert, and no
+        ``failure``, because a broker's metadata may be stale."""
+        self._absent: set[str] = set()
         self.was_rebuilt = False
         """Whether the layout names a rebuild, which may have accepted a loss of records."""
         self.positions_checked_s: dict[int, float] = {}
@@ -205,7 +209,10 @@ class TopicGuard:
     def _take(self, asked: AskedIds) -> None:
         if asked is self._asked:
             self._asked = None
-        if replaced := differing(self.ids, told_ids(asked)):
+        told = told_ids(asked)
+        absent = {name for name, each in told.items() if each is None and self.ids[name]}
+        self.missing, self._absent = absent & self._absent, absent
+        if replaced := differing(self.ids, told):
             advice = advice_for(name.removeprefix(self._config.prefix) for name in replaced)
             self.failure = self.failure or (
                 f"{', '.join(replaced)}: deleted and created again while this process ran, or it "

@@ -317,3 +317,10 @@ def test_expiry_is_overdue_after_an_hour_without_retention(fleet):
         fleet.start("RETENTION").conditions = []
         assert fleet.after(30) == ["ExpiryOverdue RESOLVED"]
         fleet.live.pop()
+
+
+def test_a_missing_topic_fires_until_an_instance_finds_it(fleet):
+    fleet.watch._guard.missing = {"headwater.index"}
+    assert fleet.after(10) == ["TopicLost OPEN"]
+    fleet.fail_over()
+    assert fleet.after(10) == ["TopicLost RESOLVED"]
