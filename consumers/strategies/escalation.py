@@ -175,7 +175,8 @@ class Escalator:
                 receipt = self.receipts.key(escalation, notifier)
                 self.receipts.take(receipt)
                 self._sender.send("escalations", receipt, None)
-            message = problem or f"{notifier.name}: {escalation.status}"
+            status = escalation.status.lower()
+            message = problem or f"the {notifier.name} was notified that the alert is {status}"
             action = "notify.failed" if problem else "notified"
             self._audit(action, escalation, message, notifier=notifier.name)
         except (HeadwaterError, BufferError) as error:

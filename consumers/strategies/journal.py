@@ -80,7 +80,7 @@ class RecoveryJournal:
                 )
                 self._put_step(known)
                 self.write()
-                self.audit("step.begun", f"{name} started", {"step": name, **detail})
+                self.audit("step.begun", f"{_in_words(name)} began", {"step": name, **detail})
             elif self._missing:
                 self.write()
         self.settle()
@@ -101,7 +101,7 @@ class RecoveryJournal:
                 )
             )
             self.write()
-            said = f"{name} failed: {error}" if error else f"{name} done"
+            said = _in_words(name) + (f" failed: {error}" if error else " is done")
             what = {"step": name, **detail, **({"error": error} if error else {})}
             self.audit("step.failed" if error else "step.done", said, what)
 
@@ -248,4 +248,12 @@ def failure_of(result: RecoveryResult) -> FailureEvent:
         detected_at=received.get("detected_at", result.started_at),
         detected_by=received.get("detected_by", ""),
         resolved=CLEARED in steps,
+    )
+
+
+def _in_words(step: str) -> str:
+    """A step's name, which may begin with its attempt, as the subject of a sentence."""
+    attempt, _, name = step.partition(".")
+    return (
+        f"the action {name!r} of attempt {attempt}" if attempt.isdigit() else f"the action {step!r}"
     )

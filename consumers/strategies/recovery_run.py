@@ -183,12 +183,12 @@ class RecoveryRun:
         journal.update(strategy=name)
         if self._resumed:
             journal.audit(
-                "recovery.resumed", f"resumes attempt {result.attempt} with strategy {name}"
+                "recovery.resumed", f"the strategy {name} resumed attempt {result.attempt}"
             )
         else:
             journal.audit(
                 "recovery.begun",
-                f"strategy {name or 'none'} for {result.type} of {result.component}",
+                f"the strategy {name} began the recovery" if name else "no strategy is installed",
                 {"strategy": name, "severity": result.severity},
             )
         crash_point("strategy.begun")

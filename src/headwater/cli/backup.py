@@ -392,5 +392,5 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
     elif not dry_run:
         say("next: start the compactor, and a backup of this cluster to another location")
         if found.hosted:
-            say(f"then start nodes, under any names, for {counted(found.hosted, 'agent')}")
+            say("then start nodes, under any names, and the unfinished agents continue")
     return Exit.FAILED if result.get("lost") or found.damaged else Exit.OK

@@ -113,7 +113,7 @@ def start(
         if views is not None:
             _warn_of_missing_kinds(set(kinds.values()), views)
         return _without_nodes(
-            f"start {_names(list(kinds))} as soon as a node runs their kind",
+            f"start {_names(list(kinds))} on any node that runs their kind",
             [[name] for name in kinds],  # in the order of their queue
             lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
             options,

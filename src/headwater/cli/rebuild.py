@@ -66,7 +66,7 @@ def rebuild(
         if done.unprovable:
             say("first, for each unprovable agent: `headwater repair AGENT --dry-run`")
             say("a repair undoes later changes: check the agent before you resend any message")
-        say("next: start the services and nodes. If you have set a backup location, set a new one")
+        say("next: start the services and nodes, with a new location if HEADWATER_BACKUP is set")
         if not no_backup:
             say("keep the old backup until `headwater backup verify --compare` passes the new one")
     else:

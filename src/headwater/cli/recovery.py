@@ -193,6 +193,8 @@ def verify(agent_ids: AgentIds, as_json: bool) -> Exit:
     that replaces deleted ones, and compares the state with the one that recovery returns and with
     each snapshot. Exits with 1 if anything differs.
     """
+    from headwater.log.inboxes import is_inbox
+
     found: list[Verified | Failed] = list(_results(agent_ids, _verify))
     failures = [each for each in found if not getattr(each, "ok", False)]
     if as_json:
@@ -217,7 +219,8 @@ def verify(agent_ids: AgentIds, as_json: bool) -> Exit:
             "nothing is lost: the replay starts from a stored state that includes the skipped "
             "events, as is normal after retention or restore-cluster"
         )
-    say(f"{counted(len(found), 'agent')} verified: {result}")
+    count = sum(not is_inbox(each.agent_id) for each in found)
+    say(f"{counted(count, 'agent')} verified: {result}")
     return _exit_code(failures)
 
 

@@ -295,9 +295,10 @@ class CommandQueue:
         if command.kind is CommandKind.VERIFY and not command.failure_id:
             return  # detectors compare states all the time, and report what differs
         failed = {r.agent_id: r.error for r in reply.results if not r.ok}
+        ended = "is done" if reply.ok else "has failed"
         self._outbox.audit(
             "command.done" if reply.ok else "command.failed",
-            message=f"{command.kind.value} from {command.issued_by}"
+            message=f"the command {command.kind.value} from {command.issued_by} {ended}"
             + (f": {reply.error}" if reply.error else ""),
             failure_id=command.failure_id,
             reason=command.reason,
