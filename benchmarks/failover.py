@@ -1,8 +1,9 @@
 """How long things stand still when something is killed: a node, a compactor, a partition's leader.
 
-The phase `defaults` changes none of Headwater's settings. All other phases run
-in the fast profile, with the settings under which `tests/fault/test_false_alarms.py` raises no
-alarm. Times are those at which this process reads what was committed. Against another commit, its
+The phase `defaults` changes none of Headwater's settings. All others run in the fast profile, with
+the settings under which `tests/fault/test_false_alarms.py` raises no alarm.
+
+Times are those at which this process reads what was committed. Against another commit, its
 fleets and this checkout's take turns on the same brokers, with the same observer.
 """
 
@@ -115,7 +116,7 @@ def run(
             "nodes": NODES,
             "agents": AGENTS,
             "rounds": rounds,
-            "profile": "fast",
+            "profile": "fast, except in the phase defaults",
         },
     )
     report.setup |= {"phases": list(phases), "against": against or None}
