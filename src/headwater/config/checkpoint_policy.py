@@ -67,7 +67,9 @@ class CheckpointPolicy:
         if self.every_steps < 1:
             raise ConfigError(f"every_steps must be at least 1, not {self.every_steps}")
         if self.max_kept < 1:
-            raise ConfigError(f"max_kept must be at least 1, not {self.max_kept}")
+            raise ConfigError(
+                f"max_kept must be at least 1, not {self.max_kept}: it spares the newest checkpoint"
+            )
         for name in ("keep", "compress_after"):
             if getattr(self, name) < timedelta(0):
                 raise ConfigError(f"{name} must not be negative: {getattr(self, name)}")
