@@ -7,9 +7,10 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Any
+from urllib.parse import urlsplit
 
 from aiohttp import ClientError, ClientSession, ClientTimeout, TCPConnector, web
 
@@ -142,7 +143,8 @@ class HealthEndpoint:
 
     async def _keep_probing(self, stop: threading.Event) -> None:
         # Each probe needs a new connection: an old one may hang after a network partition.
-        connector = TCPConnector(limit=_BATCH, force_close=True)
+        # An address is kept until it fails, so that a slow DNS does not look like a partition.
+        connector = TCPConnector(limit=_BATCH, force_close=True, ttl_dns_cache=None)
         async with ClientSession(
             connector=connector, timeout=ClientTimeout(total=self._interval_s)
         ) as session:
@@ -184,6 +186,7 @@ class HealthEndpoint:
             peer.answered(suspended_clock() - began_s)
         else:
             peer.failed()
+            _forget_address(session, process.address)
             report = peer.report()
             if report.failures == _MAX_FAILURES and not report.answered_at:
                 log.warning(
@@ -191,6 +194,14 @@ class HealthEndpoint:
                     "not be detected; if it is running, check its --advertise, and firewalls",
                     process.node_id, process.address,
                 )  # fmt: skip
+
+
+def _forget_address(session: ClientSession, address: str) -> None:
+    """A restarted container may have another IP address."""
+    assert isinstance(session.connector, TCPConnector)
+    with suppress(ValueError):
+        place = urlsplit(f"//{address}")
+        session.connector.clear_dns_cache(place.hostname, place.port or 80)
 
 
 async def _monitored(monitor: Monitor, request: web.Request) -> web.Response:
