@@ -17,7 +17,7 @@ from benchmarks.cluster import cluster, delete_topics, fresh_config, settings_of
 from benchmarks.compaction import compacting
 from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
 from tests.support.postgres import postgres
 
 _BARS = {
@@ -70,12 +70,12 @@ def run(*, quick: bool) -> Report:
         question="our time over the PostgreSQL saver's, and bytes for 200 turns",
         quick=quick,
         targets={name: Target(at_most=bar) for name, bar in _BARS.items()},
-        setup={"partitions": 4, "postgres": _POSTGRES},
+        setup={"partitions": DEFAULT_PARTITIONS, "postgres": _POSTGRES},
     )
     python = peer_python("langgraph")
     report.peer_versions = run_side("benchmarks.child:installed", python=python, packages=_PACKAGES)
     with cluster() as kafka, postgres(**_POSTGRES) as url, ExitStack() as stack:
-        config = fresh_config(kafka, 4, "langgraph")
+        config = fresh_config(kafka, DEFAULT_PARTITIONS, "langgraph")
         connect_topics(config)
         stack.callback(delete_topics, config, config.prefix)
         positions = stack.enter_context(compacting(config))

@@ -15,7 +15,7 @@ from tests.support.processes import eventually
 
 @pytest.fixture
 def probed(monkeypatch):
-    """An endpoint that probes itself under a name. Each answer takes an hour; the third is wrong."""
+    """An endpoint that probes itself by name. Each answer takes an hour; the third is wrong."""
     seen = SimpleNamespace(lookups=0, answers=0)
 
     class Resolver(ThreadedResolver):
