@@ -99,7 +99,7 @@ HIDDEN = {
     "Route": "decode is_of_life",
     "Session": "wait",
 }
-"""Former or internal members and keywords, beside those that a class's async twin lacks."""
+"""Former or internal members and keywords, in addition to what a class's async twin lacks."""
 
 SHOWN = {
     **dict.fromkeys(("Config", "DurableModel", "FleetView", "RecoveryContext"), ""),

@@ -6,13 +6,10 @@ The text around the lists is in `tools/pages/`, where `$name` marks the place of
 
 from __future__ import annotations
 
-import ast
-import inspect
 import sys
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from datetime import timedelta
-from itertools import pairwise
 from pathlib import Path
 from string import Template
 
@@ -22,6 +19,7 @@ from headwater.cli import SECTIONS, cli
 from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.config.services import VARIABLES
 from headwater.config.settings import Config
+from tools.api_reference import defined_in, tree_of
 
 ROOT = Path(__file__).resolve().parent.parent
 HEADINGS = {
@@ -94,11 +92,8 @@ def entry(name: str, text: str, default: object) -> str:
 
 def setting_lines(cls: type[Config | CheckpointPolicy]) -> Iterator[str]:
     """A line for each field that is not deprecated, from the docstring below it."""
-    texts = {}
-    for pair in pairwise(ast.iter_child_nodes(ast.parse(inspect.getsource(cls)).body[0])):
-        match pair:
-            case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
-                texts[name] = text
+    tree = defined_in(tree_of(cls.__module__))[cls.__name__].node
+    texts = {name: each.docstring for name, each in defined_in(tree).items() if each.docstring}
     for setting in fields(cls):
         if setting.name not in texts:
             sys.exit(f"{cls.__name__}.{setting.name} needs a docstring")
