@@ -25,7 +25,7 @@ Notes:
   stores no outcome if it returns ``DONE``, so a message does not reopen it.
 - Compaction, retention and backups keep messages and keys. After a restore, ``replace`` or repair,
   unread messages stay unread and taken ones stay taken. But if a repair has lost the events that
-  took messages, those that the inbox still holds are delivered again.
+  took messages, any that the inbox still holds are delivered again.
 - A fork or an imported checkpoint gets no messages and no open calls. Its message ids continue
   above the original's.
 - A deletion removes the messages and keys. Undoing it brings back only the keys of deferred and

@@ -202,7 +202,7 @@ class Inbox:
     - A node loads the inbox before each step. Elsewhere, a session's first ``take`` or ``peek``
       blocks to read it, unless the session has waited for a message or the agent has taken one.
     - ``tool_contexts["headwater.runtime"]`` records what was taken and replied. Do not edit it.
-    - ``len(state.inbox)`` counts the unread messages, except for those that are set aside.
+    - ``len(state.inbox)`` counts the unread messages that are not set aside.
     """
 
     __slots__ = ("_draft", "_source")
