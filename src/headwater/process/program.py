@@ -39,7 +39,7 @@ from headwater.kafka.topics import connect_topics
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import Monitor
 from headwater.process.logs import shown_error, withholding_content
-from headwater.process.signals import STOPS, exit_now, handling, noticing_stops
+from headwater.process.signals import STOPS, SignalEvent, exit_now, handling, noticing_stops
 from headwater.process.startup import is_own_program
 from headwater.text import log_to_stderr
 
@@ -131,7 +131,7 @@ def stop_on_signal(
     if given is not None:
         yield given
         return
-    stop, signals = threading.Event(), itertools.count()
+    stop, signals = SignalEvent(), itertools.count()
 
     def handle(number: int, _: object) -> None:
         if next(signals) and second_exits and is_own_program.is_set():

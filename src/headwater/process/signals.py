@@ -2,22 +2,48 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any, NoReturn
 
 STOPS = (signal.SIGTERM, signal.SIGINT)
+_LONGEST_SLEEP_S = 1.0
 
 _blocks: list[tuple[object, dict[int, Any]]] = []
 """The handler of each open block, and the handlers that it has replaced."""
 _wakeup_fds: list[int] = []
 """The descriptor that each open block of :func:`noticing_stops` has replaced."""
 _forking = threading.local()
+
+
+class SignalEvent(threading.Event):
+    """An event that a signal handler sets while the main thread waits for it.
+
+    Handlers run only on the main thread. If the kernel delivers the signal to another thread, as it
+    may to one that starts a thread, the main thread is not woken. So it wakes itself each second.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cond = threading.Condition()  # reentrant: the handler may interrupt ``wait``
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Whether the event was set within the timeout."""
+        if threading.current_thread() is not threading.main_thread():
+            return super().wait(timeout)
+        left_s = math.inf if timeout is None else timeout
+        ends_s = time.monotonic() + left_s
+        while not super().wait(min(left_s, _LONGEST_SLEEP_S)):
+            if (left_s := ends_s - time.monotonic()) <= 0:
+                break
+        return self.is_set()
 
 
 @contextmanager

@@ -53,6 +53,20 @@ with program.stop_on_signal(limit_s=0.1):
     threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGTERM)).start()
     Producer({}).list_topics(timeout=600)  # it has no broker
 """
+WAITING = """
+import signal, sys, threading
+from headwater.process import program
+def terminate():
+    signal.raise_signal(signal.SIGTERM)  # to the calling thread
+def in_the_lock(frame, event, _):
+    if frame.f_code is threading.Condition.wait.__code__:
+        sys.setprofile(None)
+        terminate()
+with program.stop_on_signal() as stop:
+    assert not stop.wait(0.01)
+    {}
+    assert stop.wait({})
+"""
 
 
 @pytest.mark.parametrize(
@@ -96,3 +110,17 @@ def test_the_limit_of_a_stop_counts_from_its_own_signal_while_librdkafka_blocks(
     run = subprocess.run(command, timeout=120, check=False, capture_output=True, text=True)
     assert (run.returncode, run.stdout) == (1, "outlived its child\n")
     assert "did not end within 0.1 s" in run.stderr
+
+
+@pytest.mark.parametrize(
+    ("sending", "timeout"),
+    [
+        ("threading.Timer(0.2, terminate).start()", None),
+        ("threading.Timer(0.2, terminate).start()", 3600),
+        ("sys.setprofile(in_the_lock)", None),
+    ],
+    ids=["to another thread", "to another thread in a long wait", "as the wait begins"],
+)
+def test_a_signal_ends_the_wait_for_it(sending, timeout):
+    command = [sys.executable, "-c", WAITING.format(sending, timeout)]
+    assert subprocess.run(command, timeout=60, check=False).returncode == 0
