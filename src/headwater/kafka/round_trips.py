@@ -18,6 +18,8 @@ REQUEST_TIMEOUT_S = 3.0
 """After this time without an answer a broker counts as frozen, and a client disconnects from it."""
 _RECENT_S = 60.0
 _RISE, _FALL = 1 / 4, 1 / 8
+_FALL_S = 10.0
+"""A faster answer replaces an estimate of this age, or rare requests would keep it for minutes."""
 _PEAK_FALL = 1 / 16
 _MARGIN = 2.0
 _DISTANT_S, _DISTANT_ANSWERS = 0.004, 8
@@ -40,10 +42,12 @@ class Latency:
     def note(self, seconds: float) -> None:
         """Add the duration of one wait."""
         seconds = min(seconds, REQUEST_TIMEOUT_S)
-        gain = 1.0 if self.noted_s == -math.inf else _RISE if seconds > self.usual_s else _FALL
+        now_s = time.monotonic()
+        fall = min(max(_FALL, (now_s - self.noted_s) / _FALL_S), 1.0)
+        gain = 1.0 if self.noted_s == -math.inf else _RISE if seconds > self.usual_s else fall
         self.usual_s += gain * (seconds - self.usual_s)
         self.peak_s = max(seconds, self.peak_s + _PEAK_FALL * (seconds - self.peak_s))
-        self.noted_s = time.monotonic()
+        self.noted_s = now_s
 
     def patience_s(self, least_s: float, trips: float = 1) -> float:
         """How long to allow for so many such waits in a row: ``least_s``, and more for each."""

@@ -9,6 +9,7 @@ from consumers.strategies import app
 from headwater import Config
 from headwater.cli.doctor import _round_trip
 from headwater.fleet.slow_brokers import SlowBrokers
+from headwater.kafka import round_trips
 from headwater.kafka.round_trips import round_trips_of
 from headwater.process.endpoint import Monitor
 from tests.unit.strategies.test_alerting import Watched
@@ -76,3 +77,14 @@ def test_doctor_names_the_round_trip(config, ms, level):
     (found,) = _round_trip(config)
     assert (found.level, found.details) == (level, {"broker": 2, "ms": ms})
     assert ("Kafka is slow" in found.message) == (level == "warning")
+
+
+@pytest.mark.parametrize("every_s", [1, 5, 25, 55])
+def test_one_slow_answer_raises_no_alert_however_rare_requests_are(
+    every_s, heal, config, monkeypatch
+):
+    monkeypatch.setattr(round_trips, "time", SimpleNamespace(monotonic=lambda: heal.fleet.now_s))
+    round_trips_of(config).note(1, 3.0)
+    for _ in range(200 // every_s):
+        assert heal.after(every_s, 0.002) == []
+        round_trips_of(config).note(1, 0.002)
