@@ -107,13 +107,14 @@ def _write_routes(
     if life.sleep is not None and not life.sleep.holds(head):
         return False
     records = recorded.corrections(life, head)
-    if (route := records.get(agent_id)) and route.needs_node and head.epoch > life.epoch:
-        # The route has the head's epoch, and so would outrank a stop that the entry lacks.
+    if (route := records.get(agent_id)) and route.status is not RouteStatus.DONE:
+        # The route has the head's epoch, so it would outrank a stop or start that the entry lacks.
         latest = noted_life(lifecycle.recovery, agent_id)
         # An undone deletion stops an agent without a note, and so without an epoch.
         is_stopped = latest.status == RouteStatus.STOPPED
         is_undone = is_stopped and latest.born_version >= life.born_version
-        if (latest.epoch > life.epoch or is_undone) and latest.status != life.status:
+        is_later = latest.epoch > life.epoch or latest.status_at > life.status_at
+        if (is_later or is_undone) and latest.status != life.status:
             return False
     lifecycle.directory.write(agent_id, records)
     return True

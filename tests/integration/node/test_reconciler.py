@@ -271,6 +271,20 @@ def test_no_route_is_derived_from_an_entry_that_lacks_a_stop(headwater_kafka):
         assert hw._directory.route("halted").status is RouteStatus.STOPPED
 
 
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_no_route_is_derived_from_an_entry_that_lacks_a_start(headwater_kafka, is_claimed):
+    with headwater.connect(new_config(headwater_kafka)) as hw:
+        hw.start("resumed", kind=Echo)
+        hw.stop("resumed")
+        behind = noted_life(hw._recovery, "resumed")
+        soon(lambda: wall_ms() > behind.status_at, "the clock advances")
+        hw.start("resumed", kind=Echo)
+        if is_claimed:
+            hw.open("resumed").release()
+        settle_life(hw._life, "resumed", behind, RecordedRoutes(), lambda *_: None)
+        assert hw._directory.route("resumed").status is RouteStatus.RUNNING
+
+
 def delete_and_restore(hw, name):
     version = hw.get(name).version
     hw.stop(name)
