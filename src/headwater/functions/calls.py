@@ -239,6 +239,9 @@ class TurnCalls:
             self._stop.check()
             if lacks_permit():
                 return None
+            if (note := self._redraw_note(call)) and journal.get(note) is None:
+                await self._complete(call, self._doubt_redrawn(call, note))
+                continue
             if call.is_undo:
                 journal.set_entry(UNDONE, journal.turn)
                 if call.idempotent:
@@ -249,10 +252,14 @@ class TurnCalls:
                     self._note_start(call, in_saga)
             if uuids:
                 journal.put(UUIDS_OF + call.name, list(uuids))
-            if call.site.code:
-                journal.note_code(call.name, call.site.code, in_finally=call.site.in_finally)
+            self._note_code(call.name, call.site)
             await self._complete(call, self._make(call))
         return found
+
+    def _note_code(self, name: str, site: CallSite) -> None:
+        if site.code:
+            cleans_up = site.in_finally or (self._replay.is_cleaning and site.in_handler)
+            self._journal.note_code(name, site.code, cleans_up=cleans_up)
 
     async def await_permit(self, call: PlannedCall) -> None:
         """For a replayed block. The caller must hold no lock: the permit's holder may need it."""
@@ -355,6 +362,7 @@ class TurnCalls:
                 await replay.write(lambda *_: None)
                 return
         if call.check is None:
+            self._check_not_redrawn(call, intent)
             error = unknown_effects(replay.session.agent_id, [intent] if intent else [])
             raise EffectUnknown(
                 f"{error}; check= at {call.site.where} can decide it", error.effects
@@ -370,6 +378,7 @@ class TurnCalls:
             await replay.write(self._recording(call.name, _stored(call, result), intent))
             replay.note_progress()
         elif intent is not None:
+            self._check_not_redrawn(call, intent)
             await replay.write(lambda entries, _: entries.withdraw(intent))
             replay.check_attempts()
         else:
@@ -407,6 +416,33 @@ class TurnCalls:
         self._journal.write(entries, state)
         entries.put(self._begun(name), StepCall(entries.rounds.current, False))
 
+    def _redraw_note(self, call: PlannedCall) -> str:
+        """Names the note with the token of the call's unknown effect, if it gets a redrawn UUID."""
+        bits = self._uuids.redrawn_in(call.bound)
+        return "" if bits is None else f"redrawn {bits:x} for {call.name}"
+
+    async def _doubt_redrawn(self, call: PlannedCall, note: str) -> None:
+        def doubt(entries: LedgerEntries, state: StateView) -> None:
+            self._journal.put(note, list(self._replay.writer.token))
+            self._doubt(call.name, entries, state)
+
+        await self._replay.write(doubt)
+
+    def _check_not_redrawn(self, call: PlannedCall, intent: RecordedEffect | None) -> None:
+        """A check that gets the new UUID cannot prove that no call was made with the old one."""
+        if intent is not None and self._journal.get(self._redraw_note(call)) == list(intent.token):
+            raise EffectUnknown(
+                f"{unknown_effects(self._replay.session.agent_id, [intent])}. Before a restore, "
+                f"{call.site.where} may have made this call with another ctx.uuid()",
+                [intent],
+            )
+
+    def plan_earlier_child(self, site: CallSite, task: Any) -> PlannedCall | None:
+        """A redrawn UUID in its task changes a child's id, so this call precedes the spawn."""
+        if self._uuids.redrawn_in(partial(id_of_earlier_child, task)) is None:
+            return None
+        return self.plan(site, id_of_earlier_child, [task], {"idempotent": True})
+
     def value(self, site: CallSite, what: str, draw: Callable[[], Any]) -> Any:
         """A recorded value. It is in the ledger, since it identifies calls after a restore."""
         replay, journal = self._replay, self._journal
@@ -421,6 +457,7 @@ class TurnCalls:
         replay.check_limit(site)
         journal.edit(self._recording(name, value := draw()))
         journal.add_value(value)
+        self._uuids.note_draw(value)
         if site.in_finally or (site.block and replay.handles_cancelled()):
             journal.put(LINE_OF + name, site.line)
             journal.put(BLOCK_OF + name, site.block)
@@ -510,6 +547,10 @@ class TurnCalls:
             self._replay.stop(CodeMismatch(f"{where} raised {result[REFUSAL]}; name it in raises="))
         self.refusals.append(error)
         raise error
+
+
+def id_of_earlier_child(_task: object) -> None:
+    """A person confirms this call with the id of a child that has the task, or withdraws it."""
 
 
 def _call_plain(call: PlannedCall, effect: TurnBlock | None, *, may_await: bool = False) -> Any:

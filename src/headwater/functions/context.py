@@ -203,7 +203,8 @@ class BaseFunctionContext:
         turn, site = self._turn, self._site(3)
         if site.cleans_up:
             site = site._replace(block=place_in_handler(sys._getframe(2)))
-        if site.in_finally or not options.get("idempotent"):
+        may_get_uuid = site.in_handler and turn.replay.is_cleaning and turn.replay.journal.uuids
+        if site.in_finally or may_get_uuid or not options.get("idempotent"):
             site = site._replace(code=code_digests(sys._getframe(2), turn.code))
         if options.get("idempotent"):
             precedes = partial(runs_in, sys._getframe(2))
@@ -251,7 +252,13 @@ class BaseFunctionContext:
         if key is not None:  # the name becomes an id, which is never encrypted
             key = sha256(label_of(key).encode()).hexdigest()[:16]
         name = turn.calls.name(f"{label_of(kind_name(kind))}-", digest_of(task), key)
-        return turn.start(site, partial(turn.children.spawn, site, name, kind, task, labels))
+        earlier = turn.calls.plan_earlier_child(site, task) if key is None else None
+
+        async def spawn() -> Any:
+            child = earlier and await turn.sagas.run(earlier)
+            return child or await turn.children.spawn(site, name, kind, task, labels)
+
+        return turn.start(site, spawn)
 
     def _gather(self, children: Iterable[str], timeout: _Time | None, cancel_rest: bool) -> Any:
         ids: list[Any] = [None] if isinstance(children, str) else list(children)

@@ -25,7 +25,9 @@ from headwater.state.journal import (
     LATER,
     NOTES,
     ORIGINS,
+    REACHED,
     RECORDS,
+    REDRAWN,
     REPORTS,
     UUIDS_OF,
     WAITS_AT,
@@ -73,7 +75,7 @@ class TurnJournal:
         self._later_calls: set[str] = set()
         """The non-idempotent calls that followed a restored version. A detour may skip them."""
         self._later_clean_ups: set[str] = set()
-        """The calls after that version that may be undo calls, or from ``finally``."""
+        """The calls after that version that may be undo calls, or from a handler."""
         self.origins: dict[str, str] = {}
         """The `ORIGINS` of this run's clean-up calls, including undo calls that have not run."""
         self.unanswered: dict[str, int] = {}
@@ -155,10 +157,10 @@ class TurnJournal:
         """For a restored turn."""
         return self.get(ORIGINS) is not None or not self.get(HAS_LINES)
 
-    def note_code(self, name: str, code: dict[str, int], *, in_finally: bool) -> None:
+    def note_code(self, name: str, code: dict[str, int], *, cleans_up: bool) -> None:
         """Before a call, for :meth:`may_repeat` after a restore."""
         self.put(CODE, (self.get(CODE) or {}) | code, is_urgent=False)
-        if in_finally:
+        if cleans_up:
             self.put(IN_FINALLY + name, True, is_urgent=False)
 
     def may_repeat(self, name: str, code: dict[str, int], *, is_cleaning: bool) -> set[str]:
@@ -286,6 +288,8 @@ class TurnJournal:
             edit(entries, state)
         if state.step != self.turn:
             journal.pop(ENDED, None)
+            if self.turn >= journal.get(REACHED, state.step):
+                del journal[REACHED], journal[REDRAWN]
             if notes := self._lasting_notes(before, entries):
                 journal[ENDED] = Stored([self.turn, notes])
 

@@ -2,6 +2,10 @@
 
 Values are identified by their order, so lines or tasks that change places swap their UUIDs. A
 supplier would take the repetition for a new payment.
+
+A restored turn whose records were freed has to redraw its UUIDs. Deriving the old ones would be
+unsafe: the turn may now make another payment, or repeat a refunded one, and the supplier would
+ignore it. So a person decides each call that gets a redrawn UUID.
 """
 
 from __future__ import annotations
@@ -11,12 +15,15 @@ from collections import defaultdict
 from functools import partial
 from types import CodeType
 from typing import Any, NamedTuple, NoReturn
+from uuid import UUID
 
 from headwater.errors import CodeMismatch
-from headwater.functions.replay import Replay
+from headwater.functions.model_calls import gets_conversation
+from headwater.functions.replay import MOST_RECORDS, Replay
 from headwater.functions.signatures import digest_of_call, name_of
 from headwater.functions.sites import CallSite
-from headwater.state.journal import LATER, NOTES, UUIDS_OF
+from headwater.state.draft import StateView
+from headwater.state.journal import JOURNAL, LATER, NOTES, REACHED, REDRAWN, UUIDS_OF
 
 _MOST_NOTED = 8
 """A prompt may have a UUID in each of its messages."""
@@ -42,6 +49,31 @@ class TurnUuids:
     def __init__(self, replay: Replay, body: CodeType) -> None:
         self._replay, self._journal, self._body = replay, replay.journal, body
         self._by_pattern: defaultdict[str, list[str]] | None = None
+        self._redrawn: set[int] = set(self._journal.stored.get(REDRAWN, ()))
+
+    def note_draw(self, value: object) -> None:
+        """For each new value. A later turn may get a redrawn UUID through ``ctx.data``."""
+        journal = self._journal
+        if not isinstance(value, UUID) or REACHED not in journal.stored:
+            return
+        if journal.turn <= self._replay.writer.entries().freed_turn:
+            self._redrawn.add(value.time_low)
+            journal.edit(partial(_store_redrawn, value.time_low))
+
+    def redrawn_in(self, call: partial[Any]) -> int | None:
+        """A redrawn UUID that a call gets, other than in a conversation."""
+        if not self._redrawn:
+            return None
+        found: set[int] = set()
+
+        def search(data: bytes) -> bytes:
+            found.update(map(_bits_of, _START.finditer(data)))
+            return data
+
+        given = (*call.args, *call.keywords.values())
+        others = (each for each in given if not gets_conversation(partial(call.func, each)))
+        digest_of_call(partial(call.func, *others), self._body, search)
+        return min(found & self._redrawn, default=None)
 
     def note_for(self, call: partial[Any]) -> UuidNote | None:
         """None if the call gets no recorded UUID."""
@@ -60,7 +92,7 @@ class TurnUuids:
         """Also a UUID that was shortened for a supplier."""
         kept, end = [], 0
         for found in _START.finditer(data):
-            bits, start = int(found[2] or found[1].hex(), 16), found.start()
+            bits, start = _bits_of(found), found.start()
             if (value := self._journal.uuids.get(bits)) is not None:
                 text = data[start : start + 36].lower()
                 forms = str(value).encode(), value.hex.encode()
@@ -124,3 +156,13 @@ class TurnUuids:
         if any(each and each.used == used for each in map(self._noted, names)):
             return 0
         return 0 if self._replay.halt is not None or journal.is_on_detour else len(names)
+
+
+def _bits_of(start: re.Match[bytes]) -> int:
+    return int(start[2] or start[1].hex(), 16)
+
+
+def _store_redrawn(bits: int, _: object, state: StateView) -> None:
+    (redrawn := state.tool_contexts[JOURNAL][REDRAWN]).append(bits)
+    if len(redrawn) > MOST_RECORDS:
+        del redrawn[0]

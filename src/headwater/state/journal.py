@@ -11,6 +11,8 @@ undone    the last turn that made an undo call
 later     the keys of the calls that were made after the version that was restored
 detour    True once the restored function has passed a wait, and so may skip those calls
 ended     the number of a chat's last turn, and the notes that a restore into it needs
+reached   after a restore to before a freed ``ctx.uuid()``: the highest turn until then
+redrawn   up to that turn: the first 32 bits of each UUID that may replace a freed one
 outcome   in a fork of a function that had returned: its task and its outcome
 task      the digest of a task that came as JSON, and the object that it was converted to
 ids       by the id that a browser has given a message, the digest of its text
@@ -34,6 +36,9 @@ JOURNAL = "headwater.function"
 RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
 CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
 TASK, MESSAGE_IDS, ENDED = "task", "ids", "ended"
+REACHED, REDRAWN = "reached", "redrawn"
+UUID_VALUE = "ctx.uuid~"
+"""Begins the name of a ``ctx.uuid()`` in the ledger."""
 APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
 """Notes for browsers: the turn's new messages, each packed, the drafts that preceded them, and a
 list with the id of the last input that did."""
@@ -42,7 +47,8 @@ LINE_OF, HAS_LINES = "line of ", "has lines"
 BLOCK_OF = "block of "
 """Begins the note with that ``finally`` block, which a deploy may move to other lines."""
 CODE, IN_FINALLY = "code digests", "in finally "
-"""Notes: the digests of the code that made the calls, and that a ``finally`` block made a call."""
+"""Notes: the digests of the code that made the calls, and that a ``finally`` block or a clean-up's
+handler made a call."""
 UUIDS_OF = "uuids of "
 """Begins the note of an idempotent call that has got a ``ctx.uuid()``."""
 BRANCH_OF = "branch of "
@@ -104,14 +110,18 @@ def has_all_notes(journal: Mapping[str, Any]) -> bool:
     return HAS_LINES in journal.get(NOTES, ()) or LATER not in journal
 
 
-def keep_for_calls(document: Document, later: Document) -> None:
+def keep_for_calls(document: Document, later: Document, freed_turn: int) -> None:
     """Give a rewound function what belongs to its ``later`` calls: the converted task that was
     their argument, the notes that they have begun, and what identifies their values.
+    ``freed_turn`` is the last turn whose UUIDs the ledger has freed.
     """
     journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
     if TASK in entries:
         journal.setdefault(TASK, copy_value(entries[TASK]))
     turn = later["step"]
+    if document["step"] <= freed_turn or REACHED in entries:
+        journal[REACHED] = max(turn, freed_turn, entries.get(REACHED, 0))
+        journal[REDRAWN] = [*dict.fromkeys([*journal.get(REDRAWN, ()), *entries.get(REDRAWN, ())])]
     if turn != document["step"] and ENDED in entries:
         turn, entries = entries[ENDED][0], {NOTES: entries[ENDED][1]}
     journal.pop(ENDED, None)  # that turn may have been restored since, and made further calls

@@ -13,9 +13,9 @@ result     what the call returned; ``(ended_at, reason)`` if that could not be s
 A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
 those before them are lost.
 
-The notes are those of `ledger_notes`, the step that keeps an effect with a key, and the mark of
-`count_rounds`. Readers of format 2 reject any other shape of entry, so a note is stored as the
-result of a finished effect named `NOTE`.
+The notes are those of `ledger_notes`, the step that keeps an effect with a key, `freed_turn`, and
+the mark of `count_rounds`. Readers of format 2 reject any other shape of entry, so a note is stored
+as the result of a finished effect named `NOTE`.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at"
 _ATTEMPT = f"{NOTE}.attempt:"
 _CANCELLED = f"{NOTE}.cancelled"
 _CLEANED = f"{NOTE}.cleaned"
+_FREED = f"{NOTE}.freed"
 _UNCOUNTED = f"{NOTE}.uncounted"
 _MOST_NAMED = 5
 _LAST_STEP = 2**63 - 1  # an entry of this step never expires
@@ -290,7 +291,14 @@ class LedgerEntries:
         position = self.position_of(effect)
         if position is not None and not self.call_of(effect).idempotent:
             self._forget_through(position)
+        if position and effect.name.startswith(journal.UUID_VALUE):
+            self._set(_FREED, (NOTE, 0, 0, 0, _LAST_STEP, 0, (max(position[1], self.freed_turn),)))
         self._remove(effect)
+
+    @property
+    def freed_turn(self) -> int:
+        """A function's last turn of which a ``ctx.uuid()`` has expired; -1 if there is none."""
+        return entry[_RESULT][0] if (entry := self._entries.get(_FREED)) else -1
 
     def _remove(self, effect: RecordedEffect) -> None:
         self._delete(effect.key)
@@ -607,7 +615,7 @@ def _rewind_turn(document: Document, current: Document, own: LedgerEntries) -> N
     undone = journal.journal_of(current).get(journal.UNDONE, -1)
     later = (each for each in entries.keyless() if (each.step or 0) >= turn)
     journal.note_rewound(document, [e.key for e in later if own.get(e.key) is None], undone)
-    journal.keep_for_calls(document, current)
+    journal.keep_for_calls(document, current, entries.freed_turn)
     has_ended = turn < current["step"] or entries.rounds.has_forgotten((own.rounds.current, turn))
     for effect in own.keyless() if has_ended and undone < turn else ():
         if effect.finished and effect.step == turn and entries.get(effect.key) is None:
@@ -635,7 +643,7 @@ def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
             document[_FIELD][LEDGER] = copy_value(op[2][LEDGER])
     if is_function:
         journal.note_rewound(document, {each.key for each in entries.keyless()} - known)
-        journal.keep_for_calls(document, later)
+        journal.keep_for_calls(document, later, entries.freed_turn)
     entries.enter_round(number)
 
 

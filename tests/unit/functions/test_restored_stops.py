@@ -163,3 +163,51 @@ def test_a_handler_does_not_pay_again_with_the_key_of_a_skipped_one(function, sh
         h.stop_turn("c")
         check_stopped(h)
     assert len(shop.log) == 1
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_a_moved_handler_does_not_pay_with_another_key(shop, has_ended):
+    async def pay_fee(ctx):
+        await ctx.run(shop.book, ctx.uuid(), idempotent=True)
+        await ctx.sleep("0s" if has_ended else "1d")
+
+    @headwater.function
+    async def chat(ctx, _):
+        await ctx.receive("user")
+        try:
+            await ctx.sleep("2d")
+        except Cancelled:
+            await pay_fee(ctx)
+
+    old = chat
+
+    @headwater.function
+    async def chat(ctx, _):
+        try:
+            await ctx.receive("user")
+        except Cancelled:
+            return
+        try:
+            await ctx.sleep("2d")
+        except Cancelled:
+            await ctx.run(shop.book, ctx.uuid(), idempotent=True)
+
+    with restored(old) as h:
+        h.deploy(chat)
+        h.stop_turn("c")
+        assert len(shop.log) == 1
+        assert "may repeat" in str(h.errors[-1])
+        h.deploy(old)
+        h.advance("2d")
+        assert (h.state("c").step, len(shop.log)) == (1, 1)
+
+
+def test_a_turn_that_runs_past_its_refund_pauses_and_names_the_way_out(function, shop):
+    with restored(chat_of(function, two_sagas(shop, {})), days=0) as h:
+        h.advance("1d")
+        assert h.status("c") == "paused"
+        assert "stop its turn and resume it" in str(h.errors[-1])
+        h.stop_turn("c")
+        h.resume("c")
+        check_stopped(h)
+    assert shop.log == ["book room", "refund room"]
