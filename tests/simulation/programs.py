@@ -307,7 +307,7 @@ class NodeStage:
         self.world.start_nodes([*map(self._observed, kinds), Desk])
         self.hw = PersistentClient(self.world)
         self._feed = None
-        self._alerts_checked = 0
+        self._alerts_checked = Counter()
         if self.has_desk:
             self.hw.start(DESK, kind=Desk)
         self.sim.sleep(1.5)  # faults begin after a second or more
@@ -355,8 +355,9 @@ class NodeStage:
 
     def check_alert(self, agent_id, keys):
         """An open alert names the agent and these effects. The operator then looks them up."""
-        limit, self._alerts_checked = RecoveryLimits().component, self._alerts_checked + 1
-        queued_s = max(0, self._alerts_checked - limit.burst) * limit.every_s
+        limit = RecoveryLimits().component
+        self._alerts_checked[agent_id] += 1
+        queued_s = max(0, self._alerts_checked[agent_id] - limit.burst) * limit.every_s
         deadline_s = self.sim.now + PATIENCE_S + queued_s
         while not any(all(repr(key) in each for key in keys) for each in self._alerts(agent_id)):
             if self.sim.now > deadline_s:

@@ -14,7 +14,7 @@ from headwater.fleet.components import effects_component
 from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType, Route, RouteStatus
 from headwater.log.causes import UNKNOWN_EFFECT, is_cause
 from headwater.log.fold import Head
-from headwater.state.ledger import RecordedEffect, divergence_of
+from headwater.state.ledger import CLEAN_UP, RecordedEffect, divergence_of
 
 UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
 
@@ -33,6 +33,8 @@ def unknown_effects_failure(
     component, type_ = effects_component(agent_id), FailureType.DATA_INCONSISTENCY
     # Not their keys: a failure's id stays readable under encryption, and would confirm a guess.
     marks = (component, *(f"{each.epoch}\0{each.version}" for each in effects))
+    if any(each.key == CLEAN_UP for each in effects):  # it may share the token of an undo call
+        marks += (CLEAN_UP,)
     listed = ", ".join(f"{each.name} ({each.key!r})" for each in effects[:5])
     more = f" and {len(effects) - 5} more" if len(effects) > 5 else ""
     reason = f"it is not known whether these effects took place: {listed}{more}"

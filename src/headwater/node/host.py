@@ -628,7 +628,7 @@ class AgentHost:
         if isinstance(error, StateTooNew) and run.control.is_too_new:
             return  # it was paused when it was claimed; the next claim leaves it to newer nodes
         if isinstance(error, EffectUnknown):
-            self.outbox.effects_unknown(slot, error.effects)
+            self.outbox.effects_unknown(slot, run, error)
         else:
             failed = "agent %s: its step failed: %s"
             log.warning(failed, slot.agent_id, Content(text), exc_info=problem)

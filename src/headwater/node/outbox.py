@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
-from headwater.errors import HeadwaterError, RetryableError
+from headwater.errors import EffectUnknown, HeadwaterError, RetryableError
 from headwater.fleet.audit import audit_record
 from headwater.fleet.components import agent_component, node_component
 from headwater.fleet.deriving import DERIVED_HEADERS, route_without_node, status_note
@@ -28,7 +28,7 @@ from headwater.log.steps import FAILURE_HEADER, encode_step
 from headwater.node.agent_run import AgentRun
 from headwater.node.agent_slot import AgentSlot
 from headwater.node.observing import FailureNotes
-from headwater.state.ledger import RecordedEffect
+from headwater.state.ledger import LedgerEntries
 from headwater.text import suggested
 
 log = logging.getLogger("headwater.node")
@@ -244,8 +244,11 @@ class Outbox:
             kind=slot.kind.name,
         )
 
-    def effects_unknown(self, slot: AgentSlot, effects: Sequence[RecordedEffect]) -> None:
-        """Report an agent that waits for a person to decide its effects."""
+    def effects_unknown(self, slot: AgentSlot, run: AgentRun, error: EffectUnknown) -> None:
+        """Report all effects that a person has to decide. The error may name only one of them."""
+        recorded = LedgerEntries(run.control.document["tool_contexts"]).effects(with_result=False)
+        undecided = [each for each in recorded if each.undecided]
+        effects = list({each.key: each for each in (*undecided, *error.effects)}.values())
         failure = unknown_effects_failure(slot.agent_id, effects, wall_ms(), self._node_id)
         self.audit(
             "agent.stopped",

@@ -10,7 +10,7 @@ import pytest
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from headwater.errors import Unavailable
 from headwater.fleet.effects import unknown_effects_failure
-from headwater.state.ledger import LEDGER, RecordedEffect
+from headwater.state.ledger import CLEAN_UP, LEDGER, RecordedEffect
 
 
 @pytest.mark.parametrize("ended_at", [None, 7])
@@ -46,6 +46,13 @@ def test_every_node_reports_the_same_failure() -> None:
         for each, node in ((effect, "n1"), (effect, "n2"), (later, "n1"))
     )
     assert one == same != other
+
+
+def test_a_restored_clean_up_is_another_failure_than_its_first_effect():
+    """Both have the same token."""
+    keys = "undo", CLEAN_UP
+    effects = [RecordedEffect(key=key, name="x", epoch=3, version=5, began_at=1) for key in keys]
+    assert len({unknown_effects_failure("a", [each], 9, "n").failure_id for each in effects}) == 2
 
 
 def test_a_failures_id_confirms_no_guess_of_an_effects_key() -> None:
