@@ -47,7 +47,7 @@ from .isolation import IsolatedNodes
 from .lag import Lag
 from .ledger import Ledger
 from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitTurns, Partition, Timing
-from .planner import Limits
+from .planner import SPAN_MS, Limits
 from .reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
 from .strategy import Outweigh, SnapshotStrategy
@@ -132,6 +132,7 @@ class Compactor:
                 # Clients may be configured for larger states than this process.
                 full_bytes=MOST_STATE_BYTES,
                 increment_bytes=PART_BYTES,
+                span_ms=min(SPAN_MS, config.erase_step_ms // 10),
             ),
             node_id=config.node_id,
             policies=config.checkpoints,

@@ -93,6 +93,7 @@ class _Pending:
     refused: int = 0
     size_bytes: int = 0
     is_awaited: bool = False
+    began_at: int = 0
 
 
 class Ledger:
@@ -205,8 +206,9 @@ class Ledger:
         agents, pending, position = self._agents, self._pending, self._position
         limit, watching = self._segment_bytes, self._watching
         skips, is_loaded = self._skips, False
-        if self.parked is not None:
+        if self.parked is not None or not messages:
             return
+        pending.began_at = pending.began_at or messages[0].timestamp()[1]
         for message in messages:
             offset = offset_of(message)
             if offset != position.next_offset:
@@ -358,6 +360,7 @@ class Ledger:
             records=self.index.harvest(agent.key for agent in pending.agents),
             rows=rows,
             is_complete=self._was_complete,
+            began_at=pending.began_at,
         )
 
     def _changed_rows(self, dirty: list[Tracked]) -> Rows:

@@ -42,6 +42,8 @@ from .tracked import Batch, Chain, ChainSegment, ChangedAgent, Reset
 log = logging.getLogger("headwater.compactor")
 
 LONGEST_CHAIN = 16
+SPAN_MS = 60_000
+"""A tenth of retention's usual grace period, for which it keeps events longer than versions."""
 _MOST_SKIPS = 256
 _ENDING_BYTES, _ENDING_SHARE = 4096, 0.5
 """Limits for the last increment of a chain that is replaced: bytes, or share of the new state."""
@@ -113,10 +115,13 @@ class Draft:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The largest payloads of full snapshots and of increments, in bytes."""
+    """The largest payloads of full snapshots and of increments, in bytes. A batch may leave
+    versions to its events only if it spans at most ``span_ms``.
+    """
 
     full_bytes: int
     increment_bytes: int
+    span_ms: int = SPAN_MS
 
 
 class Planner:
@@ -189,15 +194,28 @@ class Planner:
         return plan
 
     def before_deletion(self, dirty: ChangedAgent) -> SnapshotPlan | None:
-        """The snapshots of the versions before a deletion, unless the batch's events prove them.
-        Nothing refers to these snapshots: readers find those of a deleted agent by their keys.
+        """The snapshots of the versions before a deletion or between two resets, unless the batch's
+        events prove them. Nothing refers to these snapshots: readers find them by their keys.
         """
         reset = dirty.reset
         if reset is None or dirty.in_parts:
             return None
-        ending = self._ending(dirty) if dirty.needs_older_events and not reset.restored else []
+        ending = self._ending(dirty) if not (reset.restored or self._events_suffice(dirty)) else []
         empty = map(self._snapshot_of, self._repeated_deletions(dirty.chain, reset))
-        return SnapshotPlan(dirty=dirty, kept=(), new=[*ending, *empty])
+        new = [*ending, *empty]
+        for each, segments in reset.between if self._is_long(dirty) else ():
+            head = each.head
+            chain = Chain((), head.version, head.hash, head, each.restored)
+            if (segments := _with_changes(segments, head.version)) or each.restored:
+                new += self._extension(dirty, chain, each.events_offset, segments)
+        return SnapshotPlan(dirty=dirty, kept=(), new=new)
+
+    def _is_long(self, dirty: ChangedAgent) -> bool:
+        """Whether retention may delete the batch's first events before the agent's versions."""
+        return 0 < self._batch.began_at < dirty.head.updated_at - self._limits.span_ms
+
+    def _events_suffice(self, dirty: ChangedAgent) -> bool:
+        return not (dirty.needs_older_events or self._is_long(dirty))
 
     def _repeated_deletions(self, chain: Chain, reset: Reset) -> list[Reset]:
         """Deletions that the batch repeats. A reader who looks for the last state must pass their
@@ -264,10 +282,10 @@ class Planner:
         # The versions between the old chain and this snapshot end the old chain, or form a chain
         # from the empty state if there is none. If they are large compared with the state they are
         # left out: their events have them, which retention keeps for a day, and longer for
-        # checkpoints. They are written regardless if those events depend on older ones.
+        # checkpoints.
         first = draft.segments[0].head.version > chain.version + 1 or len(draft.segments) > 1
         bound = max(_ENDING_BYTES, _ENDING_SHARE * len(snapshot.payload))
-        costly = sum(draft.sizes) > bound and not dirty.needs_older_events
+        costly = sum(draft.sizes) > bound and self._events_suffice(dirty)
         ending = [] if costly or not (chain.pointers or first) else self._increments(draft, 0).new
         return SnapshotPlan(
             dirty=dirty,
@@ -288,11 +306,17 @@ class Planner:
         if not segments:
             if reset is None or reset.first is None or not dirty.needs_older_events:
                 return []
-            return [] if reset.first in reset.repeated else [self._snapshot_of(reset.first)]
+            is_written = reset.first in reset.repeated or self._is_long(dirty)
+            return [] if is_written else [self._snapshot_of(reset.first)]
+        return self._extension(dirty, chain, self._batch.start, segments)
+
+    def _extension(
+        self, dirty: ChangedAgent, chain: Chain, since: int, segments: list[ChainSegment]
+    ) -> list[Snapshot]:
         draft = Draft(
             dirty=dirty,
             chain=chain,
-            since=self._batch.start,
+            since=since,
             dropped=(),
             segments=segments,
             sizes=_payload_sizes(segments),

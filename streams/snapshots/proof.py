@@ -15,7 +15,7 @@ from headwater.log.snapshots import PROOF_ERRORS, fold_chain
 from headwater.recovery.chains import SnapshotReader
 
 from .store import SnapshotStore
-from .tracked import Chain, ChainSegment, ChangedAgent
+from .tracked import Chain, ChainSegment, ChangedAgent, Reset
 
 
 class StateReader:
@@ -80,15 +80,16 @@ class StateReader:
                 for each in segments
             ]
 
+        def whole_reset(each: Reset) -> Reset:
+            return replace(each, restored=whole(each.restored, each.events_offset))
+
         if reset is not None:
             try:
-                before, first = all_whole(reset.before), reset.first
-                if first is not None:
-                    first = replace(first, restored=whole(first.restored, first.events_offset))
+                before = all_whole(reset.before)
+                between = [(whole_reset(each), all_whole(after)) for each, after in reset.between]
             except Unprovable:  # only the versions before the reset are lost
-                before, first = [], None
-            restored = whole(reset.restored, reset.events_offset)
-            reset = replace(reset, before=before, first=first, restored=restored)
+                before, between = [], []
+            reset = replace(whole_reset(reset), before=before, between=between)
         return replace(dirty, reset=reset, segments=all_whole(dirty.segments), in_parts=False)
 
     def _read_parts(self, agent_id: str, offsets: Sequence[int]) -> Mapping[int, bytes]:

@@ -101,19 +101,20 @@ class Tracked(MovingHead):
         """The record at ``offset`` deleted the agent, or replaced its state by the patch
         ``restored``. Earlier pending patches end the old chain, unless it ``erases`` them.
         """
-        # Only those before the first such record: events have the states between two of them.
         earlier, in_parts = self.reset, self.in_parts
         before = self.sealed if earlier is None else earlier.before
-        first = earlier and (earlier.first or earlier)
         repeated = [] if earlier is None else earlier.repeated
+        between = [] if earlier is None else earlier.between
+        if earlier is not None:
+            between.append((replace(earlier, between=[]), self.sealed))  # no reference cycle
         self._empty()
         self.in_parts = in_parts
         reset = Reset(head=self.head, events_offset=offset + 1, restored=restored, erases=erases)
         if earlier is not None and reset.repeats(earlier):
             repeated.append(earlier)
-        self.reset = (
-            reset if erases else replace(reset, before=before, first=first, repeated=repeated)
-        )
+        if not erases:
+            reset = replace(reset, before=before, repeated=repeated, between=between)
+        self.reset = reset
 
     def mark(self, checkpoint: Checkpoint) -> None:
         """Add a checkpoint to the next commit."""
@@ -158,9 +159,9 @@ class ChainSegment:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reset:
     """A deletion or replacement of an agent's state: the head and offset after it, the patch that
-    makes the new state from the empty one, and the patches that were pending ``before``. ``first``
-    is the earliest other one of the batch, and ``repeated`` are the batch's deletions whose next
-    version is a deletion, too. None of these goes back beyond an erasure.
+    makes the new state from the empty one, and the patches that were pending ``before``.
+    ``between`` are the batch's earlier ones, each with the patches after it, and ``repeated`` its
+    deletions whose next version is a deletion, too. None of these goes back beyond an erasure.
     """
 
     head: Head
@@ -168,8 +169,15 @@ class Reset:
     restored: bytes = b""
     erases: bool = False
     before: list[ChainSegment] = field(default_factory=list)
-    first: Reset | None = None
     repeated: list[Reset] = field(default_factory=list, repr=False, compare=False)
+    between: list[tuple[Reset, list[ChainSegment]]] = field(
+        default_factory=list, repr=False, compare=False
+    )
+
+    @property
+    def first(self) -> Reset | None:
+        """The earliest other one of the batch."""
+        return self.between[0][0] if self.between else None
 
     def repeats(self, earlier: Reset) -> bool:
         """Whether both are deletions, without a version in between."""
@@ -222,6 +230,7 @@ class Batch:
     others. ``skips`` are the digests of records that operators decided to skip. ``records`` are
     the other records of the index that changed, such as life entries; empty ones were removed.
     ``rows`` are the changes of the lists, which ``is_complete`` as `RootPointer` says.
+    ``began_at`` is the timestamp of the first record, if it has one.
     """
 
     start: int
@@ -235,3 +244,4 @@ class Batch:
     records: dict[bytes, bytes] = field(default_factory=dict)
     rows: Rows = field(default_factory=dict)
     is_complete: bool = False
+    began_at: int = 0

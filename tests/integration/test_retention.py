@@ -56,15 +56,13 @@ def fleet(stage: Stage) -> Iterator[Fleet]:
     [(2, 2), pytest.param(12, 12, marks=[pytest.mark.long])],
 )
 def test_pruning_while_agents_work_takes_nothing_that_was_promised(
-    stage: Stage, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, rounds: int, some: int
+    stage: Stage, fleet: Fleet, rounds: int, some: int
 ) -> None:
     """Again and again, with periods of a second: every kept point comes back as it was."""
-    # Only events have the versions within a large batch, and they are kept only if the batch spans
-    # less than the grace period. The first batch of a starting compactor can exceed these 0.2 s.
-    monkeypatch.setattr("streams.snapshots.planner._ENDING_BYTES", 1 << 30)
+    config = stage.config.with_(snapshots_keep=TINY.history, erase_within="17s")
     # Chains that are replaced all the time.
     busy = {"strategy": ChainLength(longest=2), "timing": Timing(commit_s=0.05)}
-    with compacting(stage.config, **busy), retention(stage) as job:
+    with compacting(config, **busy), retention(stage) as job:
         held = dropped = checked = round_ = 0
         with fleet.working():
             # There is nothing to delete before the compactor has replaced a chain.

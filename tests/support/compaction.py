@@ -44,6 +44,7 @@ class Author:
         self.agent_id = agent_id
         self.key = agent_id.encode()
         self.node_id = node_id
+        self.now_ms = 2
         self.epoch = 0
         self.sequence = 0
         self.hash = genesis_hash(agent_id)
@@ -74,7 +75,7 @@ class Author:
         """A claim; what follows is the owner's."""
         self.epoch += 1
         self._session = self._encoder(NONCE)
-        value = self._session.claim(1)
+        value = self._session.claim(self.now_ms - 1)
         self.hash = hash_after_claim(self.hash, record_digest(value))
         self.sequence += 1
         return value
@@ -89,7 +90,7 @@ class Author:
 
     def raw(self, kind: str, patch: bytes = b"") -> bytes:
         """Any record that extends the head."""
-        value = self._session.record(kind, self.hash, self.sequence + 1, patch, 2)
+        value = self._session.record(kind, self.hash, self.sequence + 1, patch, self.now_ms)
         if kind in ("RELEASE", "DELETE"):
             self._session = self._encoder(None)
         return self._written(value)

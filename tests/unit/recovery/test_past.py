@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from confluent_kafka import Message
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -128,6 +129,36 @@ def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
                     past.search()  # nothing refers to the snapshots of a deleted agent
                     point = past.at_version(version)
                 check_point(truth, point, version)
+
+
+@given(
+    st.lists(st.lists(st.tuples(SOUND_DEEDS, st.integers(0, 60)), max_size=7), max_size=3),
+    st.sampled_from(STRATEGIES),
+)
+@example([[("long", 1), ("long", 2), ("long", 3)]], STRATEGIES[0])
+@example([[("say", 1), ("say", 2), DELETE]], STRATEGIES[0])
+@example([[("large", 1), ("large", 2), ("restore", 3), ("restore", 4)]], STRATEGIES[0])
+@example([[DELETE, DELETE, ("claim", 0), ("say", 1), DELETE, ("say", 2)]], STRATEGIES[0])
+@settings(max_examples=examples(60))
+def test_the_versions_of_a_commit_that_spans_hours_need_no_events(commits, strategy):
+    """Retention deletes its first events while its last versions are still young."""
+    rig, author = Rig(strategy), Author("a")
+    rig.add(author, author.claim(), author.say("first"))
+    author.now_ms = 7_200_000
+    log, deletions = rig.store.events, []
+    for deeds in commits:
+        log.append(Message(offset=len(log), key=b"another", value=b"junk", timestamp=(1, 1)))
+        for deed in [*deeds, ("commit", 0)]:
+            deletions += [len(log)] if deed[0] == "delete" else []
+            perform(rig, author, [deed])
+    truth = Truth.of(rig, author.key)
+    past = MemoryLog(rig, author.key, len(rig.store.events)).past()
+    past.search()
+    stateless = {truth.offsets[offset][0] for offset in deletions}
+    for version in set(range(1, truth.agent.head.version + 1)) - stateless:
+        check_point(truth, past.at_version(version), version)
+    keys = [key for key, _ in rig.store.snapshots.values()]
+    assert len(keys) == len(set(keys))
 
 
 AGAIN = [("claim", 0), DELETE]

@@ -119,7 +119,7 @@ class _Misnamed:
     """A record with a header whose name is not UTF-8, as the client hands it out."""
 
     def __getattr__(self, name: str) -> Callable[[], object]:
-        return lambda: {"offset": 0, "key": b"k", "value": b"v"}.get(name)
+        return lambda: {"offset": 0, "key": b"k", "value": b"v", "timestamp": (1, 1)}.get(name)
 
     def headers(self) -> None:
         """Fail as the client does."""
