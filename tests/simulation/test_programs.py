@@ -30,5 +30,13 @@ def test_a_function_keeps_its_accounts_whatever_fails():
 
 
 def test_an_alert_names_the_effect_after_a_second_stop_and_after_the_nodes_death():
-    cases = "second_stop", "lost_report", "lost_after_timeout", "late_report"
+    cases = "second_stop", "lost_report", "lost_after_timeout", "late_report", "two_effects"
     run("tests.simulation.stop_cases", *cases)
+
+
+def test_a_drain_moves_its_agents_without_the_topics_of_commands():
+    run("tests.simulation.stop_cases", "drain_without_replies", "drain_without_commands")
+
+
+def test_a_drain_succeeds_if_its_last_records_are_stored():
+    run("tests.simulation.stop_cases", "slow_disconnect", "lost_last_record")

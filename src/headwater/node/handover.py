@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -38,13 +38,14 @@ class _Transfer:
 
     ``released`` here, ``started`` elsewhere, or ``failed`` with an error. A step in progress gets
     ``grace_s`` to end; after ``until_s`` no further agent is released. The new node may move an
-    agent again if it ``is_movable``.
+    agent again if it ``is_movable``. ``outage`` is the error of the topics of commands and replies.
     """
 
     command: Command | None
     is_movable: bool = True
     grace_s: float = 0.0
     until_s: float = math.inf
+    outage: str = ""
     released: dict[str, AgentSlot] = field(default_factory=dict)
     started: dict[str, AgentResult] = field(default_factory=dict)
     failed: dict[str, str] = field(default_factory=dict)
@@ -113,35 +114,45 @@ class Handover:
         timeout_s: float = math.inf,
     ) -> Iterator[AgentResult]:
         """Move agents to the other nodes. Those that no node starts are released, and resume when
-        this node is started again. After ``timeout_s`` no further agent is released.
+        this node is started again; if commands fail, any node may claim them. After ``timeout_s``
+        no further agent is released.
         """
         until_s = suspended_clock() + timeout_s
         kinds = _kinds(slots)
         errors: dict[str, str] = {}
+        placed: Container[str] = ()
         with self._host.hold_all(slots, min(grace_s, timeout_s)):
             kept = [slot for slot in slots if not slot.gone and slot.ending is None]
             for placement in self._placements(kinds, self._fleet.peer_details):
                 errors = placement.refused | errors
                 transfer = _Transfer(command=command, until_s=until_s)
                 left = [slot for slot in slots if slot.agent_id in kinds]
-                self._move(placement.targets, left, transfer)
+                try:
+                    self._move(placement.targets, left, transfer)
+                except HeadwaterError as error:
+                    transfer.outage = str(error)
+                if transfer.outage:
+                    placed = placement.targets
+                    transfer.failed = dict.fromkeys(placed, transfer.outage)
+                    self._move({}, left, transfer)
                 yield from transfer.started.values()
                 errors |= transfer.failed
                 for agent_id in transfer.started:
                     del kinds[agent_id]
-                if transfer.remaining_s <= 0 or not transfer.released:
+                if transfer.outage or transfer.remaining_s <= 0 or not transfer.released:
                     break
-        self._leave([slot for slot in kept if slot.agent_id in kinds and slot.gone])
+        self._leave([slot for slot in kept if slot.agent_id in kinds and slot.gone], placed)
         for slot in slots:
             if slot.agent_id in kinds:
                 error = errors.get(slot.agent_id, "no other node started it")
                 yield _result(slot, f"not moved: {error}")
 
-    def _leave(self, slots: list[AgentSlot]) -> None:
+    def _leave(self, slots: list[AgentSlot], placed: Container[str] = ()) -> None:
         """Let any node claim released agents, except those that have finished, or were stopped,
-        deleted or claimed elsewhere meanwhile.
+        deleted or claimed elsewhere meanwhile. Without ``leaves_agents``, only the ``placed`` ones.
         """
-        slots = [s for s in slots if self._leaves_agents and s.was_claimed and not s.done]
+        slots = [s for s in slots if self._leaves_agents or s.agent_id in placed]
+        slots = [s for s in slots if s.was_claimed and not s.done]
         routes = {slot.agent_id: self._fleet.route(slot.agent_id) for slot in slots}
         if unread := [agent_id for agent_id, route in routes.items() if route is None]:
             with suppress(HeadwaterError):  # a node may claim a start before it reads any route
@@ -178,6 +189,7 @@ class Handover:
                 answers = client.wait(sent, timeout_s, answers=self._may_reply)
         except HeadwaterError as error:
             log.warning("moving agents failed: %s", error)
+            transfer.outage = str(error)
         finally:
             if client is not None:
                 client.close()
@@ -196,8 +208,8 @@ class Handover:
                 transfer.failed.setdefault(agent_id, f"node {targets[agent_id]!r}: {why}")
 
     def _connect(self, timeout_s: float) -> CommandClient:
-        """A client whose requests wait no longer than the move may take."""
-        config, timeout_s = self._config, max(timeout_s, _LEAST_TIMEOUT_S)
+        """A client that leaves time for the releases, even if a request and its close time out."""
+        config, timeout_s = self._config, max(timeout_s / 3, _LEAST_TIMEOUT_S)
         config = config.with_(
             read_timeout=min(config.read_timeout.total_seconds(), timeout_s),
             send_timeout=min(config.send_timeout.total_seconds(), timeout_s),

@@ -370,16 +370,16 @@ class Node:
         }
 
     def drain(self, reason: str) -> bool:
-        """Move all agents to other nodes, and stop, also if that fails. False if its time ran out,
-        so that its last records may be missing.
+        """Move all agents to other nodes, and stop, also if that fails. False if its last records
+        may be missing.
         """
         until_s = suspended_clock() + self.settings.grace_s + SHUTDOWN_S - _DISCONNECT_S
         try:
             self._move_all(reason)
             self.commands.wait_idle(_COMMANDS_S)
         finally:
-            self.close(until_s)
-        return suspended_clock() < until_s
+            is_flushed = self.close(until_s)
+        return is_flushed
 
     def _move_all(self, reason: str) -> None:
         if not self.host.draining:
@@ -432,15 +432,15 @@ class Node:
             while any(map(is_spared, spared)) and not stop.wait(0.1):
                 pass
 
-    def close(self, until_s: float = math.inf) -> None:
+    def close(self, until_s: float = math.inf) -> bool:
         """Stop at once, and wait for records in flight no longer than ``until_s``. Other processes
-        may claim its agents when the lease has expired.
+        may claim its agents when the lease has expired. Returns whether the outbox was flushed.
         """
 
         def left_s() -> float:
             return max(0.0, until_s - suspended_clock())
 
-        host = self.host
+        host, flushed = self.host, list[bool]()
         pools = (self.tasks, self._moves, self._executions, self.commands.tasks, host.wakes)
         with ExitStack() as rest:  # from the last line to the first, also after an error
             rest.callback(flush_log)
@@ -450,13 +450,14 @@ class Node:
             rest.callback(lambda: self._sender.close(left_s()))
             rest.callback(lambda: close_client(self.client, left_s()))
             # After the loops that fill it, and before the client sends its last heartbeat.
-            rest.callback(lambda: self.outbox.flush(left_s()))
+            rest.callback(lambda: flushed.append(self.outbox.flush(left_s())))
             for call in (self._loops.stop, self.health.wake, self._loops.stopping.set):
                 rest.callback(call)
             # Before the loops, so that no step runs without the watchdog.
             for each in (*pools, host.thread_steps, host.async_steps):
                 rest.callback(each.stop)
             host.abandon_all(SessionClosed("the node is shutting down"))
+        return all(flushed)
 
     def _preceded_crash(self, command: Command) -> bool:
         """Whether the previous process may have crashed while it executed a command. A recovery's
