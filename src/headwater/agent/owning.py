@@ -13,6 +13,7 @@ from headwater.agent.context import Context
 from headwater.agent.session import Session
 from headwater.agent.staging import awaiting_report, looking
 from headwater.agent.unclaimed import UnclaimedSession
+from headwater.agent.waits import refuse_own_claim
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
@@ -54,6 +55,8 @@ def own(
     if claimer.is_owned(recovered.head):
         if policy == "refuse":
             raise owned_by(recovered.head, 'claim="refuse"')
+        if policy == "wait" and not is_of_act:
+            refuse_own_claim(context.config, agent_id)
         if policy == "steal":
             _ask_for_release(context, recovered.head)
     objection = None if seen is None else refuse_deleted

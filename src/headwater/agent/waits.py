@@ -11,7 +11,7 @@ Notes:
 - In an async step, await these calls on ``AsyncClient(self.hw)``, or they block the event loop.
 - A send to a full inbox does not wait. It raises ``InboxFull``.
 - A node does not release an agent for a step that waits to open it. To change a hosted agent, send
-  it a message.
+  it a message. A step that opens its own agent gets ``AgentOwned``.
 - If synchronous steps of one process wait for each other's replies or results without a timeout,
   the last of them gets a ``ConfigError``. Any other cycle lasts until a timeout or a deadline, and
   its steps are then repeated.
@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 
 from headwater.agent.tickets import Ticket
 from headwater.config import Config
-from headwater.errors import ConfigError, HeadwaterError
+from headwater.errors import AgentOwned, ConfigError, HeadwaterError
 from headwater.state.model import Document
 from headwater.text import Throttle
 from headwater.threads import WakeUp
@@ -119,25 +119,26 @@ class StepWaits:
     step, which holds no thread.
     """
 
-    __slots__ = ("_error", "_session", "_spare_thread", "_thread", "has_returned", "open")
+    __slots__ = ("_error", "_runner", "_session", "_spare_thread", "has_returned", "open")
 
     def __init__(
         self, session: Any, spare_thread: Callable[[], AbstractContextManager[None]] | None = None
     ) -> None:
         self._session, self._spare_thread = session, spare_thread
-        self._thread = threading.current_thread() if spare_thread else None
+        self._runner: object = None
         self._error: HeadwaterError | None = None
         self.has_returned = False
         """From then on, the waits of its background tasks are no longer the step's."""
         self.open: set[AgentWait] = set()
 
     def __enter__(self) -> None:
+        self._runner = threading.current_thread() if self._spare_thread else _current_task()
         _step.set(self)
 
     def __exit__(self, kind: object, *_: object) -> None:
         _step.set(None)
         self.has_returned = kind is None and self._error is None
-        self._session = None  # a background task's context must not keep the state alive
+        self._session = self._runner = None  # a background task's context must not keep them alive
 
     def interrupt(self, error: HeadwaterError) -> None:
         """Raise ``error`` in the present waits and in all later ones. Thread-safe."""
@@ -173,7 +174,7 @@ class StepWaits:
                 "that call on headwater.AsyncClient(self.hw)",
                 wait.what,
             )
-        is_own = session is not None and threading.current_thread() is self._thread
+        is_own = session is not None and threading.current_thread() is self._runner
         with (
             _unless_in_cycle(session, wait.awaited) if is_own and wait.awaited else nullcontext(),
             nullcontext() if self._spare_thread is None else self._spare_thread(),
@@ -190,6 +191,22 @@ _blocked_lock = threading.Lock()
 
 def _address(config: Config, agent_id: str) -> tuple[str, str, str]:
     return config.bootstrap_servers, config.prefix, agent_id
+
+
+def _current_task() -> object:
+    return asyncio._get_running_loop() and asyncio.current_task()
+
+
+def refuse_own_claim(config: Config, agent_id: str) -> None:
+    """Raise if a step would wait to claim its own agent. A background task may outlast the step."""
+    step, caller = _step.get(), _current_task() or threading.current_thread()
+    if step is None or step._runner is not caller or (session := step._session).ended:
+        return
+    if _address(config, agent_id) == _address(session._context.config, session.agent_id):
+        raise AgentOwned(
+            f"agent {agent_id!r} cannot be opened by its own step; use headwater.current_agent()",
+            session.epoch,
+        )
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from headwater.agent.lease import Lease
 from headwater.agent.notes import Emergency, Metadata
 from headwater.agent.receiving import on_node_loop
 from headwater.agent.session import Restored
+from headwater.agent.waits import refuse_own_claim
 from headwater.client import Client
 from headwater.client.reads import ReadOptions, ReadResult
 from headwater.client.watching import Update, WatchedState
@@ -97,6 +98,8 @@ class AsyncClient:
         kind: str = "",
     ) -> AsyncSession:
         """:meth:`agent` without the block: end it with ``await release()``."""
+        if claim == "wait":
+            refuse_own_claim(self._client.config, str(agent_id))
         opened = await in_thread(
             self._client.open,
             agent_id,

@@ -132,6 +132,18 @@ class AsyncRing(HostedAgent):
         return Done()
 
 
+class SelfOpener(HostedAgent):
+    max_attempts = 1
+
+    def step(self, agent):
+        self.hw.open(agent.agent_id, timeout=600)
+
+
+class AsyncSelfOpener(SelfOpener):
+    async def step(self, agent):
+        await AsyncClient(self.hw).open(agent.agent_id, timeout=600)
+
+
 class Single(AsyncRing):
     max_running = 1
 
@@ -144,7 +156,7 @@ def config(headwater_kafka):
 @pytest.fixture(scope="module")
 def node(config):
     classes = Waiter, AsyncWaiter, Gatherer, FanIn, Blocker, Quick, Silent, Ring, AsyncRing, Single
-    kinds = {cls.__name__: kind_of(cls) for cls in classes}
+    kinds = {cls.__name__: kind_of(cls) for cls in (*classes, SelfOpener, AsyncSelfOpener)}
     with closing(Node(config.with_(node_id="n"), kinds, NodeSettings(threads=1))) as made:
         made.start()
         yield made
@@ -241,6 +253,12 @@ def test_a_cycle_of_plain_steps_fails_at_once_and_names_its_agents(hw, ways):
     results = [hw.result(name, timeout=PATIENCE_S) for name in names]
     (error,) = [each for each in results if "ConfigError" in each]
     assert "wait for each other" in error and all(name in error for name in names)
+
+
+@pytest.mark.parametrize("kind", [SelfOpener, AsyncSelfOpener])
+def test_a_step_that_opens_its_own_agent_fails_at_once(hw, kind):
+    with pytest.raises(headwater.AgentFailed, match=r"AgentOwned: .*its own step"):
+        hw.result(started(hw, kind), timeout=PATIENCE_S)
 
 
 def test_any_other_cycle_is_named_by_the_errors_of_its_deadlines(hw, node):
