@@ -219,7 +219,8 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
     STATUS is RUNNING, PAUSED, STOPPED or QUARANTINED, or DOWN if the node has stopped sending
     heartbeats: the agent then resumes on another node once that one takes it over. PENDING says
     which node an agent without one waits for. An agent that has finished or sleeps shows its last
-    node.
+    node. A finished agent is DONE, FAILED or CANCELLED; --json and --follow print its route, which
+    is DONE for all three.
     """
     from headwater.fleet.routes import follow_routes
 
@@ -230,13 +231,24 @@ def locate(agent_id: str, follow: bool, as_json: bool) -> None:
             fleet_config()  # its error says more, if no node has ever run
             raise
         if not follow:
-            _print_location(route, _nodes_for(client._recovery, route), as_json)
+            ending = "" if as_json else _ending(client._recovery, route)
+            _print_location(route, _nodes_for(client._recovery, route), as_json, ending)
             return
         _print_change(route, as_json)
         for each in follow_routes(client.config, follow=True, timeout=None):
             if each.agent_id == agent_id and each != route:
                 route = each
                 _print_change(route, as_json)
+
+
+def _ending(recovery: Recovery, route: Route) -> str:
+    """FAILED or CANCELLED for an agent that has ended so. Its route says DONE."""
+    from headwater.log.lives import FAILED
+    from headwater.recovery.bulk import noted_life
+
+    if route.status != "DONE" or (life := noted_life(recovery, route.agent_id)).outcome != FAILED:
+        return ""
+    return "CANCELLED" if life.is_cancelled else "FAILED"
 
 
 def _nodes_for(recovery: Recovery, route: Route) -> dict[str, ProcessView]:
@@ -261,7 +273,9 @@ def _print_change(route: Route, as_json: bool) -> None:
         echo(f"{when}  {route.status}  {route.node_id}  epoch {route.epoch}  {route.address}")
 
 
-def _print_location(route: Route, nodes: dict[str, ProcessView], as_json: bool) -> None:
+def _print_location(
+    route: Route, nodes: dict[str, ProcessView], as_json: bool, ending: str = ""
+) -> None:
     from headwater.fleet.status import is_queued
 
     node = nodes.get(route.node_id, ProcessView(route.node_id))
@@ -269,7 +283,7 @@ def _print_location(route: Route, nodes: dict[str, ProcessView], as_json: bool) 
         node_json = record_json(node, node_mode="mode", node_silent_ms="silent_ms")
         emit_json(record_json(route) | node_json)
         return
-    status = route.status.value
+    status = ending or route.status.value
     if is_queued(route, (each.process for each in nodes.values() if each.process and each.is_live)):
         status = "RUNNING: it waits without a node, for a place within max_running"
     elif route.pending:
@@ -283,7 +297,7 @@ def _print_location(route: Route, nodes: dict[str, ProcessView], as_json: bool) 
         if node.silent_ms is not None:
             status = f"DOWN: node {node.node_id} sent its last heartbeat {age(node.silent_ms)} ago"
     fields = [("agent", route.agent_id), ("node", route.node_id or "-"), ("status", status)]
-    names = ("reason", "address", "epoch", "kind")
+    names = ("reason",) * (not ending) + ("address", "epoch", "kind")
     emit_fields(
         [*fields, *((name, getattr(route, name)) for name in names if getattr(route, name))]
     )

@@ -212,3 +212,13 @@ def test_a_killed_nodes_agents_are_down_in_every_view_until_it_is_back(headwater
             settles(views, ("down",) * 3)
             started.start("n1", "headwater", words)
             settles(views, ("waiting",) * 3)
+
+
+def test_locate_says_how_an_agent_has_ended(headwater_kafka):
+    config = fresh_config(headwater_kafka, partitions=1)
+    with headwater.connect(config) as hw:
+        hw.start("order", kind=Echo)
+        hw.cancel("order", clean_up=False)
+        eventually(lambda: hw.locate("order").status is RouteStatus.DONE, PATIENCE_S, "it ends")
+    shown = CliRunner().invoke(cli, ["locate", "order"], env=environment(config)).stdout
+    assert "CANCELLED" in shown and "failed" not in shown
