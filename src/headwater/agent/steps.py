@@ -14,7 +14,9 @@ from datetime import UTC, datetime, timedelta
 from numbers import Real
 from typing import Any, Final
 
+from headwater.agent.clean_up import CleanUpGuard, late_outcomes
 from headwater.agent.context import Context
+from headwater.agent.ledger_writer import OutcomeId
 from headwater.agent.session import Session
 from headwater.agent.writing import WritingSession
 from headwater.clock import back_off
@@ -279,7 +281,7 @@ class StepCycle:
         session = self._session
         self._called = self._idle and self.may_step() and not self._is_outdated()
         self.calls_on_failure = self._called and is_failing(session._document)
-        session._effects.cleans_up = self.calls_on_failure
+        session._effects.cleans_up, session._effects.guard = self.calls_on_failure, None
         if self._called:
             wake = WakeRequest() if self._wait is None else session._wake_request()
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
@@ -289,6 +291,12 @@ class StepCycle:
             # Last: after a stall or a release in doubt, the agent may be cancelled by now.
             session._check_blocked()
         return self._called
+
+    def guard_clean_up(self) -> None:
+        """Directly before a class's ``on_cancel`` or ``on_failure`` is called."""
+        writer = self._session._ledger_writer()
+        writer.mine.cleans_up |= not self._continues
+        writer.mine.guard = CleanUpGuard(writer)
 
     def slow_down(self) -> float:
         """After a step: the seconds to add before the next, if the agent seems to spin."""
@@ -400,9 +408,13 @@ class StepCycle:
 
     def _has_duties(self) -> bool:
         document = self._session._document
-        if runtime_of(document).get(OUTBOX) or outcome_of(document) is not None:
+        if runtime_of(document).get(OUTBOX) or outcome_of(document) is not None or self._late():
             return True
         return awaits_on_failure(document) or self._lacks_mark() or self._follows_clean_up()
+
+    def _late(self) -> list[OutcomeId]:
+        is_due = self.is_cleaning and not self._session._effects.is_replayed and self.may_step()
+        return late_outcomes(self._session._ledger_writer()) if is_due else []
 
     def _lacks_mark(self) -> bool:
         runtime = runtime_of(self._session._document)
@@ -441,6 +453,9 @@ class StepCycle:
             with self._session.change(level=EVENTUAL) as state:
                 for each in self._marks:
                     set_runtime(state._recorder, each, True)
+        if late := self._late():
+            self._session._effects.unsent.update(late)
+            self._session._ledger_writer().write(level=EVENTUAL)
         if awaits_on_failure(self._session._document):
             self._begin_clean_up()
         elif self._follows_clean_up():

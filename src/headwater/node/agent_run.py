@@ -112,6 +112,8 @@ class AgentRun:
             self.check(self)
         if not self.cycle.is_cleaning:
             return agent.step(self.handle)
+        if not isinstance(agent, ReplayedAgent):
+            self.cycle.guard_clean_up()
         result = (agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel)(self.handle)
         return result if self.handle is self.session else _awaited(result)
 
@@ -130,7 +132,7 @@ class AgentRun:
         return await self._call(agent)
 
     def _check_decided(self, hint: str = "") -> None:
-        # A cancellation or a last attempt leaves the effects unknown that it has interrupted.
+        # A clean-up may handle unknown effects itself, so `CleanUpGuard` checks only its end.
         if not self.cycle.is_cleaning and (effects := self.session.effect.pending()):
             error = unknown_effects(self.session.agent_id, effects)
             raise EffectUnknown(f"{error}{hint}", effects)
