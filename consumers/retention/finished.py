@@ -5,8 +5,8 @@ The cache only names candidates. Each is checked against its log, and erased onl
 inboxes are still as they were checked. The candidates of a partition share waves.
 
 Retention looks for due agents at least every five minutes, and works through a backlog without a
-pause. If it is killed, the compactor and the next instance complete its expiries, of which several
-hundred can then lack their audit record.
+pause. If it is killed, the compactor and the next instance complete its expiries. An audit record
+precedes its erasure, so it can then appear twice, or for an agent that a new change has spared.
 
 A family does not expire while a child is unfinished or has changed within the keep time, or while
 one of its states or inboxes is damaged. A set-aside message keeps it until that is taken or
@@ -57,8 +57,6 @@ from headwater.errors import (
     RetryableError,
     Unprovable,
 )
-from headwater.fleet.audit import audit_record
-from headwater.fleet.components import agent_component
 from headwater.life.expiring import FamilyMember, expired_family, is_shared
 from headwater.life.lifecycle import Lifecycle
 from headwater.log.inboxes import inbox_id
@@ -326,14 +324,10 @@ class Expirer:
         root, unread = family[0].found, sum(each.unread for each in family)
         # The lease of a dead owner has to expire.
         lease = timedelta(milliseconds=root.head.lease_ms if root.head.owned else 0)
-        yield from life.deleter.expiring(family, max(_CLAIM_TIMEOUT, 2 * lease))
-        actor = f"retention:{self._config.node_id}"
+        timeout, actor = max(_CLAIM_TIMEOUT, 2 * lease), f"retention:{self._config.node_id}"
         message = f"expired after {format_duration(keep)}"
         message += f"; unread messages: {unread}" if unread else ""
-        component = agent_component(root.agent_id)
-        life.context.publisher.audit(
-            audit_record(actor, "agent.erased", component, message=message)
-        )
+        yield from life.deleter.expiring(family, timeout, actor=actor, why=message)
         if (parent := parent_of(root.agent.document)) is not None:
             self.parents.add(parent)
         return ExpiryOutcome.ERASED

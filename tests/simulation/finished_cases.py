@@ -25,6 +25,7 @@ import headwater
 from consumers.retention.finished import Expirer
 from headwater.agent.pending import Pending
 from headwater.errors import AgentCancelled, AgentNotFound
+from headwater.fleet.audit import read_audit
 from headwater.fleet.records import RouteStatus
 from headwater.life.deleting import _FamilyDeletion
 from headwater.log.inboxes import inbox_id
@@ -308,6 +309,9 @@ def killed_wave_is_completed_within_the_keep_time(hw):
         names = [name for each in families for name in each]
         names += [inbox_id(name, hw.partitions) for name in names]
         until(lambda names=names: not any(exists(hw, name) for name in names))
+        audit = read_audit(world.config("judge"))
+        erased = {each.component for each in audit if each.action == "agent.erased"}
+        assert [n for n in names if f"agent:{n}" in erased] == [each[0] for each in families], place
 
 
 def wave_leaves_only_those_that_have_to_stay(hw):

@@ -118,11 +118,12 @@ class Publisher:
         if not self._busy.is_set():
             self._busy.set()
 
-    def audit(self, record: AuditRecord) -> None:
+    def audit(self, record: AuditRecord, on_report: Callable[[], object] = lambda: None) -> None:
         """Send an audit record without waiting; if it is lost, that is only logged."""
+        report = partial(_logged, on_report)
         try:
             self._producer.produce(
-                self._audit_topic, record.encode(), record.component.encode(), 0, _logged
+                self._audit_topic, record.encode(), record.component.encode(), 0, report
             )
         except (BufferError, KafkaException) as error:
             log.warning("%s %s: not in the audit: %s", record.component, record.action, error)
@@ -288,7 +289,8 @@ class Publisher:
                 self._busy.set()
 
 
-def _logged(error: KafkaError | None, message: Message) -> None:
+def _logged(on_report: Callable[[], object], error: KafkaError | None, message: Message) -> None:
+    on_report()
     if error is not None:
         about = (message.key() or b"").decode(errors="replace")
         log.warning("audit record about %s not written: %s", about, error.str())

@@ -11,6 +11,7 @@ from headwater.agent.context import Context
 from headwater.agent.pending import Delivery, Pending
 from headwater.agent.publisher import Publisher
 from headwater.errors import HeadwaterError, RetryableError, TerminalError
+from headwater.fleet.records import AuditRecord
 from headwater.kafka.round_trips import RoundTrips, round_trips_of
 from headwater.log.deletions import Deletion
 from headwater.log.fold import Head
@@ -22,6 +23,7 @@ from headwater.recovery.deletions import last_among
 from headwater.waves import Staged, apart, in_wave, shared
 
 _LATE_S = 0.5
+_AUDIT_S = 2.0
 
 
 def glancing(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recovered]:
@@ -131,6 +133,21 @@ def _look_all(
     """None for a repeated id, since callers change what they get."""
     found = {r.agent_id: r for r in look_many(recovery, set(ids))}
     return [found.pop(agent_id, None) for agent_id in ids]
+
+
+def auditing(context: Context, record: AuditRecord) -> Staged[object]:
+    """Send an audit record, and wait for it only briefly: no work may depend on that topic."""
+    return shared(_audit_all, context.publisher, round_trips_of(context.config), item=record)
+
+
+def _audit_all(
+    publisher: Publisher, trips: RoundTrips, records: Sequence[AuditRecord]
+) -> Sequence[object]:
+    left = list(records)
+    for record in records:
+        publisher.audit(record, left.pop)
+    publisher.wait(lambda: not left, trips.patience_s(_AUDIT_S, trips=4))
+    return records
 
 
 def awaiting_report(context: Context, sent: Pending) -> Staged[None]:

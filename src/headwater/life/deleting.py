@@ -44,11 +44,19 @@ from headwater.agent.doubt import attempts_within_lease
 from headwater.agent.owning import own, owning_in_wave, releasing, writing_deletion
 from headwater.agent.restored import Restored
 from headwater.agent.session import Session
-from headwater.agent.staging import looking, looking_after_barrier, reading_deletion, reading_life
+from headwater.agent.staging import (
+    auditing,
+    looking,
+    looking_after_barrier,
+    reading_deletion,
+    reading_life,
+)
 from headwater.agent.steps import DeletedBySession
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, AgentOwned, Conflict, UndecodableRecord, Unprovable
+from headwater.fleet.audit import audit_record
+from headwater.fleet.components import agent_component
 from headwater.fleet.deriving import route_without_node
 from headwater.fleet.records import RouteStatus
 from headwater.life.arguments import CLAIM_TIMEOUT
@@ -118,9 +126,12 @@ class AgentDeleter:
         ) as deletion:
             alone(deletion.finish(alone(deletion.stop(agent_id))))
 
-    def expiring(self, family: Sequence[FamilyMember], timeout: timedelta) -> Staged[None]:
+    def expiring(
+        self, family: Sequence[FamilyMember], timeout: timedelta, *, actor: str = "", why: str = ""
+    ) -> Staged[None]:
         """Erase what `family_of` has found. Raises :class:`Conflict`, and erases nothing, if the
-        root has changed since, or if a member has a new or a pending message.
+        root has changed since, or if a member has a new or a pending message. ``actor`` and
+        ``why`` are for the audit.
         """
         root = family[0].found
         if any(each.has_pending_message for each in family):
@@ -128,7 +139,7 @@ class AgentDeleter:
         head, life = yield from reading_life(self._context().recovery, root.agent_id)
         if life.deletion is not None:
             yield from apart()
-            if not self.complete(root, life.deletion, life):
+            if not self.complete(root, life.deletion, life, actor=actor, why=why):
                 raise _spared(root.agent_id)
             return
         if head.deleted:
@@ -136,7 +147,7 @@ class AgentDeleter:
         _check_version(head, root.version)
         if any(each.found.head.owned for each in family):
             yield from apart()
-        with _FamilyDeletion(self._lives, Duty.EXPIRE, timeout) as deletion:
+        with _FamilyDeletion(self._lives, Duty.EXPIRE, timeout, actor, why) as deletion:
             try:
                 yield from deletion.finish((yield from deletion.seal(family)))
             except Exception:
@@ -152,7 +163,9 @@ class AgentDeleter:
             alone(deletion.finish(stopped))
         session._block(DeletedBySession(session.agent_id))
 
-    def complete(self, found: Recovered, how: Duty, life: LifeEntry) -> bool:
+    def complete(
+        self, found: Recovered, how: Duty, life: LifeEntry, *, actor: str = "", why: str = ""
+    ) -> bool:
         """Continue the deletion that a life owes. False if it is void, as for a new life.
         Raises :class:`AgentOwned` while the process that began it is still at work.
         """
@@ -163,7 +176,7 @@ class AgentDeleter:
             return False
         timeout = _COMPLETION_TIMEOUT + 2 * timedelta(milliseconds=head.lease_ms)
         with (
-            _FamilyDeletion(self._lives, how, timeout) as deletion,
+            _FamilyDeletion(self._lives, how, timeout, actor, why) as deletion,
             suppress(AgentNotFound),
         ):
             stopped = alone(deletion.resume(found, seal, stops=head.epoch != life.deletion_epoch))
@@ -191,13 +204,17 @@ class AgentDeleter:
 class _FamilyDeletion(ExitStack):
     """One call. At its end, the agents that it could not delete are released."""
 
-    def __init__(self, lives: AgentLives, how: Duty, timeout: timedelta) -> None:
+    def __init__(
+        self, lives: AgentLives, how: Duty, timeout: timedelta, actor: str = "", why: str = ""
+    ) -> None:
         super().__init__()
         self._context = context = lives._context()
         self._lives = lives
         self._how = how
         self._erase = how != Duty.DELETE
         self._timeout = timeout
+        self._actor = actor or f"compactor:{context.config.node_id}"
+        self._why = why or "expired"
         self._noted = ""
         self._checking = threading.Lock()
         self._seal: ExpirySeal | None = None
@@ -455,6 +472,11 @@ class _FamilyDeletion(ExitStack):
     def _remove(self, session: Session, with_owner: bool, has_turn: bool) -> Staged[None]:
         """Delete one agent."""
         session._check_blocked()
+        if self._how == Duty.EXPIRE and not with_owner:
+            # Before the DELETE, after which no other process could tell that it is missing.
+            component = agent_component(session.agent_id)
+            record = audit_record(self._actor, "agent.erased", component, message=self._why)
+            yield from auditing(self._context, record)
         with nullcontext() if has_turn else session._turn():
             self._lives.report(session.agent_id, session._document, "it was deleted")
             crash_point("delete.before_record")
