@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterator
 from contextlib import suppress
 
 import msgspec
 
-from headwater.clock import wall_ms
+from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.crash import crash_point
 from headwater.errors import HeadwaterError
@@ -25,6 +26,8 @@ from .detector import Finding, Topic, topic_of
 log = logging.getLogger("headwater.detectors")
 
 _RANK = {severity: number for number, severity in enumerate(Severity)}
+_AUDIT_S = 0.5
+"""The longest wait for an audit record: a recovery must not depend on that topic's leader."""
 
 
 class FailureTable:
@@ -73,7 +76,8 @@ class FailureTable:
 class FailureLog:
     """Follows the recovery topic, and writes to it and to the audit. For one thread.
 
-    Nothing may be reported before everything was read that the topic held at the start.
+    Nothing may be reported before everything was read that the topic held at the start. A report is
+    held until the audit has it, since no successor repeats a report that it finds in the topic.
     """
 
     def __init__(self, config: Config, via: SharedConsumer | None = None) -> None:
@@ -86,6 +90,13 @@ class FailureLog:
             self.sender.warm("recovery", "audit")
         self._table = FailureTable()
         self._sent: dict[Topic, tuple[FailureEvent, DeliveryReport]] = {}
+        self._held: dict[Topic, tuple[FailureEvent, DeliveryReport, float]] = {}
+        """Each report with its audit record's delivery, and the end of its wait."""
+
+    @property
+    def has_held(self) -> bool:
+        """Whether :meth:`send_audited` should be called soon."""
+        return bool(self._held)
 
     @property
     def ready(self) -> bool:
@@ -104,7 +115,7 @@ class FailureLog:
 
     def read(self) -> None:
         """Apply new records."""
-        self.sender.poll()
+        self.send_audited()
         self._tables.read(0)
         for topic, (event, sent) in tuple(self._sent.items()):
             if sent.done and sent.error is None:
@@ -123,7 +134,10 @@ class FailureLog:
 
     def open(self, of: FailureType) -> Iterator[FailureEvent]:
         """The open failures of a type, without those that are being updated."""
-        return (e for e in self._table.open(of) if topic_of(e) not in self._sent)
+        return (e for e in self._table.open(of) if not self._is_under_way(topic_of(e)))
+
+    def _is_under_way(self, topic: Topic) -> bool:
+        return topic in self._held or topic in self._sent
 
     def last(self, topic: Topic) -> FailureEvent | None:
         """The last failure of a topic, which may have ended."""
@@ -131,7 +145,7 @@ class FailureLog:
 
     def report(self, finding: Finding) -> bool:
         """Report a finding, unless it is reported already; returns whether it is new."""
-        if finding.topic in self._sent or self._table.includes(finding):
+        if self._is_under_way(finding.topic) or self._table.includes(finding):
             return False
         event = finding.event(wall_ms(), self._node_id)
         last = self._table.last(finding.topic)
@@ -149,10 +163,8 @@ class FailureLog:
 
     def _write(self, action: str, event: FailureEvent, message: str) -> None:
         crash_point("detector.before_emit")
-        # The audit is sent first, but not awaited: a recovery must not depend on that topic's
-        # leader. So after a kill right here, the audit may have this record twice, or lack it.
         detail = event.context | {"type": event.type.value, "severity": event.severity.value}
-        audit(
+        audited = audit(
             self.sender,
             self._actor,
             action,
@@ -161,16 +173,35 @@ class FailureLog:
             message=message,
             detail=detail,
         )
-        crash_point("detector.audited")
-        sent = self.sender.send("recovery", event.failure_id, event, by=event.component)
-        self._sent[topic_of(event)] = event, sent
+        self._held[topic_of(event)] = event, audited, suspended_clock() + _AUDIT_S
         log.warning("%s %s %s: %s", action, event.type.value, event.failure_id, Content(message))
+
+    def send_audited(self) -> None:
+        """Send the reports that the audit has, or that have waited long enough."""
+        self.sender.poll()
+        self._send_held(suspended_clock())
+
+    def _send_held(self, now_s: float) -> None:
+        for topic, (event, audited, until_s) in tuple(self._held.items()):
+            if audited.done or now_s >= until_s:
+                crash_point("detector.audited")
+                del self._held[topic]
+                sent = self.sender.send("recovery", event.failure_id, event, by=event.component)
+                self._sent[topic] = event, sent
+
+    def _send_all(self) -> None:
+        with suppress(HeadwaterError):
+            self.sender.settle(*(each for _, each, _ in self._held.values()), timeout_s=_AUDIT_S)
+        self._send_held(math.inf)
 
     def settle(self) -> None:
         """Wait until everything that was reported is acknowledged. Raises Headwater's errors."""
+        self._send_all()
         self.sender.settle(*(sent for _, sent in self._sent.values()))
 
     def close(self) -> None:
         """Flush for a few seconds at most, and close the connections."""
+        with suppress(HeadwaterError):  # a successor finds these failures again
+            self._send_all()
         self._tables.close()
         self.sender.close()

@@ -75,6 +75,7 @@ _METRICS_S = 1.0
 _LOOK_BACK = 5000
 _SCOPE_S = 1.0
 _LOOK_S = 1.0
+_HELD_S = 0.005
 _FORGET_EVERY_S = 60.0
 _FORGET_AFTER_S = 3600.0
 _SWEEP_S, _CATCH_UP_S = 86_400.0, 900.0
@@ -171,6 +172,7 @@ class DetectionService:
             "NODE_FAILURE, taking a heartbeat", lambda each: self._nodes.take(*each)
         )
         self._check = GuardedTask("NODE_FAILURE", self._check_nodes)
+        self._send_audited = GuardedTask("reporting", lambda _: self._journal.send_audited())
         self._takers = [
             GuardedTask(f"{d.type.value}, taking a heartbeat", d.take)
             for d in (self._partitions, self._timeouts, self._exhaustion, self._degradation)
@@ -303,6 +305,8 @@ class DetectionService:
         self._check(now_s)
         for job in self._jobs:
             job.run(now_s)
+        if self._journal.has_held:
+            self._send_audited(now_s)
 
     def _take(self, beat: ReceivedHeartbeat, now_s: float) -> None:
         record = beat.record
@@ -330,7 +334,7 @@ class DetectionService:
         due_s = min(
             self._canaries.next_s(), self._nodes.next_s(), *(job.due_s for job in self._jobs)
         )
-        return max(0.0, due_s - now_s)
+        return max(0.0, min(due_s - now_s, _HELD_S if self._journal.has_held else math.inf))
 
     def _check_own_delay(self, now_s: float, waited_s: float) -> None:
         late_s = max(0.0, now_s - self._loop_s - waited_s)

@@ -139,10 +139,8 @@ def test_a_detector_killed_while_it_reports_loses_and_repeats_nothing(
         reports.wait(f"node:{node_id}")
     time.sleep(2.0)
     assert [len(reports.of(f"node:{n}")) for n in NODES] == [1, 1, 0, 0]
-    reports.await_audited("failure.detected", 1)
-    # The audit is not awaited, so it may lack what a detector sent as it was killed.
-    failures = {f.failure_id for f in reports.failures}
-    assert {a.failure_id for a in reports.audit} <= failures
+    reports.await_audited("failure.detected", 2)
+    assert {a.failure_id for a in reports.audit} == {f.failure_id for f in reports.failures}
 
 
 @pytest.mark.long
