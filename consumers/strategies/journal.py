@@ -122,11 +122,12 @@ class RecoveryJournal:
         with self._lock:
             if "items" in fields:
                 items: list[RecoveryItem] = fields["items"]
+                agents = {item.agent_id for item in items}  # each copy may have an item
                 fields["items"] = bounded(items)
                 fields["metrics"] = {
                     **fields.get("metrics", self.result.metrics),
-                    "agents": len(items),
-                    "agents_recovered": sum(item.ok for item in items),
+                    "agents": len(agents),
+                    "agents_recovered": len(agents - {i.agent_id for i in items if not i.ok}),
                 }
             self.result = msgspec.structs.replace(self.result, **fields)
 

@@ -550,7 +550,8 @@ def _move_some_away(
         left = [agent for some in mover.plan(refused)["targets"].values() for agent in some]
         if not left:
             break
-    context.journal.update(items=[*context.journal.result.items, *items.values()])
+    others = (item for item in context.journal.result.items if item.agent_id not in items)
+    context.journal.update(items=[*others, *items.values()])
     return list(items.values())
 
 

@@ -223,3 +223,21 @@ def test_an_outcome_names_failed_agents_first() -> None:
     named = bounded(items)
     assert not named[0].ok
     assert 400 < len(named) < 1000
+
+
+def test_an_agent_with_several_copies_counts_once():
+    journal = RecoveryJournal(None, first_result(death(), 1), node_id="h")
+    copies = [("a", "n1", True), ("a", "n2", True), ("b", "n1", False), ("b", "n2", True)]
+    journal.update(items=[RecoveryItem(agent_id=a, node_id=n, ok=ok) for a, n, ok in copies])
+    assert journal.result.metrics == {"agents": 2, "agents_recovered": 1}
+
+
+def test_a_later_attempt_counts_the_agents_that_an_earlier_one_has_moved():
+    fleet, failure = FakeFleetView(lambda _: False), death()
+    fleet._routes = {"left": route("left", "dead", DEAD, 1)}
+    config, sender = Config(bootstrap_servers="none:1", node_id="h"), FakeSender(fleet)
+    shared = SimpleNamespace(fleet=fleet, sender=sender, config=config, polled_s=float("inf"))
+    journal = RecoveryJournal(sender, first_result(failure, wall_ms()), node_id="h")
+    journal.update(items=[RecoveryItem(agent_id="moved", node_id="a", ok=True)])
+    context = RecoveryContext(shared, failure, journal, 2, print)
+    assert NodeFailureStrategy().recover(failure, context).message.startswith("2 of 2 agents")
