@@ -12,6 +12,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from headwater.backup.mends import unknown_hash, unknown_head
+from headwater.clock import wall_ms
 from headwater.errors import UnsupportedFormat
 from headwater.kafka.reader import Topic
 from headwater.log.chain import partition_of
@@ -248,6 +249,7 @@ class ReplayEvidence:
         if noted is not None and noted.sequence == sequence:
             version = noted.version
         version = max(version, seen.version, head.version)
+        head = replace(head, updated_at=head.updated_at or wall_ms())  # all its records are lost
         self._move(key, unknown_head(head, epoch=epoch, sequence=sequence, version=version))
 
     def _version_at(self, key: bytes, sequence: int) -> int:

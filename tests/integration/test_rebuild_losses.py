@@ -336,3 +336,14 @@ def test_verify_accepts_a_repair_after_a_damaged_event(config):
         say(hw, "chat", "repaired")
         compact(config)
         assert [each.problems for each in verify(hw._recovery)] == [()]
+
+
+def test_a_blocked_agent_without_any_proved_record_has_a_date(config, gap):
+    with headwater.connect(config) as hw:
+        say(hw, "older", "one")
+        with gap():
+            say(hw, "newer", "only the index knows of this")
+    assert list(rebuilt(config, ["snapshots"]).unprovable) == ["newer"]
+    with headwater.connect(config) as hw:
+        older, newer = (hw._recovery.lookup(0, key)[0].head for key in (b"older", b"newer"))
+    assert newer.updated_at >= older.updated_at
