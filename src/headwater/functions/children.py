@@ -2,22 +2,34 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from types import GenericAlias
 from typing import Any
 
 from headwater.client import Client
+from headwater.client.hosting import lifecycle_of
 from headwater.config.levels import EVENTUAL
 from headwater.errors import AgentFailed, CodeMismatch, ConfigError
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import Replay, Suspension
+from headwater.functions.signatures import label_of
 from headwater.functions.sites import CallSite
 from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.recovery.bulk import look_many
 from headwater.state.ids import prefixed_id
 from headwater.state.journal import RECORDS, REPORTS, WAITS_AT
-from headwater.state.life import CHILDREN, Failed, KindLike, as_labels, outcome_of, wait_of
+from headwater.state.life import (
+    CHILDREN,
+    Failed,
+    KindLike,
+    as_labels,
+    former_names,
+    kind_name,
+    outcome_of,
+    wait_of,
+)
 from headwater.state.reports import AWAITED, USUAL_TOPIC
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import report_key
@@ -47,6 +59,27 @@ class TurnChildren:
         self._types = replay.session._types
         self._kinds: set[KindLike] = set()
         self._unstarted: set[str] = set()
+        self._counts: Counter[str] = Counter()
+
+    def next_stem(self, kind: KindLike, digest: str, key: str | None) -> str:
+        """The stem for `TurnCalls.name`. A child keeps the name that its kind had at the spawn."""
+        hosted = lifecycle_of(self._client).lives.kinds
+        cls = hosted.get(kind, kind) if isinstance(kind, str) else kind
+        stems = [f"{label_of(kind_name(each))}-" for each in (kind, cls, *former_names(cls))]
+        names = {s + (key or f"{digest}.{self._counts[s + digest] + 1}"): s for s in stems}
+        # A restore rewinds the records, and a fork has only the records.
+        records = self._journal.stored.get(RECORDS, ())
+        spawned = runtime_of(self._session._document).get(CHILDREN, ())
+        found = {name: stem for name, stem in names.items() if name in records}
+        found |= {id_: s for name, s in names.items() if (id_ := self._id_of(name)) in spawned}
+        # Equal tasks under several names are matched in the order of their spawns.
+        order = chain(records, spawned) if not key and len({*found.values()}) > 1 else found
+        stem = next((found[each] for each in order if each in found), stems[0])
+        self._counts[stem + digest] += key is None
+        return stem
+
+    def _id_of(self, name: str) -> str:
+        return prefixed_id("", f"{self._session.agent_id}/{self._journal.turn}/{name}")
 
     async def spawn(self, site: CallSite, name: str, kind: KindLike, task: Any, labels: Any) -> str:
         """See ``ctx.spawn``. A restored turn gets the same id, and so no second child."""
@@ -67,7 +100,7 @@ class TurnChildren:
             await replay.cancel(name)
         await replay.admit(name, site)
         replay.check_limit(site)
-        child = prefixed_id("", f"{self._session.agent_id}/{journal.turn}/{name}")
+        child = self._id_of(name)
         stored, labels = Stored(self._types.store(task, ("task",))[0]), as_labels(labels)
 
         def start(_: object, state: Any) -> None:

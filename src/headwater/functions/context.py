@@ -36,7 +36,7 @@ from headwater.functions.sites import (
 from headwater.functions.turn import FunctionTurn
 from headwater.state.ids import IdLike
 from headwater.state.inbox import Message, as_topics
-from headwater.state.life import KindLike, LabelsLike, kind_name
+from headwater.state.life import KindLike, LabelsLike
 from headwater.state.reports import USUAL_TOPIC
 from headwater.threads import current_caller
 
@@ -251,7 +251,8 @@ class BaseFunctionContext:
         turn, site = self._turn, self._site(3)
         if key is not None:  # the name becomes an id, which is never encrypted
             key = sha256(label_of(key).encode()).hexdigest()[:16]
-        name = turn.calls.name(f"{label_of(kind_name(kind))}-", digest_of(task), key)
+        digest = digest_of(task)
+        name = turn.calls.name(turn.children.next_stem(kind, digest, key), digest, key)
         earlier = turn.calls.plan_earlier_child(site, task) if key is None else None
 
         async def spawn() -> Any:

@@ -84,11 +84,13 @@ from headwater.state.life import (
     START,
     STARTED_AT,
     STRICT,
+    KindLike,
     StartRecord,
     outcome_of,
     parent_of,
     run_again,
     start_of,
+    state_version_of,
 )
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
@@ -110,8 +112,8 @@ class AgentLives:
 
     def __init__(self, context: Callable[[], Context]) -> None:
         self._context = context
-        self.state_versions: dict[str, int | None] = {}
-        """Of the kinds that this process runs."""
+        self.kinds: dict[str, KindLike] = {}
+        """The classes that this process runs, by their present and former names."""
         self.children = Children(context, self.starting, self.retry, self.is_under_way)
 
     def start(self, agent_id: str, start: StartRecord, *args: Any, **options: Any) -> bool:
@@ -271,7 +273,7 @@ class AgentLives:
     ) -> None:
         """A new state gets the kind's state version, or else the connection's."""
         if version == NODES_VERSION:
-            version = self.state_versions.get(start.kind, version)
+            version = state_version_of(self.kinds.get(start.kind, start.kind))
         is_new = not session._document["session_id"]
         if is_new and version:
             session._expect_version(version)

@@ -161,9 +161,7 @@ class Node:
             max_agents=settings.max_agents,
         )
         self.fleet.kinds = frozenset(self.host.kinds_by_name)
-        self.host.life.lives.state_versions = {
-            name: kind.state_version for name, kind in self.host.kinds_by_name.items()
-        }
+        self.host.life.lives.kinds = {name: k.cls for name, k in self.host.kinds_by_name.items()}
         self.meter = ResourceMeter(settings.data_dir)
         self._loops = LoopThreads(self._thread_failed)
         self._bars = ExitStack()  # from `let_steps_end` until the node ends

@@ -67,7 +67,7 @@ class MemoryNode(AgentHost):
             name: KindReport(kind=name, queued=int(kind.name in self.places.queues))
             for name, kind in self.kinds_by_name.items()
         }
-        self.life.lives.state_versions = {n: k.state_version for n, k in self.kinds_by_name.items()}
+        self.life.lives.kinds = {name: kind.cls for name, kind in self.kinds_by_name.items()}
         process.fleet.live[process.incarnation].agents = stand_in(get=self._report)
         self.holds = NodeHolds(self, tasks, lambda: self._cluster.routes.holds, unused)
         self._reclaimer = Reclaimer(self, int)
