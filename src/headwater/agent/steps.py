@@ -172,7 +172,7 @@ class StepCycle:
     __slots__ = (
         "_called", "_continues", "_empty_steps", "_failure", "_idle", "_marks", "_pause", "_seen",
         "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
-        "calls_on_failure",
+        "calls_on_failure", "only_upgrades",
     )  # fmt: skip
 
     def __init__(
@@ -191,7 +191,7 @@ class StepCycle:
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = failure
-        self._called = self.calls_on_failure = False
+        self._called = self.calls_on_failure = self.only_upgrades = False
         self._version = self._empty_steps = 0
         """Steps in a row that returned None and recorded nothing, of a kind without a pause."""
         self._seen: object = None
@@ -279,7 +279,8 @@ class StepCycle:
     def begin(self) -> bool:
         """Whether to call the agent's step; else an earlier one has only to be completed."""
         session = self._session
-        self._called = self._idle and self.may_step() and not self._is_outdated()
+        self.only_upgrades = self._needs_upgrade()
+        self._called = self._idle and self.may_step() and not self.only_upgrades
         self.calls_on_failure = self._called and is_failing(session._document)
         session._effects.cleans_up, session._effects.guard = self.calls_on_failure, None
         if self._called:

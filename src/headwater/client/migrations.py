@@ -20,7 +20,16 @@ from headwater.errors import (
 )
 from headwater.recovery.recover import Failed, Recovered
 from headwater.state.draft import StateView, plain
-from headwater.state.journal import DATA_BEFORE, JOURNAL, NOTES, data_at_start, published_keys
+from headwater.state.journal import (
+    DATA_BEFORE,
+    JOURNAL,
+    LATER,
+    NOTES,
+    RECORDS,
+    REPORTS,
+    data_at_start,
+    published_keys,
+)
 from headwater.state.life import FRESH, start_of
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
@@ -32,6 +41,9 @@ log = logging.getLogger("headwater.migrations")
 
 Upgrade = Callable[[AgentState], AgentState | None]
 """Changes a state of one version into one of the next, in place or by returning another one."""
+
+BEFORE_UPGRADE = "before upgrade"
+"""A note of a turn: the version in the log that preceded its last upgrade."""
 
 _U = TypeVar("_U", bound=Upgrade)
 _TRIES = 5
@@ -70,7 +82,9 @@ class Migrations:
     - A started agent gets its version from the kind's migrations, or else from the connection's. If
       you pass only the kind's name, and neither is known to the process, the node of the first step
       assumes that the task has its own version.
-    - Within a function's turn, an upgrade also runs on the data with which the turn began.
+    - Within a function's turn, an upgrade also runs on the data with which the turn began. If the
+      turn then diverges, the upgrade is reverted. That requires the version before it to be
+      retained, and the upgraded values to be unchanged.
     """
 
     def __init__(self) -> None:
@@ -285,6 +299,10 @@ def upgrade_session(session: Session | UnclaimedSession, migrations: Migrations)
             after.metadata[STATE_VERSION] = migrations.current
         else:
             after = migrations.apply(after, version)
+            journal = after.tool_contexts.get(JOURNAL, {})
+            if RECORDS in journal or LATER in journal:
+                journal.setdefault(NOTES, {})[BEFORE_UPGRADE] = known
+                journal.pop(REPORTS, None)  # so the next step reruns the turn
         session._expect_version(migrations.current)
         try:
             if isinstance(session, Session):

@@ -9,14 +9,16 @@ from functools import partial
 from typing import Any, ClassVar, overload
 
 from headwater.agent.session import Session
-from headwater.errors import ConfigError, describe
+from headwater.errors import CodeMismatch, ConfigError, describe
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
 from headwater.functions.replay import Replay, at_once
+from headwater.functions.reverting import revert_upgrade
 from headwater.functions.signatures import annotated_classes, task_annotation
 from headwater.functions.sites import clauses_of
 from headwater.functions.turn import FunctionTurn
 from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.state.life import Done, Failed
+from headwater.threads import in_thread
 
 _OPTIONS = frozenset(HostedAgent.__annotations__) - {"hw", "continues_after_clean_up"}
 
@@ -61,14 +63,22 @@ class _FunctionAgent(ReplayedAgent):
 
 class _PlainFunction(_FunctionAgent):
     def step(self, agent: Any) -> Any:
-        return at_once(self.run_turn(agent, is_async=False))
+        try:
+            return at_once(self.run_turn(agent, is_async=False))
+        except CodeMismatch:
+            revert_upgrade(agent)
+            raise
 
     on_cancel = on_failure = step
 
 
 class _AsyncFunction(_FunctionAgent):
     async def step(self, agent: Any) -> Any:
-        return await self.run_turn(agent._session, is_async=True)
+        try:
+            return await self.run_turn(agent._session, is_async=True)
+        except CodeMismatch:
+            await in_thread(revert_upgrade, agent._session)
+            raise
 
     on_cancel = on_failure = step
 

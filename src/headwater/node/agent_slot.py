@@ -26,7 +26,7 @@ from headwater.life.failures import (
     after_failure,
 )
 from headwater.life.lives import why_done
-from headwater.log.causes import ERROR, PERSON, QUEUED, Cause, is_cause
+from headwater.log.causes import ERROR, OTHER_CODE, PERSON, QUEUED, Cause, is_cause
 from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import AgentKind
 from headwater.node.limited import PermitWaits, needs_place
@@ -352,8 +352,10 @@ class AgentSlot:
             took_s, self.active_s = now_s - self.step_started_s + self._earlier_s, now_s
             self.stepping, self.step_started_at = False, 0
             self.steps += 1
-            self.restarts = self.deferred_steps = 0
-            self.last_error, self.streak = "", FailureStreak()
+            # A diverged turn reverts its upgrade, so each of its attempts begins with a new one.
+            if not (self.error_cause == OTHER_CODE and run.cycle.only_upgrades):
+                self.restarts = self.deferred_steps = 0
+                self.last_error, self.streak = "", FailureStreak()
             if pause_s is not None:
                 self.failure, self.failed_in_step = "", False
             if pause_s is None:

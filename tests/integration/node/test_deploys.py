@@ -148,6 +148,26 @@ def test_a_state_that_is_too_new_is_left_to_a_newer_node(hw, paused):
     assert alerts(hw, name) == []
 
 
+@pytest.mark.long
+def test_a_turn_that_diverges_under_an_upgrade_continues_after_a_rollback(hw):
+    paid = []
+
+    async def order(ctx, task):
+        await ctx.run(paid.append, task)
+        await ctx.receive()
+        return task
+
+    with node(hw, old := headwater.function(order)):
+        hw.start("diverged", kind=old, task=49)
+        until(lambda: wait_of(hw.recover("diverged").agent.document), "it waits")
+    hw.send("diverged", None)
+    with node(hw, headwater.function(order, migrations=IN_CENTS)):
+        until(lambda: hw.status("diverged") == "paused", "it is paused")
+    with node(hw, old):
+        until(lambda: hw.status("diverged") == "done", "it has finished")
+    assert (hw.result("diverged"), paid) == (49, [49])
+
+
 def test_an_agent_that_finishes_during_a_rollback_needs_no_newer_node(hw):
     began = threading.Event()
 
