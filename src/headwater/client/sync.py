@@ -474,7 +474,7 @@ class Client:
     ) -> Any:
         """Send a message, and return what the agent passes to ``state.inbox.reply``. While the call
         is open, and for 24 hours after its reply, a repeated ``key`` sends nothing and gets that
-        reply, in any process.
+        reply, in any process. After 10,000 newer keys to that agent, it may send again.
 
         Raises :class:`CallFailed` if the agent refuses the call, or takes the message or finishes
         without a reply; :class:`AgentFailed` as :meth:`result` does; :class:`AgentNotFound`;
@@ -684,7 +684,8 @@ class Client:
         its first start. Returns once that is in the log, even if no node runs yet.
 
         A repeated start keeps the first task and labels. It resumes a stopped agent, but never a
-        finished one. Raises :class:`AgentExists` if the agent is of another kind.
+        finished one. Raises :class:`AgentExists` if the agent is of another kind. After
+        :class:`InDoubt` or :class:`Unavailable`, the agent may have started; call it again.
         """
         return alone(self._starting(agent_id, kind, task, labels))
 
