@@ -10,6 +10,7 @@ from functools import cache
 from itertools import pairwise
 
 import headwater
+from headwater.agent.effect_blocks import running_call
 from tests.programs.bank import Account, Answer, Refused, Request
 from tests.programs.functions.source import source_of
 from tests.programs.language import (
@@ -68,6 +69,8 @@ class FunctionAccount(Account):
     """Whether the deploy has changed a model's call, which only idempotent calls may follow."""
     redone: set = field(default_factory=set)
     """The turns whose idempotent calls may be made anew, with other arguments."""
+    allowed: set = field(default_factory=set)
+    """The keys of the calls that a person has allowed with a new UUID."""
 
     @property
     def has_diverged(self):
@@ -91,7 +94,7 @@ class FunctionAccount(Account):
     def copy(self, version):
         return FunctionAccount(
             **vars(super().copy(version)), release=self.release, may_pause=self.may_pause,
-            changed_turns={*self.changed_turns}, redone={*self.redone},
+            changed_turns={*self.changed_turns}, redone={*self.redone}, allowed={*self.allowed},
             passed={*self.passed}, rewound={*self.rewound}, refunds={*self.refunds},
         )  # fmt: skip
 
@@ -148,7 +151,12 @@ class Functions:
         return headwater.function(body, max_attempts=function.max_attempts)
 
     def decide(self, agent, effect, account):
-        """Only a call without `check=` needs a person. Its function is named after it."""
+        """A call without `check=` needs a person, and its function is named after it. An
+        idempotent one does only if a restore has given it a new UUID.
+        """
+        if re.match("post2?~", effect.name) and effect.step in account.redone:
+            account.allowed.add(effect.key)
+            agent.effect.withdraw(effect.key)
         if not (name := re.search(r"\w+(?=_unchecked)", effect.name)):
             return
         if receipt := _look_up(agent, account, f"{effect.step}/{name[0]}"):
@@ -275,6 +283,9 @@ class Shop:
             request = replace(request, refusals=0, undoes=self.site(call.name))
         elif self.turn in account.redone and (last := account.last(site)):
             request = replace(request, refusals=0 if last.receipt else 999)
+            if how == IDEMPOTENT and last.receipt and last.request.reference != reference:
+                is_allowed = f"{running_call.get()}@{self.turn}" in account.allowed
+                self.require(is_allowed, f"made {site} again with a new UUID")
         elif how == IDEMPOTENT and _look_up(self.agent, account, site):
             is_detour = site in account.rewound and account.is_cancelled
             made = account.posting(site).request
