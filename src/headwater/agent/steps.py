@@ -166,7 +166,7 @@ class StepCycle:
     to the code's version and marks it `STRICT`, in place of the first step that is due. The state
     gets the runtime entries ``marks``, which say what clean-ups its kind has. Unless the kind
     ``continues`` after an ``on_failure`` that made effects, its next step waits for a decision.
-    If it ``takes_stops``, a request to stop the turn ends any wait.
+    If it ``takes_stops``, a request to stop the turn ends any wait outside a clean-up.
     """
 
     __slots__ = (
@@ -251,7 +251,7 @@ class StepCycle:
             return None
         session, topics = self._session, self._wait.topics
         ids = [] if topics == () else session._unread_ids(topics or ())
-        if self._takes_stops:
+        if self._takes_stops and not self.is_cleaning:
             stops = unread_stops(session._inbox.feed.arrived(), session._document)
             ids += [(each.id, 0) for each in stops]
         return (topics, ids) if ids else None

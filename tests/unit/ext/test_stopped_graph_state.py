@@ -304,3 +304,21 @@ def test_a_tool_on_a_thread_ends_although_its_node_has_asked(host):
     ask = {"messages": [Model(tool="tool").invoke("1 2")]}
     host(graph_of(lambda _: ask, ToolNode([tool], awrap_tool_call=in_order)), "go")
     assert world.stopped() == ["go", "paid 1", CUT]
+
+
+def test_an_unread_stop_ends_no_wait_of_a_clean_up(host):
+    calls = []
+
+    async def on_cancel(self, agent):
+        calls.append(agent.agent_id)
+        return headwater.Wait(until="1h") if len(calls) == 1 else headwater.Done()
+
+    def ask(_):
+        interrupt("sure?")
+
+    harness = host(graph_of(ask), "1", on_cancel=on_cancel)
+    assert harness.stop_turn(ID, run=False)
+    harness.cancel(ID)
+    assert len(calls) == 1
+    harness.advance("1h")
+    assert (harness.status(ID), len(calls)) == ("cancelled", 2)
