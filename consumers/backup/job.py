@@ -314,9 +314,9 @@ class Backup:
         stats = self.stats()
         lags = [p.lag_seconds for p in stats.partitions.values() if p.lag_seconds is not None]
         log.info(
-            "backup: partitions %s, %d records in %d segments, %d bytes, lag %.1f s",
+            "backup: partitions %s, %d records in %d segments, %d bytes, lag %s",
             list(stats.partitions), stats.copies.records, stats.copies.segments,
-            stats.copies.stored_bytes, max(lags, default=0.0),
+            stats.copies.stored_bytes, f"{max(lags):.1f} s" if lags else "unknown",
         )  # fmt: skip
 
 

@@ -5,6 +5,7 @@ import re
 import threading
 from contextlib import closing
 
+import httpx
 import pytest
 
 import headwater
@@ -375,10 +376,19 @@ def test_a_deleted_topic_fires_an_alert_until_it_is_rebuilt(headwater_kafka, tmp
     with headwater.connect(config) as hw:
         say(hw, *SAID)
     with programs(config, tmp_path) as started:
-        services = started.start("before", "headwater", ["-v", *names])
+        services = started.start(
+            "before", "headwater", ["-v", *names], HEADWATER_METRICS_LISTEN="127.0.0.1:0"
+        )
         services.await_logged("started: node-failure")
         TopicSet(config).delete([lost])
         services.await_logged(f"the brokers no longer have {config.topic(lost)}")
+        for url in set(re.findall(r"(http://\S+)/metrics", services.log.read_text())):
+            assert f"no longer have {config.topic(lost)}" in httpx.get(f"{url}/readyz").text
+        eventually(
+            lambda: "no longer have" in command(config, "failures", "--json").stdout,
+            30,
+            "the alert is listed",
+        )
         if lost != "events":
             services.end()
             assert command(config, "rebuild", "--yes").returncode == 0

@@ -37,7 +37,7 @@ from headwater.cli.output import (
     say,
 )
 from headwater.clock import wall_ms
-from headwater.errors import PointNotFound
+from headwater.errors import PointNotFound, TopicsReplaced
 from headwater.fleet.incidents import FINISHED, Incident, find, read_incidents, timeline
 from headwater.fleet.records import EscalationStatus, FailureType
 from headwater.text import suggested
@@ -48,6 +48,15 @@ if TYPE_CHECKING:
 
 _AGENTS_NAMED = 5
 """How many recovered agents an incident lists; ``--json`` has more."""
+
+
+def _incident_config() -> Config:
+    """Incidents refer to no offsets, so they can be read after a topic with states was lost."""
+    try:
+        return fleet_config()
+    except TopicsReplaced as error:
+        say(str(error))
+        return load_config()
 
 
 def incident_json(found: Incident) -> dict[str, Any]:
@@ -91,7 +100,7 @@ def failures(
     (a person must repair or review it) or ACKNOWLEDGED (a person is working on it).
     """
     try:
-        found = read_incidents(fleet_config())
+        found = read_incidents(_incident_config())
     except NoTopics as error:
         say(str(error))
         found = []
@@ -143,7 +152,7 @@ def incident(failure_id: str, as_json: bool) -> None:
     """
     from headwater.fleet.audit import read_audit
 
-    config = fleet_config()
+    config = _incident_config()
     found = find(read_incidents(config), failure_id)
     entries = timeline(found, read_audit(config))
     if as_json:

@@ -19,7 +19,7 @@ from headwater.config import Config
 from headwater.config.access import names_loopback
 from headwater.errors import HeadwaterError, SessionClosed, Unavailable
 from headwater.forks import closed_in_forks
-from headwater.kafka.guard import guard_of
+from headwater.kafka.guard import TopicGuard, guard_of
 from headwater.loops import End, LoopThreads
 from headwater.web import Caller, Exposed, WebAction, app
 from headwater.web.declarations import Authorize
@@ -50,11 +50,14 @@ class WebServer:
         self._app = app(self._connection, kinds, authorize=authorize)
         self._types = [cls for each in kinds for cls in getattr(each.kind, "types", ())]
         self._client: Client | None = None
+        self._guard: TopicGuard | None = None
         self._connected = threading.Event()
         self._requests: set[asyncio.Timeout] = set()
 
     def problem(self) -> str:
         """Why it is not ready; empty if it is."""
+        if self._guard and self._guard.unanswered > 1:  # one may be due to a single broker
+            return "Kafka does not answer"
         return "" if self._client else "it has not connected to Kafka yet"
 
     @contextmanager
@@ -79,7 +82,8 @@ class WebServer:
     def _connect(self, config: Config, stop: threading.Event) -> None:
         self._client = self._client or Client(config, types=self._types)
         self._connected.set()
-        guard_of(config).watch(stop)
+        self._guard = guard_of(config)
+        self._guard.watch(stop)
 
     def _connection(self) -> Client:
         if self._client is None:

@@ -62,9 +62,11 @@ class TopicGuard:
         self.ids = dict(ids)
         self.failure: str | None = None
         self.missing: set[str] = set()
-        """The topics that did not exist in the last two answers. That causes only an alert, and no
+        """The topics that did not exist in the last two answers. That causes an alert, but no
         ``failure``, because a broker's metadata may be stale."""
         self._absent: set[str] = set()
+        self.unanswered = 0
+        """How many comparisons in a row have failed."""
         self.was_rebuilt = False
         """Whether the layout names a rebuild, which may have accepted a loss of records."""
         self.positions_checked_s: dict[int, float] = {}
@@ -196,6 +198,7 @@ class TopicGuard:
                     self._take(asked)
         except HeadwaterError as error:
             log.debug("%s", error)
+            self.unanswered += 1
             self._disconnect()  # it may be stranded
         # A doubt during the request needs another one; time spent waiting does not.
         self._asked_s = asked_s if self._asked is None else suspended_clock()
@@ -210,6 +213,7 @@ class TopicGuard:
         if asked is self._asked:
             self._asked = None
         told = told_ids(asked)
+        self.unanswered = 0
         absent = {name for name, each in told.items() if each is None and self.ids[name]}
         self.missing, self._absent = absent & self._absent, absent
         if replaced := differing(self.ids, told):

@@ -9,7 +9,8 @@ process each report the CPU and memory of the whole process.
 If the port is taken, the process tries the next 31, and then any free port. So give each process
 its own ``metrics_listen`` if its port must survive a restart. A node also answers at ``--listen``.
 
-A process is ready if Kafka acknowledges its heartbeats, and it is working or on standby:
+A process is ready if Kafka acknowledges its heartbeats, no topic on which states depend was
+deleted, and it is working or on standby:
 
 - A node has read routes and heartbeats, and is not fenced, read-only or draining.
 - A compactor is in its group, its loop runs, and its partitions are loaded and not parked.
@@ -40,6 +41,7 @@ from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.conditions import Condition
 from headwater.forks import closed_in_forks
+from headwater.kafka.guard import guard_of
 from headwater.kafka.round_trips import round_trips_of
 
 log = logging.getLogger("headwater.monitoring")
@@ -137,6 +139,8 @@ class Monitor:
 
     def why_not_ready(self) -> str:
         """Empty if the process does its work."""
+        if lost := ", ".join(sorted(guard_of(self._config).missing)):
+            return f"the brokers no longer have {lost}"
         cut_off = self.heartbeats is not None and not self.reaches_kafka
         return self.problem() or ("Kafka does not acknowledge its heartbeats" if cut_off else "")
 
