@@ -148,7 +148,11 @@ class SourceReads:
         return found
 
     def _group_lags(self) -> GroupLags:
-        return source_lags(self._admin.client, self._recovery.config, _GROUPS_S).lags
+        try:
+            return source_lags(self._admin.client, self._recovery.config, _GROUPS_S).lags
+        except HeadwaterError:
+            self._admin.close()  # it may be stranded
+            raise
 
     def _places(self, kinds: list[str]) -> dict[str, int]:
         entries = self._statuses.places

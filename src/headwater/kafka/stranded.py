@@ -5,14 +5,14 @@ broker, metadata responses list none. librdkafka then forgets all brokers, the b
 included, and does not always bootstrap again (confluentinc/librdkafka#5301). To its owner that
 looks like an outage without end. Only a new client helps.
 
-Sessions and nodes replace such clients within about 20 s of the brokers' return. A service whose
-group consumer is stranded exits, so that its supervisor restarts it. Admin clients and the
-services' other producers are not checked.
+So the owner of a long-lived client either discards it after a failed request, or uses this check,
+which usually finds it within 20 s of the brokers' return.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,6 +26,8 @@ log = logging.getLogger("headwater.kafka")
 
 _EVERY_S = 10.0
 _SUSPECT_EVERY_S = 2.0
+_WITNESS_S = 20.0
+"""A new client gets so long to connect. The brokers' return may strand it, too."""
 _ASK_S = 0.02
 _CONFIRMATIONS = 3
 """More than one, because a client that backs off may reconnect later than a new one."""
@@ -45,6 +47,7 @@ class StrandedCheck:
         """The client works, or has ended."""
         self._due_s = time.monotonic() + _EVERY_S
         self._witness: Any = None
+        self._witness_until_s = -math.inf
         self._confirmed = 0
 
     def finds(self, client: Any) -> bool:
@@ -58,13 +61,13 @@ class StrandedCheck:
         witness = self._witness
         if self._is_connected(client):
             self.reset()
-        elif witness is None:
-            with suppress(HeadwaterError):
-                self._witness = self._connect()
-        elif self._is_connected(witness):
+        elif witness is not None and self._is_connected(witness):
             self._confirmed += 1
         elif self._confirmed:  # it may be stranded, too
             self.reset()
+        elif now_s >= self._witness_until_s:
+            with suppress(HeadwaterError):
+                self._witness, self._witness_until_s = self._connect(), now_s + _WITNESS_S
         if self._confirmed < _CONFIRMATIONS:
             return False
         self.reset()

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from confluent_kafka.admin import OffsetSpec
 
 from headwater.config import Config
+from headwater.errors import RetryableError
 from headwater.kafka.clients import LastingAdmin
 from headwater.kafka.offsets import EARLIEST, LATEST, list_offsets, told_offsets
 
@@ -50,7 +51,11 @@ class OffsetSurvey:
         asked = self.admin.client, self._config.topic(name), partitions, spec
         if self._soon_s is None:
             timeout_s = self._config.read_timeout.total_seconds()
-            return list_offsets(*asked, timeout_s, committed=committed)
+            try:
+                return list_offsets(*asked, timeout_s, committed=committed)
+            except RetryableError:
+                self.admin.replace_if_stranded()
+                raise
         found = told_offsets(*asked, self._soon_s, committed=committed)
         if partitions and not found:
             self.admin.replace_if_stranded()
