@@ -30,6 +30,7 @@ from headwater.recovery.checkpoints import (
 )
 from headwater.recovery.travel import Moment, last_state, travel
 from headwater.state.ids import check_not_own
+from headwater.state.inheritance import note_inherited
 from headwater.state.journal import keep_outcome
 from headwater.state.ledger import LedgerEntries, restore_ledger
 from headwater.state.life import cancel_reason, is_failing, outcome_of, start_of
@@ -64,6 +65,7 @@ class AgentHistories:
         document = self._forked(trip.recovered)
         if later_effects:
             restore_ledger(document, self._forked(self._newest(trip.recovered)))
+        note_inherited(document)
         with self._beginning(new_id, session) as opened:
             opened._put(document)
         return self._written(new_id)
@@ -141,6 +143,7 @@ class AgentHistories:
         check_not_own(new_id)
         check_structure(document, checkpoint.agent_id)
         _continue_last_step(document, None)
+        note_inherited(document)
         with self._beginning(new_id, session) as opened:
             opened._put(document)
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}

@@ -57,6 +57,7 @@ from headwater.state.journal import (
     HAS_LINES,
     LATER,
     LINE_OF,
+    MAY_UNDO,
     REFUSAL,
     UNDONE,
     UUIDS_OF,
@@ -362,6 +363,7 @@ class TurnCalls:
                 await replay.write(lambda *_: None)
                 return
         if call.check is None:
+            self._check_may_undo(call, intent)
             self._check_not_redrawn(call, intent)
             error = unknown_effects(replay.session.agent_id, [intent] if intent else [])
             raise EffectUnknown(
@@ -378,11 +380,22 @@ class TurnCalls:
             await replay.write(self._recording(call.name, _stored(call, result), intent))
             replay.note_progress()
         elif intent is not None:
+            self._check_may_undo(call, intent)
             self._check_not_redrawn(call, intent)
             await replay.write(lambda entries, _: entries.withdraw(intent))
             replay.check_attempts()
         else:
             self._journal.put(call.name, 0)
+
+    def _check_may_undo(self, call: PlannedCall, intent: RecordedEffect | None) -> None:
+        """No check can tell whether the original will yet undo its call, or rely on it."""
+        if intent and call.undoes_inherited and not self._journal.get(MAY_UNDO + call.name):
+            raise EffectUnknown(
+                f"agent {self._replay.session.agent_id!r} is a fork, and {intent.key!r} would undo "
+                "a call of its original. Confirm it to leave that to the original, or withdraw it "
+                "to let the fork undo the call; see `headwater effects`",
+                [intent],
+            )
 
     def _recording(
         self, name: str, result: Any, intent: RecordedEffect | None = None
@@ -411,10 +424,15 @@ class TurnCalls:
         is_gone = entries.cancelled_step is not None and entries.lacks_cancelled_step
         return is_gone and not self._journal.get(f"doubted {call.name}")
 
-    def _doubt(self, name: str, entries: LedgerEntries, state: StateView) -> None:
+    def _doubt(self, call: PlannedCall, entries: LedgerEntries, state: StateView) -> None:
+        name = call.name
+        if call.undoes_inherited:
+            self._journal.put(MAY_UNDO + name, False)
         self._journal.put(f"doubted {name}", True)
         self._journal.write(entries, state)
-        entries.put(self._begun(name), StepCall(entries.rounds.current, False))
+        entries.put(intent := self._begun(name), StepCall(entries.rounds.current, False))
+        if self._replay.ends_agent:
+            entries.note_clean_up(intent)
 
     def _redraw_note(self, call: PlannedCall) -> str:
         """Names the note with the token of the call's unknown effect, if it gets a redrawn UUID."""
@@ -490,8 +508,11 @@ class TurnCalls:
         formats = session._context.recovery.formats
         if not formats.is_open and needs_format_3(call.returns):  # or its result could be lost
             await replay.blocking(formats.require)
-        if self._may_have_expired(call):
-            await replay.write(partial(self._doubt, call.name))
+        needs_decision = call.undoes_inherited and journal.get(MAY_UNDO + call.name) is None
+        if call.undoes_inherited and not needs_decision:
+            journal.put(MAY_UNDO + call.name, True)
+        if needs_decision or self._may_have_expired(call):
+            await replay.write(partial(self._doubt, call))
             return
         edit = journal.write if journal.is_urgent or not call.idempotent else None
         block = session, call.name, call.idempotent, call.types, edit, replay.stamp

@@ -30,6 +30,8 @@ class PlannedCall:
     check: Callable[..., Any] | None
     returns: Any
     types: Types
+    undoes_inherited: bool = False
+    """In a fork: whether it undoes a call of the original."""
     task: Any = field(default_factory=current_caller)
     """Whose code has the call. With ``gather``, another task runs it."""
     errors: list[Exception] = field(default_factory=list)

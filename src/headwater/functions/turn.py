@@ -46,6 +46,7 @@ from headwater.state.draft import StateView
 from headwater.state.journal import (
     DETOUR,
     ERRORS,
+    INHERITED,
     JOURNAL,
     LATER,
     OUTCOME,
@@ -337,7 +338,7 @@ class FunctionTurn:
         await pass_ticks(2 * replay.is_async)
         for each in () if has_failed else list(self._unstarted):
             self._check_awaited(each)
-        await self.sagas.finish(has_failed=has_failed and not replay.was_cancelled)
+        await self.sagas.finish(has_failed=has_failed, has_raised=self._has_raised)
         await replay.admit(
             "its cancellation" if replay.was_cancelled else "its end", self._last_site
         )
@@ -410,6 +411,7 @@ class FunctionTurn:
 
     def _next_turn(self, outcome: Any, entries: LedgerEntries, state: StateView) -> None:
         clear_turn(state.tool_contexts)
+        state.tool_contexts[JOURNAL].get(INHERITED, {}).pop(str(state.step), None)
         state.step += 1
         later = map(entries.get, self._journal.stored.get(LATER, ()))
         if not any(each and (each.step or 0) >= state.step for each in later):

@@ -14,6 +14,7 @@ ended     the number of a chat's last turn, and the notes that a restore into it
 reached   after a restore to before a freed ``ctx.uuid()``: the highest turn until then
 redrawn   up to that turn: the first 32 bits of each UUID that may replace a freed one
 outcome   in a fork of a function that had returned: its task and its outcome
+inherited in a fork, by turn: the names of the original's calls and children; True if unknown
 task      the digest of a task that came as JSON, and the object that it was converted to
 ids       by the id that a browser has given a message, the digest of its text
 ========= ============================================================================
@@ -60,6 +61,10 @@ IDENTIFYING = LINE_OF, BLOCK_OF, CODE, IN_FINALLY, BRANCH_OF, ORIGINS
 """Begin the notes that identify a turn's calls and values after a restore."""
 DATA_BEFORE = "data before "
 """Begins the note of a published key: a list with its value at the turn's start, if it had one."""
+
+INHERITED, MAY_UNDO = "inherited", "may undo "
+"""The latter begins a fork's note on the undo of an inherited call: False once that undo is an
+unknown effect, and True once it was withdrawn."""
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of

@@ -1,6 +1,7 @@
 """The operator of a generated function, who also cancels, deploys and rolls back."""
 
 import math
+import re
 from functools import partial
 from itertools import count
 
@@ -116,6 +117,20 @@ class FunctionJudge(Judge):
             account.release, account.must_pause = "rolled back", False
             self.stage.restart()
         return True
+
+    def _decide(self, name, account):
+        """A copy has its own account, so the operator lets it undo the original's calls."""
+        if not (asked := re.search(r"is a fork, and '(.+?)'", self.hw.locate(name).reason)):
+            return super()._decide(name, account)
+        require(name in self.roots[1:], f"{name} is no copy, and asks about {asked[1]}")
+        if "_unchecked" in asked[1]:
+            return super()._decide(name, account)
+        self.story.append(f"{name} may make {asked[1]}")
+        self.stage.check_alert(name, [asked[1]])
+        with self.hw.agent(name) as agent:
+            if any(each.key == asked[1] for each in agent.effect.pending()):
+                agent.effect.withdraw(asked[1])
+        return self.hw.start(name, kind=self.kind)
 
     def _has_bug_in_clean_up(self, name, account):
         has_bug = account.swallows and Fail("raises") in parts_of(account.program, Fail)

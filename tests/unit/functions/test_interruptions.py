@@ -10,6 +10,7 @@ from headwater import AgentNotFound, Cancelled, RetryAfter
 from headwater.functions.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import SoldOut
+from tests.unit.functions.test_saga_accounts import decide
 from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
 from tests.unit.test_on_failure import booker, raises
 
@@ -297,6 +298,8 @@ def test_a_restore_and_a_fork_remember_a_booking_without_a_reply(function, shop,
             h.start(name, kind=trip)
         shop.is_down.clear()
         h.cancel(name)
+        for _ in "ab" if name == "copy" else ():
+            decide(h, trip, "withdraw")
         assert (h.status(name), shop.log) == ("cancelled", UNDONE)
 
 

@@ -8,6 +8,7 @@ from headwater import AgentCancelled, AgentFailed, Cancelled, Failed, RetryAfter
 from headwater.state.life import outcome_of
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import SoldOut
+from tests.unit.functions.test_saga_accounts import decide
 
 UNDONE = ["book a", "book b", "refund b", "refund a"]
 
@@ -384,6 +385,8 @@ def test_a_fork_cleans_up_before_its_first_call(function, shop):
         h.hw.fork("t", h.hw.get("t").version, "copy")
         h.start("copy", kind=trip)
         h.cancel("copy")
+        for _ in "ab":
+            decide(h, trip, "withdraw")
     assert shop.log == UNDONE
 
 
