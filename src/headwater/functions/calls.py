@@ -442,7 +442,7 @@ class TurnCalls:
     async def _doubt_redrawn(self, call: PlannedCall, note: str) -> None:
         def doubt(entries: LedgerEntries, state: StateView) -> None:
             self._journal.put(note, list(self._replay.writer.token))
-            self._doubt(call.name, entries, state)
+            self._doubt(call, entries, state)
 
         await self._replay.write(doubt)
 

@@ -157,6 +157,14 @@ class TurnJournal:
         """For a restored turn."""
         return self.get(ORIGINS) is not None or not self.get(HAS_LINES)
 
+    @property
+    def was_freed(self) -> bool:
+        """Whether this turn was restored after the ledger may have freed a payment of it."""
+        entries = self._session._peek_ledger()[0]
+        cancelled = entries.cancelled_step
+        position = cancelled.position if cancelled else (entries.rounds.current, self.turn)
+        return self.turn <= entries.freed_turn or entries.rounds.has_forgotten(position)
+
     def note_code(self, name: str, code: dict[str, int], *, cleans_up: bool) -> None:
         """Before a call, for :meth:`may_repeat` after a restore."""
         self.put(CODE, (self.get(CODE) or {}) | code, is_urgent=False)

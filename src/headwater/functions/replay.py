@@ -24,7 +24,7 @@ from headwater.functions.journal import TurnJournal, stem_of
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
-from headwater.state.journal import LATER, RECORDS
+from headwater.state.journal import LATER, RECORDS, UNDONE
 from headwater.state.ledger import RecordedEffect
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
@@ -217,12 +217,21 @@ class Replay:
                 f"recorded {names}. Roll back the deploy, and use ctx.since() or key=. Without a "
                 "deploy, it depends on a value that is not recorded, such as the time"
             )
-            if LATER in self.journal.stored and not (self.journal.unreached or self.is_cleaning):
-                text += (
-                    ". If a clean-up made these calls before a restore, the work may be undone: "
-                    "stop its turn and resume it, or cancel the agent"
-                )
-            self.stop(CodeMismatch(text))
+            self.stop(CodeMismatch(text + self._advice_after_restore()))
+
+    def _advice_after_restore(self) -> str:
+        journal = self.journal
+        if journal.was_freed and journal.stored.get(UNDONE, -1) >= journal.turn:
+            return (
+                ". This turn was restored without its calls, since a saga may have undone them: "
+                "restore a version from between two turns"
+            )
+        if LATER in journal.stored and not (journal.unreached or self.is_cleaning):
+            return (
+                ". If a clean-up made these calls before a restore, the work may be undone: "
+                "stop its turn and resume it, or cancel the agent"
+            )
+        return ""
 
     def handles_cancelled(self) -> bool:
         """Whether the running code is in a clause that `Cancelled` has led to."""

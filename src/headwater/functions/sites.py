@@ -32,8 +32,8 @@ class CallSite(NamedTuple):
     """``where`` is file and line. ``in_handler``: an exception is being handled there.
     ``branch`` is the number of its task; the function's own has 0. What it precedes is looked up
     for idempotent calls alone, ``block`` (see :func:`place_in_handler`) for values and clean-up
-    calls, and ``code`` (see :func:`code_digests`) for non-idempotent calls, undo calls and calls in
-    ``finally``.
+    calls, and ``code`` (see :func:`code_digests`) for non-idempotent calls, undo calls, calls in
+    ``finally``, and a clean-up's calls that may get a UUID.
     """
 
     where: str

@@ -400,6 +400,12 @@ class FunctionTurn:
         self._journal.set_entry(STOPPED, self._journal.turn)
 
     def _end_of_clean_up(self) -> Done | Failed:
+        if self._journal.was_freed:
+            text = (
+                "agent %s: its clean-up cannot undo any call that followed the restored version, "
+                "since their records were freed; look for such calls in its timeline"
+            )
+            log.warning(text, self._session.agent_id)
         left = {
             "it is not known whether {} took place": self.calls.unsettled,
             "after a deploy or restore, it cannot undo {}": sorted(self._journal.undoable),

@@ -169,3 +169,42 @@ def test_only_a_fork_with_later_effects_stops(function, later_effects, amounts):
         h.start("f", kind=chat)
         say(h, "go", to="f")
         assert bank.amounts == amounts
+
+
+def restore_into_saga(h, chat, end):
+    h.start("c", kind=chat)
+    say(h, "go")
+    version = h.hw.get("c").version
+    end()
+    say(h, "hi")
+    restore(h, chat, version)
+
+
+def booking(function, shop):
+    async def work(ctx):
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "room")
+            await ctx.receive("more")
+            await shop.reserve(ctx, saga, "car")
+
+    return chat_of(function, work)
+
+
+@pytest.mark.parametrize("end", ["stop_turn", "cancel"])
+def test_a_clean_up_warns_that_it_cannot_undo_freed_calls(function, shop, caplog, end):
+    with Harness(chat := booking(function, shop), retry=True) as h:
+        restore_into_saga(h, chat, lambda: h.send("c", None, topic="more"))
+        getattr(h, end)("c")
+        if h.status("c") == "stopped":
+            decide(h, chat)
+        h.advance("1m")
+    assert shop.log == ["book room", "book car", "refund room"]
+    assert "cannot undo any call that followed the restored version" in caplog.text
+
+
+def test_a_turn_that_was_undone_pauses_and_names_the_way_out(function, shop):
+    with Harness(chat := booking(function, shop), retry=True) as h:
+        restore_into_saga(h, chat, lambda: h.stop_turn("c"))
+        h.send("c", None, topic="more")
+        assert "restore a version from between two turns" in str(h.errors[-1])
+    assert shop.log == ["book room", "refund room"]
