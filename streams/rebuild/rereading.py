@@ -4,8 +4,8 @@ Sources continue from their positions in the backup. Their records start a lost 
 repeats its effects. Dead letters and the records of deleted agents are left out. So are skipped
 records, unless that decision was itself in the missing events.
 
-An agent that took only some of its lost messages gets all those records again: its cursor has ids of
-messages, and only the missing events had their offsets.
+An agent that took only some of its lost messages gets all those records again: its cursor has ids
+of messages, and only the missing events had their offsets.
 """
 
 from __future__ import annotations

@@ -202,13 +202,18 @@ class Planner:
             return None
         ending = self._ending(dirty) if not (reset.restored or self._events_suffice(dirty)) else []
         empty = map(self._snapshot_of, self._repeated_deletions(dirty.chain, reset))
-        new = [*ending, *empty]
-        for each, segments in reset.between if self._is_long(dirty) else ():
+        between = self._between(dirty, reset) if reset.between and self._is_long(dirty) else []
+        return SnapshotPlan(dirty=dirty, kept=(), new=[*ending, *empty, *between])
+
+    def _between(self, dirty: ChangedAgent, reset: Reset) -> list[Snapshot]:
+        """A chain from each earlier reset of the batch, without what :meth:`_ending` has."""
+        new, written = list[Snapshot](), {each.snapshot_id for each in self._ending(dirty)}
+        for each, segments in reset.between:
             head = each.head
             chain = Chain((), head.version, head.hash, head, each.restored)
             if (segments := _with_changes(segments, head.version)) or each.restored:
                 new += self._extension(dirty, chain, each.events_offset, segments)
-        return SnapshotPlan(dirty=dirty, kept=(), new=new)
+        return [each for each in new if each.snapshot_id not in written]
 
     def _is_long(self, dirty: ChangedAgent) -> bool:
         """Whether retention may delete the batch's first events before the agent's versions."""
@@ -306,8 +311,7 @@ class Planner:
         if not segments:
             if reset is None or reset.first is None or not dirty.needs_older_events:
                 return []
-            is_written = reset.first in reset.repeated or self._is_long(dirty)
-            return [] if is_written else [self._snapshot_of(reset.first)]
+            return [] if reset.first in reset.repeated else [self._snapshot_of(reset.first)]
         return self._extension(dirty, chain, self._batch.start, segments)
 
     def _extension(

@@ -136,6 +136,7 @@ def test_a_version_needs_no_event_of_an_earlier_commit(commits, strategy):
     st.sampled_from(STRATEGIES),
 )
 @example([[("long", 1), ("long", 2), ("long", 3)]], STRATEGIES[0])
+@example([*REOPENED, [("restore", 1), ("say", 2), ("restore", 3)]], STRATEGIES[0])
 @example([[("say", 1), ("say", 2), DELETE]], STRATEGIES[0])
 @example([[("large", 1), ("large", 2), ("restore", 3), ("restore", 4)]], STRATEGIES[0])
 @example([[DELETE, DELETE, ("claim", 0), ("say", 1), DELETE, ("say", 2)]], STRATEGIES[0])
