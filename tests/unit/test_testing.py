@@ -169,7 +169,9 @@ def test_the_result_of_an_agent_whose_steps_fail_names_the_error():
             harness.result("square")
         harness.advance("1m")
         harness.crash()
-        with pytest.raises(AgentFailed, match="paused: 2 steps in a row failed: TypeError"):
+        with pytest.raises(
+            AgentFailed, match="no result: it is paused: 2 steps in a row failed: TypeError"
+        ):
             harness.result("square")
 
 

@@ -263,7 +263,10 @@ def awaits_on_failure(document: Document) -> bool:
 def failure_of(agent_id: str, document: Document, error: str) -> AgentFailed:
     """What a wait for the result raises, if ``error`` keeps the agent from having one."""
     if (reason := cancel_reason(document)) is None:
-        return AgentFailed(agent_id, error)
+        failed = AgentFailed(agent_id, error)
+        if outcome_of(document) is None and not is_failing(document):  # paused or quarantined
+            failed.args = (f"agent {agent_id!r} has no result: {error}",)
+        return failed
     cancelled = AgentCancelled(agent_id, reason)
     cancelled.args = (str(cancelled) + "".join(error.partition(_CLEAN_UP_FAILED)[1:]),)
     return cancelled
