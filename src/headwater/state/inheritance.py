@@ -20,7 +20,7 @@ def note_inherited(document: Document) -> None:
     notes = {k: v for k, v in journal.pop(NOTES, {}).items() if not k.startswith(MAY_UNDO)}
     names = defaultdict(set, {turn: begun_calls({NOTES: notes}).union(journal.get(RECORDS, ()))})
     for call in entries.keyless():
-        names[call.step].add(call.name)
+        names[call.step or 0].add(call.name)
         if call.step == turn and not call.finished:
             notes[MAY_UNDO + call.name] = False
     inherited: dict[str, Any] = {str(n): sorted(e) for n, e in names.items() if e and n >= turn}
