@@ -349,7 +349,7 @@ class RecoveryService:
             if asynchronous:
                 self._consumer.commit(offsets=origins)
             else:
-                self._consumer.commit(offsets=origins, asynchronous=False)
+                self._member.commit(origins)
         except KafkaException as error:
             log.warning("offsets not committed: %s", error)
             return False
@@ -367,7 +367,8 @@ class RecoveryService:
 
     def _on_revoke(self, consumer: Consumer, revoked: list[TopicPartition]) -> None:
         numbers = [tp.partition for tp in revoked]
-        self._commit(asynchronous=False, numbers=numbers)
+        self._committed.clear()  # an earlier commit may have failed
+        self._commit(asynchronous=True, numbers=numbers)  # the rebalance waits for it
         self._drop(numbers, _END_S)
         consumer.incremental_unassign(revoked)
         log.info("revoked: recovery%s", numbers)

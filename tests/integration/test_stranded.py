@@ -6,7 +6,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 import headwater
-from headwater.errors import ConfigError, InDoubt, RetryableError
+from headwater.errors import InDoubt, RetryableError
 from headwater.fleet.feed import Feed, Sender, shared_consumer
 from headwater.kafka import stranded
 from headwater.kafka.membership import Membership
@@ -45,7 +45,8 @@ def keys_until(feed, last):
     return keys
 
 
-def test_each_kind_of_client_continues_or_reports_it(tmp_path, monkeypatch):
+@pytest.mark.parametrize("protocol", ["consumer", "classic"])
+def test_each_kind_of_client_continues(protocol, tmp_path, monkeypatch):
     """Only a race strands a client. Here none may bootstrap again, and the broker moves."""
     monkeypatch.setattr(stranded, "_EVERY_S", 0.3)
     monkeypatch.setattr(stranded, "_SUSPECT_EVERY_S", 0.3)
@@ -56,14 +57,18 @@ def test_each_kind_of_client_continues_or_reports_it(tmp_path, monkeypatch):
         stack.callback(after.stop)
         config = fresh_config(before, partitions=1).with_(
             bootstrap_servers=f"{before.bootstrap_servers},127.0.0.1:{port}",
-            kafka={"metadata.recovery.strategy": "none"},
+            kafka={"metadata.recovery.strategy": "none", "group.protocol": protocol},
         )
         connect_fleet(config)
         sender, shared = Sender(config), stack.enter_context(closing(shared_consumer(config)))
         stack.callback(sender.disconnect)
         feeds = [stack.enter_context(closing(Feed(config, "audit", via=v))) for v in (None, shared)]
         shared.start()
-        group = stack.enter_context(closing(Membership(config, "group", "audit")))
+        assigned, revoked = [], []
+        group = Membership(
+            config, "group", "audit", assigned=assigned.extend, revoked=revoked.extend
+        )
+        stack.callback(group.close)
         eventually(lambda: group.poll(0.05) or group.owned, PATIENCE_S, "it has joined")
         sender.put("audit", "before", None)
         assert [keys_until(feed, b"before") for feed in feeds] == [[b"before"]] * 2
@@ -88,5 +93,5 @@ def test_each_kind_of_client_continues_or_reports_it(tmp_path, monkeypatch):
             assert seen.result() == again(lambda: hw.recover("a")).state.step == 2
         again(lambda: sender.put("audit", "after", None))
         assert [keys_until(feed, b"after") for feed in feeds] == [[b"after"]] * 2
-        with pytest.raises(ConfigError, match="does not reconnect"):
-            eventually(lambda: group.poll(0.05), PATIENCE_S, "the member reports it")
+        eventually(lambda: group.poll(0.05) or assigned[1:], 2 * PATIENCE_S, "it has joined again")
+        assert (assigned, revoked, group.owned) == ([0, 0], [0], {0})

@@ -18,7 +18,8 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
@@ -29,6 +30,7 @@ from headwater.kafka.capabilities import api_versions, has_new_groups
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.groups import describe_group
 from headwater.kafka.reader import read_batch
+from headwater.threads import ElasticThreads
 
 log = logging.getLogger("headwater.kafka")
 
@@ -67,13 +69,28 @@ _CHECKS = 6
 _ANSWER_S = 3.0
 _LEAVE_S = 3.0
 _LEAVE_POLL_S = 0.005
+_COMMIT_S = 60.0
+"""Longer than the 45 s for which the client waits for a coordinator."""
+
+
+class _AbandonedConsumer:
+    """Ignores all calls, in place of a consumer that may block them."""
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return lambda *_, **__: None
+
+
+_ABANDONED = cast("Consumer", _AbandonedConsumer())
 
 
 class GroupMember:
     """A consumer in a group, by the new protocol (KIP-848) where that works, else the classic.
 
     For one thread, which must call :meth:`read`; the callbacks run in it. ``consumer`` is replaced
-    when the protocol changes, which it does only before the first assignment.
+    when the protocol changes, which it does only before the first assignment, and when it is
+    stranded, which loses its partitions.
     """
 
     def __init__(
@@ -93,7 +110,11 @@ class GroupMember:
         self._tuning = tuning
         self._assigned, self._revoked, self._lost = on_assign, on_revoke, on_lost
         self.joined = False
+        self.consumer: Consumer
         self._closed = False
+        self._held: set[int] = set()
+        self._generation = 0
+        """Counts the abandoned consumers, whose callbacks are ignored."""
         self._stranded = clients.stranded_check(config)
         self._join(config.kafka.get("group.protocol") or _offered_protocol(config))
 
@@ -102,6 +123,8 @@ class GroupMember:
 
         Raises :class:`ConfigError` if it cannot join the group, or after a fatal error.
         """
+        if self.consumer is _ABANDONED:
+            self._rejoin()
         messages = read_batch(self.consumer, timeout_s, f"reading {self._topic}", most)
         for message in messages:
             error = message.error()
@@ -109,54 +132,82 @@ class GroupMember:
                 self._fail(_describe(error), try_classic=_needs_classic(error))
                 return []
         if not messages and self._stranded.finds(self.consumer):
-            self._fail("its client does not reconnect; restart this process", try_classic=False)
+            self._abandon()
+            self._rejoin()
         if not self.joined and time.monotonic() >= self._check_at_s:
             self._check_joined()
         return messages
+
+    def commit(self, offsets: list[TopicPartition]) -> list[TopicPartition]:
+        """Commit, and wait for the answers. Raises ``KafkaException``. Not for use in a callback.
+
+        The client's call has no timeout, and a stranded client retries it for ever.
+        """
+
+        def call(consumer: Consumer) -> list[TopicPartition]:
+            return consumer.commit(offsets=offsets, asynchronous=False) or []
+
+        if self.consumer is not _ABANDONED:
+            try:
+                answer = self._thread.submit(call, self.consumer)
+            except RuntimeError:  # Python 3.12 starts no thread at exit
+                return call(self.consumer)
+            with suppress(TimeoutError):
+                return answer.result(_COMMIT_S)
+            self._abandon()
+        raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
     def close(self) -> None:
         """Leave the group: the other members take over at once."""
         if self._closed:
             return
         self._closed = True
-        with suppress(KafkaException), closing(self.consumer):  # a failed consumer has left
-            self._unsubscribe()
+        self._thread.retire()
+        _leave(self.consumer, self.protocol)
 
-    def _unsubscribe(self) -> None:
-        """Run the remaining rebalance callbacks before the client begins to terminate.
+    def _abandon(self) -> None:
+        """Close the consumer in the background: that waits for its commits, perhaps for ever."""
+        old, self.consumer, self.joined = self.consumer, _ABANDONED, False
+        self._generation += 1
+        self._thread.submit(_leave, old, self.protocol)
 
-        Closing a subscribed consumer queues a revocation, even behind another callback. librdkafka
-        terminates after the first of the two, and may drop a request of the second without a
-        reply. That call then blocks for ever, with the GIL held.
-        """
-        self.consumer.unsubscribe()
-        end_s = time.monotonic() + _LEAVE_S
-        while True:
-            # A classic member stays subscribed during a rebalance, and has an id until it leaves.
-            waits = self.protocol == "classic" and self.consumer.memberid()
-            message = self.consumer.poll(_LEAVE_POLL_S)
-            if (message is None and not waits) or time.monotonic() >= end_s:
-                return
+    def _rejoin(self) -> None:
+        lost, self._held = [TopicPartition(self._topic, n) for n in sorted(self._held)], set()
+        if lost:
+            self._lost(self.consumer, lost)
+        self._join(self.protocol)
 
     def _join(self, protocol: str) -> None:
         log.info("joining the group %s with the %s protocol", self._group, protocol)
         self.protocol = protocol
         self._misses, self._check_at_s = 0, time.monotonic() + _CHECK_S
         properties = _CLASSIC if protocol == "classic" else {}
-        self.consumer: Consumer = clients.consumer(
+        self.consumer = clients.consumer(
             self._config, self._tuning, group_id=self._group, group_protocol=protocol, **properties
         )
         self._closed = False
+        self._thread = ElasticThreads(1, "headwater-group")
         with mapped(f"joining the group {self._group}"):
             self.consumer.subscribe(
-                [self._topic], on_assign=self._assign, on_revoke=self._revoked, on_lost=self._lost
+                [self._topic],
+                on_assign=partial(self._assign, self._generation),
+                on_revoke=partial(self._unassign, self._generation, self._revoked),
+                on_lost=partial(self._unassign, self._generation, self._lost),
             )
 
-    def _assign(self, consumer: Consumer, places: list[TopicPartition]) -> None:
-        if self._closed:
+    def _assign(self, generation: int, consumer: Consumer, places: list[TopicPartition]) -> None:
+        if self._closed or generation != self._generation:
             return  # the client applies the assignment itself, and then revokes it
         self.joined = True
+        self._held.update(place.partition for place in places)
         self._assigned(consumer, places)
+
+    def _unassign(
+        self, generation: int, report: Rebalanced, consumer: Consumer, places: list[TopicPartition]
+    ) -> None:
+        if generation == self._generation:
+            self._held.difference_update(place.partition for place in places)
+            report(consumer, places)
 
     def _fail(self, reason: str, *, try_classic: bool) -> None:
         may_change = not self.joined and "group.protocol" not in self._config.kafka
@@ -201,6 +252,24 @@ class GroupMember:
         if any(p.leader < 0 or len(p.isrs) < len(p.replicas) for p in topic.partitions.values()):
             raise Unavailable(f"some brokers of {self._topic} are down")
         return False
+
+
+def _leave(consumer: Consumer, protocol: str) -> None:
+    """Close a consumer, but run its remaining rebalance callbacks before it begins to terminate.
+
+    Closing a subscribed consumer queues a revocation, even behind another callback. librdkafka
+    terminates after the first of the two, and may drop a request of the second without a
+    reply. That call then blocks for ever, with the GIL held.
+    """
+    with suppress(KafkaException), closing(consumer):  # a failed consumer has left
+        consumer.unsubscribe()
+        end_s = time.monotonic() + _LEAVE_S
+        while True:
+            # A classic member stays subscribed during a rebalance, and has an id until it leaves.
+            waits = protocol == "classic" and consumer.memberid()
+            message = consumer.poll(_LEAVE_POLL_S)
+            if (message is None and not waits) or time.monotonic() >= end_s:
+                return
 
 
 def _offered_protocol(config: Config) -> str:

@@ -265,11 +265,11 @@ class SourceConsumer:
             for partition, offset in moved.items()
         ]
         try:
-            answers = self._consumer.commit(offsets=places, asynchronous=False) if places else []
+            answers = self._member.commit(offsets=places) if places else []
         except KafkaException as error:
             log.warning("group %s: offsets were not committed: %s", self._group, error)
             return
-        failed = {each.partition for each in answers or () if each.error}
+        failed = {each.partition for each in answers if each.error}
         for partition, offset in moved.items():
             if partition.number not in failed:
                 partition.committed, partition.is_reset = offset, False

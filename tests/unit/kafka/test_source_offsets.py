@@ -55,7 +55,7 @@ def test_the_first_unfinished_offset_is_committed_until_that_succeeds(source, me
     member.read.return_value = [record(offset) for offset in (4, 5, 6, 7)]
     assert [each.offset for _, each in source.read(0)] == [5, 6, 7]
     del source.partitions[0].unfinished[5], source.partitions[0].unfinished[7]
-    commit = member.consumer.commit
+    commit = member.commit
     commit.side_effect = [KafkaException(ERROR), [SimpleNamespace(partition=0, error=ERROR)], []]
     for _ in range(4):
         source.commit()
@@ -77,7 +77,7 @@ def test_what_was_fetched_before_a_pause_is_kept_and_checked_once(source, member
 def test_a_replay_delivers_nothing_until_its_reset_is_used_up(source, member):
     member.consumer.committed.return_value = [TopicPartition("tickets", 0, 2)]
     member.assign()
-    member.consumer.commit.side_effect = KafkaException(ERROR)
+    member.commit.side_effect = KafkaException(ERROR)
     member.read.return_value = [record(2)]
     source.commit()
     assert source.read(0) == []
