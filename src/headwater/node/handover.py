@@ -144,8 +144,8 @@ class Handover:
         self._leave([slot for slot in kept if slot.agent_id in kinds and slot.gone], placed)
         for slot in slots:
             if slot.agent_id in kinds:
-                error = errors.get(slot.agent_id, "no other node started it")
-                yield _result(slot, f"not moved: {error}")
+                reason = errors.get(slot.agent_id, "no other node started it")
+                yield _result(slot, f"not moved: {reason}")
 
     def _leave(self, slots: list[AgentSlot], placed: Container[str] = ()) -> None:
         """Let any node claim released agents, except those that have finished, or were stopped,
