@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -387,8 +387,12 @@ class TurnCalls:
         else:
             self._journal.put(call.name, 0)
 
+    def may_double(self, undo: PlannedCall, inherited: Iterable[str]) -> bool:
+        """Whether an undo could take effect twice if both a fork and its original make it."""
+        return not undo.idempotent or self._uuids.gets_other_than(undo.bound, inherited)
+
     def _check_may_undo(self, call: PlannedCall, intent: RecordedEffect | None) -> None:
-        """No check can tell whether the original will yet undo its call, or rely on it."""
+        """No check can tell whether the original will yet undo its call."""
         if intent and call.undoes_inherited and not self._journal.get(MAY_UNDO + call.name):
             raise EffectUnknown(
                 f"agent {self._replay.session.agent_id!r} is a fork, and {intent.key!r} would undo "

@@ -62,8 +62,6 @@ class Saga:
 
     Notes:
     - The end of the block waits for the calls that other tasks are making.
-    - A cancelled block completes if all its calls were made, and the last one has no undo. Calls in
-      ``finally`` do not count. If the block begins with an undo, each undo belongs to a later call.
     - A cancellation interrupts an idempotent call. The clean-up repeats it five times if it is in a
       saga, or before a ``try`` that cleans up. If the source shows an undo for it, the attempts
       continue for a day. If it never returns, the agent's outcome names it.

@@ -31,7 +31,7 @@ class PlannedCall:
     returns: Any
     types: Types
     undoes_inherited: bool = False
-    """In a fork: whether it undoes a call of the original."""
+    """In a fork: whether it undoes a call of the original, and could take effect twice."""
     task: Any = field(default_factory=current_caller)
     """Whose code has the call. With ``gather``, another task runs it."""
     errors: list[Exception] = field(default_factory=list)

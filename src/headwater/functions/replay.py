@@ -93,8 +93,6 @@ class Replay:
         self.records, self.began_s = 0, time.monotonic()
         self.admit_queued: Callable[[], Awaitable[bool]] | None = None
         """`TurnLimits.admit`, once a task has used a limit."""
-        self.on_cancelled: Callable[[], object] = bool
-        """Called in each task that gets `Cancelled`."""
         self.catching_up = 0
         """The number of tasks in `_catch_up_past_limits`. Meanwhile, no block queues."""
         self._slot, self._epoch = slot, session.epoch
@@ -311,7 +309,6 @@ class Replay:
                 raise asyncio.CancelledError
         await self.in_noted_order(name, CANCELLED, int if is_new else missing)
         self.was_cancelled = True
-        self.on_cancelled()
         cancelled_in.set(caller := current_caller())
         if caller is not self.main:
             self.context.run(cancelled_in.set, self.main)

@@ -30,8 +30,6 @@ _UNDO_BYTES, _SPARE_BYTES = 512, 128 << 10
 
 _AHEAD = "undone ahead"
 """The note of a clean-up that has not waited for an overdue call."""
-_IN_CLEAN_UP = "completed in a clean-up"
-"""The note of such a block. Any other completed block has True."""
 
 _Undos = dict[int, PlannedCall]
 """By the order of their registration."""
@@ -49,12 +47,6 @@ class SagaScope:
     undos: _Undos = field(default_factory=dict)
     is_open: bool = True
     has_failed: bool = False
-    was_cancelled: bool = False
-    """Whether a call or wait within it has got `Cancelled`."""
-    ends_with_call: bool = False
-    """Whether a call has returned since its last ``undo`` line, other than in ``finally``."""
-    begins_with_undo: bool = False
-    """Then each undo is taken to belong to a later call."""
     calls: list[str] = field(default_factory=list)
 
     @property
@@ -84,11 +76,6 @@ def _undecided(scope: SagaScope | None) -> SagaScope | None:
 
 def _outwards(scope: SagaScope | None) -> list[SagaScope]:
     return [scope, *_outwards(scope.outer)] if scope else []
-
-
-def _note_cancelled() -> None:
-    for each in _outwards(_scope.get()):
-        each.was_cancelled = True
 
 
 def _outermost(scope: SagaScope | None) -> SagaScope | None:
@@ -121,7 +108,6 @@ class TurnSagas:
         """The blocks that have just ended, perhaps by ``return Failed()``."""
         names = replay.journal.stored.get(INHERITED, {}).get(str(replay.journal.turn), ())
         self._inherited: set[str] | None = None if names is True else set(names)
-        replay.on_cancelled = _note_cancelled
 
     async def proceed(self, site: CallSite) -> None:
         """Before each call, wait or child: the function continues after its sagas."""
@@ -167,7 +153,6 @@ class TurnSagas:
             result = await self._calls.run(call, is_barred, scope is not None)
         for each in _outwards(scope):
             each.calls.append(call.name)
-            each.ends_with_call |= not call.site.in_finally
         return result
 
     async def _undo_ahead(self, overdue: PlannedCall) -> None:
@@ -210,21 +195,6 @@ class TurnSagas:
         replay = self._replay
         return replay.is_cleaning and not (scope.is_clean_up or replay.journal.get(scope.name))
 
-    def _is_irreversible(self, scope: SagaScope) -> bool:
-        """For a block whose end a clean-up has reached. If its last call has no undo, undoing the
-        others would refund goods that were shipped.
-        """
-        if not scope.ends_with_call or scope.was_cancelled or scope.is_aborted():
-            return False
-        if scope.begins_with_undo and len(scope.calls) <= len(scope.undos):
-            return False
-        undos = [call for each in _outwards(scope) for call in each.undos.values()]
-        return bool(undos) and not any(map(self._has_begun, undos))
-
-    def _has_begun(self, undo: PlannedCall) -> bool:
-        journal = self._replay.journal
-        return journal.call(undo.name) is not None or bool(journal.get(f"begun {undo.name}"))
-
     def _follows_inherited(self, scope: SagaScope) -> bool:
         """At an ``undo`` line. After a ``gather``, it may mean a child or any call of the block."""
         if not self._inherited:
@@ -253,16 +223,12 @@ class TurnSagas:
         journal.origins[call.name] = made.name if (made := _previous.get()) else scope.place
         if self._replay.is_cleaning and journal.get(_AHEAD):
             journal.reach(call.name)
-        elif self._has_begun(call):
+        elif journal.call(call.name) is not None or journal.get(f"begun {call.name}"):
             journal.undone.add(call.name)
         if not (scope.undos or scope.has_failed):
             is_parallel = self._replay.branches.is_parallel
             self._names.identify(scope.places(), call.name, is_parallel=is_parallel)
-        is_first = self._replay.is_cleaning and not (scope.calls or scope.undos or self._children())
-        for each in (*_outwards(scope), *_outwards(_scope.get())):
-            each.ends_with_call = False
-            each.begins_with_undo |= is_first
-        if self._follows_inherited(scope):
+        if self._follows_inherited(scope) and self._calls.may_double(call, self._inherited or ()):
             call = replace(call, undoes_inherited=True)
         self._count += 1
         is_owed = scope.has_failed and not scope.is_open
@@ -279,13 +245,11 @@ class TurnSagas:
                 await self._await_tasks(scope)
         if replay.halt is not None:
             return
-        if error is None and self._is_late(scope) and self._is_irreversible(scope):
-            journal.put(scope.name, _IN_CLEAN_UP)
         is_late = self._is_late(scope)
         if error is None and not is_late:
             replay.give_way()
             self._stop.check()
-            journal.put(scope.name, journal.get(scope.name) or True)
+            journal.put(scope.name, True)
             self._hand_over(scope)
         else:
             scope.has_failed = True
@@ -318,15 +282,13 @@ class TurnSagas:
         """Whether the step is retried if no handler catches this."""
         return isinstance(error, Exception) and not self.ends_turn(error)
 
-    async def finish(self, *, has_failed: bool, has_raised: bool = False) -> None:
+    async def finish(self, *, has_failed: bool) -> None:
         """The function has ended: wait for its tasks, and make the undo calls that are left."""
         if self._replay.stopped_at and self._replay.was_cancelled:
             self.owed |= self._rewound
             self._rewound.clear()
         for scope in self.last:
-            is_late = self._replay.journal.get(scope.name) == _IN_CLEAN_UP
-            is_own_failure = not self._replay.was_cancelled or (is_late and not has_raised)
-            if has_failed and is_own_failure and scope.has_returned():
+            if has_failed and scope.has_returned():
                 scope.has_failed = True
                 self.owed |= scope.undos
         await self._undo(self.owed)

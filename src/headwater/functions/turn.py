@@ -338,7 +338,7 @@ class FunctionTurn:
         await pass_ticks(2 * replay.is_async)
         for each in () if has_failed else list(self._unstarted):
             self._check_awaited(each)
-        await self.sagas.finish(has_failed=has_failed, has_raised=self._has_raised)
+        await self.sagas.finish(has_failed=has_failed and not replay.was_cancelled)
         await replay.admit(
             "its cancellation" if replay.was_cancelled else "its end", self._last_site
         )

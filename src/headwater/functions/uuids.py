@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Iterable
 from functools import partial
 from types import CodeType
 from typing import Any, NamedTuple, NoReturn
@@ -23,7 +24,7 @@ from headwater.functions.replay import MOST_RECORDS, Replay
 from headwater.functions.signatures import digest_of_call, name_of
 from headwater.functions.sites import CallSite
 from headwater.state.draft import StateView
-from headwater.state.journal import JOURNAL, LATER, NOTES, REACHED, REDRAWN, UUIDS_OF
+from headwater.state.journal import JOURNAL, LATER, NOTES, REACHED, REDRAWN, UUID_VALUE, UUIDS_OF
 
 _MOST_NOTED = 8
 """A prompt may have a UUID in each of its messages."""
@@ -87,6 +88,13 @@ class TurnUuids:
         """Whether a call gets a UUID other than in a list, such as a prompt."""
         given = (e for e in (*call.args, *call.keywords.values()) if not isinstance(e, list))
         return self.note_for(partial(call.func, *given)) is not None
+
+    def gets_other_than(self, call: partial[Any], names: Iterable[str]) -> bool:
+        """Whether a call gets a UUID of this turn that is recorded under none of these names."""
+        if (note := self.note_for(call)) is None:
+            return False
+        values = (self._journal.call(each) for each in names if each.startswith(UUID_VALUE))
+        return not {each.result.time_low for each in values if each}.issuperset(note.used)
 
     def _leave_out(self, used: list[int], data: bytes) -> bytes:
         """Also a UUID that was shortened for a supplier."""

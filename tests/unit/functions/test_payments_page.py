@@ -10,7 +10,6 @@ import pytest
 import headwater
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.processes import ROOT
-from tests.unit.functions.test_saga_accounts import decide
 
 PAGE = (ROOT / "docs/effects.md").read_text(encoding="utf-8")
 PROGRAM, SHIPPING, GATHERING, TEST = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
@@ -82,9 +81,20 @@ def test_a_clean_up_stops_for_an_unknown_refund_until_it_is_decided(load):
         assert (harness.status("p"), bank.balance()) == ("cancelled", 0)
 
 
+def test_a_cancellation_during_the_last_call_refunds_the_charge(load):
+    last = '        await ctx.run(ship, check=lambda: "shipped")\n'
+    bank = load(END, last + "if __name__", more="def ship():\n    return 'shipped'\n")
+    lose_first_reply(bank, "ship")
+    with Harness(bank.purchase, retry=True) as harness:
+        harness.start("p", kind=bank.purchase, task=30)
+        harness.send("p", True, topic="approval")
+        harness.cancel("p")
+        assert (harness.status("p"), bank.balance()) == ("cancelled", 0)
+
+
 @pytest.mark.parametrize(("shipment", "balance"), [("shipped", 30), (None, 0)])
-def test_a_last_shipment_is_refunded_only_if_it_was_not_made(load, shipment, balance):
-    bank = load(END, indent(SHIPPING, " " * 8) + "if __name__")
+def test_a_shipment_after_the_saga_is_refunded_only_if_it_was_not_made(load, shipment, balance):
+    bank = load(END, indent(SHIPPING, "    ") + "if __name__")
     bank.ship = bank.find_shipment = lambda _: shipment
     bank.SoldOut = LookupError
     lose_first_reply(bank, "ship")
@@ -168,12 +178,11 @@ def test_a_fork_inside_the_saga_refunds_once_with_an_idempotency_key(load):
     bank = load(UNDO, "saga.undo(refund, receipt, ctx.uuid(), idempotent=True)")
     refunds = {}
     bank.refund = lambda receipt, key: refunds.setdefault(key, receipt)
-    with Harness(bank.purchase, retry=True) as harness:
+    with Harness(bank.purchase) as harness:
         harness.start("p", kind=bank.purchase, task=30)
         harness.hw.fork("p", harness.hw.get("p").version, "fork")
         harness.start("fork", kind=bank.purchase)
         harness.advance("2d")
-        decide(harness, bank.purchase, "withdraw", "fork")
         assert (harness.status("p"), harness.status("fork"), len(refunds)) == (
             "failed",
             "failed",

@@ -1,7 +1,6 @@
-"""A saga refunds neither goods that it has shipped, nor a charge of the agent that it copies."""
+"""A cancelled saga refunds its charge, and a fork does not refund it a second time."""
 
 import asyncio
-from contextlib import suppress
 
 import pytest
 
@@ -10,148 +9,29 @@ from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import SoldOut
 from tests.unit.agent.test_effect_promises import make
 
-KEPT = ["book card", "book parcel"]
-REFUNDED = [*KEPT, "refund card"]
 
-
-def order_of(function, shop, rest, interrupt="cancel"):
-    """The shipment interrupts its own agent. `rest` is the block after the charge."""
+@pytest.mark.parametrize("is_child", [False, True])
+def test_an_order_that_is_cancelled_during_its_last_email_is_refunded(function, shop, is_child):
+    def send(item):
+        shop.book(item)
+        raise TimeoutError
 
     @function
     async def order(ctx, task):
-        def send(item):
-            getattr(ctx.hw, interrupt)("t")
-            return shop.book(item)
-
-        async def ship():
-            await ctx.run(send, "parcel", check=shop.find_booking)
-
-        await ctx.receive()
         async with ctx.saga() as saga:
             await shop.reserve(ctx, saga, "card")
-            return await rest(ctx, saga, shop, ship) or headwater.AGAIN
+            await ctx.run(send, "email", check=shop.find_booking)
 
-    return order
+    @function
+    async def parent(ctx, task):
+        await ctx.gather([await ctx.spawn(order, "order")])
 
-
-async def ships(ctx, saga, shop, ship):
-    await ship()
-
-
-async def ships_in_an_inner_saga(ctx, saga, shop, ship):
-    async with ctx.saga():
-        await ship()
-
-
-async def has_an_undo(ctx, saga, shop, ship):
-    await ship()
-    saga.undo(shop.refund, "parcel", check=shop.find_refund)
-
-
-async def has_an_undo_and_a_finally(ctx, saga, shop, ship):
-    try:
-        await has_an_undo(ctx, saga, shop, ship)
-    finally:
-        await ctx.run(str, idempotent=True)
-
-
-async def fails(ctx, saga, shop, ship):
-    await ship()
-    return headwater.Failed("it came back")
-
-
-async def swallows(ctx, saga, shop, ship):
-    await ship()
-    with suppress(headwater.Cancelled):
-        await ctx.sleep("1d")
-
-
-@pytest.mark.parametrize("has_faults", [False, pytest.param(True, marks=pytest.mark.long)])
-@pytest.mark.parametrize("interrupt", ["cancel", "stop_turn"])
-@pytest.mark.parametrize(
-    ("rest", "log"),
-    [
-        (ships, KEPT),
-        (ships_in_an_inner_saga, KEPT),
-        (has_an_undo, [*KEPT, "refund parcel", "refund card"]),
-        (has_an_undo_and_a_finally, [*KEPT, "refund parcel", "refund card"]),
-        (fails, REFUNDED),
-        (swallows, REFUNDED),
-    ],
-)
-def test_an_interruption_during_the_last_call(function, shop, rest, log, interrupt, has_faults):
-    def scenario(h):
-        shop.log.clear()
-        h.send("t", "buy", start=order)
+    with Harness(order, parent, retry=True) as h:
+        h.start("t", kind=parent if is_child else order)
+        h.cancel("t")
         h.advance("1m")
-        is_unsent = has_faults and "book parcel" not in shop.log
-        assert shop.log == (["book card", "refund card"] if is_unsent else log)
-        assert h.status("t") in (["cancelled"] if interrupt == "cancel" else ["waiting", "failed"])
-
-    order = order_of(function, shop, rest, interrupt)
-    if has_faults:
-        crash_at_every_point(scenario, order)
-    with Harness(order, retry=True) as h:
-        scenario(h)
-
-
-async def as_group(*work):
-    async with asyncio.TaskGroup() as group:
-        for each in work:
-            group.create_task(each)
-
-
-def lose_reply(shop, item):
-    shop.book(item)
-    raise TimeoutError
-
-
-@pytest.mark.parametrize("together", [asyncio.gather, as_group])
-def test_of_parallel_sagas_only_the_one_that_has_shipped_is_kept(shop, together):
-    def ship(item):
-        lose_reply(shop, item)
-
-    @headwater.function
-    async def orders(ctx, task):
-        async def order(card, parcel):
-            async with ctx.saga() as saga:
-                await shop.reserve(ctx, saga, card)
-                await both.wait()
-                await ctx.run(ship, parcel, check=shop.find_booking)
-
-        both = asyncio.Barrier(2)
-        await together(order("a", "lost"), order("b", "parcel"))
-
-    shop.is_down = {"book lost"}
-    with Harness(orders, retry=True) as h:
-        h.start("t", kind=orders)
-        h.cancel("t")
         assert h.status("t") == "cancelled"
-    assert sorted(shop.log) == ["book a", "book b", "book parcel", "refund a"]
-
-
-def test_a_returned_failure_refunds_although_another_task_was_cancelled(shop):
-    def ship(item):
-        lose_reply(shop, item)
-
-    @headwater.function
-    async def order(ctx, task):
-        async def notify():
-            await shipped.wait()
-            await ctx.run(shop.book, "mail")
-
-        shipped, mail = asyncio.Event(), asyncio.create_task(notify())
-        async with ctx.saga() as saga:
-            await shop.reserve(ctx, saga, "card")
-            await ctx.run(ship, "parcel", check=shop.find_booking)
-            shipped.set()
-            await asyncio.gather(mail, return_exceptions=True)
-            return headwater.Failed("it came back")
-
-    with Harness(order, retry=True) as h:
-        h.start("t", kind=order)
-        h.cancel("t")
-        assert (h.status("t"), shop.log) == ("cancelled", REFUNDED)
+    assert shop.log == ["book card", "book email", "refund card"]
 
 
 # Forks.
@@ -181,12 +61,12 @@ def decide(h, kind, how, name="copy"):
 
 
 @pytest.mark.parametrize(("how", "refunds"), [("confirm", []), ("withdraw", ["refund a"])])
-@pytest.mark.parametrize("option", ["check", "idempotent", None])
+@pytest.mark.parametrize("option", ["check", None])
 def test_a_fork_undoes_its_own_call_and_asks_about_the_originals(
     function, shop, option, how, refunds
 ):
-    options = {"check": {"check": shop.find_refund}, "idempotent": {"idempotent": True}}
-    with Harness(trip := trip_of(function, shop, **options.get(option, {})), retry=True) as h:
+    options = {"check": shop.find_refund} if option else {}
+    with Harness(trip := trip_of(function, shop, **options), retry=True) as h:
         h.start("t", kind=trip)
         fork(h, trip)
         h.send("copy", "b")
@@ -194,6 +74,31 @@ def test_a_fork_undoes_its_own_call_and_asks_about_the_originals(
         assert shop.log == ["book a", "book b", "refund b"]
         decide(h, trip, how)
         assert (h.status("copy"), shop.log[3:]) == ("failed", refunds)
+
+
+@pytest.mark.parametrize(
+    ("key", "status"), [("none", "cancelled"), ("inherited", "cancelled"), ("own", "stopped")]
+)
+def test_a_forks_idempotent_undo_stops_only_for_a_uuid_of_its_own(function, shop, key, status):
+    def refund(key):
+        shop.refund("a")
+
+    @function
+    async def trip(ctx, task):
+        async with ctx.saga() as saga:
+            keys = {"inherited": ctx.uuid()}
+            await ctx.run(shop.book, "a")
+            await ctx.receive()
+            keys["own"] = ctx.uuid()
+            saga.undo(refund, keys.get(key), idempotent=True)
+            await ctx.sleep("1d")
+
+    with Harness(trip, retry=True) as h:
+        h.start("t", kind=trip)
+        fork(h, trip)
+        h.send("copy", "go")
+        h.cancel("copy")
+        assert (h.status("copy"), "refund a" in shop.log) == (status, status == "cancelled")
 
 
 def test_a_forks_check_finds_the_originals_refund(function, shop):
