@@ -135,7 +135,6 @@ class RuntimeEntries(TypedDict, total=False):
     reopened: about(int, "The id of the last message or redelivery that removed the outcome.")
     cleans: about(bool, "Its kind has `on_cancel`.")
     undoes: about(bool, "Its kind has `on_failure`.")
-    listed: about(bool, "Its clean-up has got unknown effects from `pending()`.")
     failing: about(str, "Why it has failed, until its `on_failure` has ended.")
     replies: about(dict[str, ReplyEntry], "By the id of a message with a key, oldest first.")
     brief_replies: about(dict[str, ReplyEntry], "The same for calls without a key.")

@@ -1,17 +1,17 @@
-"""A class's clean-up loses no refund, and a fork does not continue on refunded bookings."""
+"""A class's clean-up sees a call that ends late, and reports the calls that stay unknown."""
 
 from contextlib import suppress
 from threading import Event, Thread
 
 import pytest
 
-from headwater import Done, Failed, HeadwaterError, HostedAgent, Wait
-from headwater.state.ledger import CLEAN_UP
+from headwater import AgentFailed, Done, Failed, HeadwaterError, HostedAgent, Wait
+from headwater.state.ledger import recorded_effects
 from headwater.testing import Harness
 from tests.unit.agent.test_effect_promises import make
 
 
-def buyer(bank, hook, end=lambda agent: None):
+def buyer(bank, hook, end):
     """The reply to its charge is lost."""
 
     def charge():
@@ -25,7 +25,7 @@ def buyer(bank, hook, end=lambda agent: None):
             return Wait() if hook == "on_cancel" else Failed("no reply")
 
     def clean_up(self, agent):
-        make(agent, bank.append, "notice", key=None if end in ENDS else "notice")
+        make(agent, bank.append, "notice")
         if (found := agent.effect.find("charge")) and found.finished:
             make(agent, bank.append, "refund", key="refund")
         return end(agent)
@@ -48,48 +48,24 @@ HOOKS = pytest.mark.parametrize(
 def clean_up(harness, kind):
     harness.start("a", kind=kind)
     if "on_cancel" in vars(kind):
-        harness.cancel("a")
+        harness.cancel("a", reason="no reply")
 
 
 @HOOKS
 @pytest.mark.parametrize("end", ENDS)
-@pytest.mark.parametrize(("how", "refunds"), [("confirm", ["refund"]), ("withdraw", [])])
-def test_a_clean_up_ends_only_after_a_decision(hook, status, end, how, refunds):
+def test_a_clean_up_ends_and_names_its_unknown_effects(hook, status, end, caplog):
     with Harness(kind := buyer(bank := [], hook, end), retry=True) as harness:
         clean_up(harness, kind)
-        assert harness.status("a") == "stopped"
-        harness.start("a", kind=kind)
-        assert harness.status("a") == "stopped"
-        harness.call("a", lambda agent: getattr(agent.effect, how)("charge"))
-        harness.start("a", kind=kind)
-        assert (harness.status("a"), bank) == (status, ["charge", "notice", *refunds])
+        assert (harness.status("a"), bank) == (status, ["charge", "notice"])
+        with pytest.raises(AgentFailed) as raised:
+            harness.result("a")
+        assert raised.value.reason == "no reply"
+        contexts = harness.hw.recover("a").agent.document["tool_contexts"]
+        assert [each.key for each in recorded_effects(contexts, finished=False)] == ["charge"]
+    assert caplog.text.count("without knowing whether 'charge' took place") == 1
 
 
-@HOOKS
-def test_a_clean_up_that_has_listed_the_unknown_effects_may_leave_them(hook, status):
-    def end(agent):
-        if "unknown" in agent.state.data:
-            return None
-        with agent.change() as state:
-            state.data["unknown"] = [each.key for each in agent.effect.pending()]
-        return Wait(until="1d")
-
-    with Harness(kind := buyer([], hook, end), retry=True) as harness:
-        clean_up(harness, kind)
-        harness.stop("a")
-        harness.start("a", kind=kind)
-        harness.advance("2d")
-        assert harness.status("a") == status
-
-
-@HOOKS
-def test_a_clean_up_may_report_its_failure_instead(hook, status):
-    with Harness(kind := buyer([], hook, lambda _: Failed("ask the bank"))) as harness:
-        clean_up(harness, kind)
-        assert harness.status("a") == status
-
-
-def test_an_async_clean_up_stops_too_and_can_be_given_up():
+def test_an_async_clean_up_names_them_too(caplog):
     class Buyer(HostedAgent):
         async def step(self, agent):
             async with agent.effect("charge") as effect:
@@ -100,42 +76,13 @@ def test_an_async_clean_up_stops_too_and_can_be_given_up():
 
     with Harness(Buyer, retry=True) as harness:
         clean_up(harness, Buyer)
-        assert harness.status("a") == "stopped"
-        harness.cancel("a", clean_up=False)
         assert harness.status("a") == "cancelled"
+        contexts = harness.hw.recover("a").agent.document["tool_contexts"]
+        assert [each.key for each in recorded_effects(contexts, finished=False)] == ["charge@0"]
+    assert "without knowing whether 'charge@0' took place" in caplog.text
 
 
-@pytest.mark.parametrize("prepared_by", [None, "withdrawing", "new keys"])
-def test_a_fork_after_on_cancel_stops_unless_its_class_has_prepared_for_it(prepared_by):
-    class Booker(HostedAgent):
-        continues_after_clean_up = prepared_by == "new keys"
-
-        def step(self, agent):
-            key = f"book {agent.state.step}" if prepared_by == "new keys" else None
-            with agent.effect("book", key=key) as effect:
-                effect.run(bank.append, "book")
-            return Wait()
-
-        def on_cancel(self, agent):
-            make(agent, bank.append, "refund", key="refund")
-            if prepared_by == "withdrawing":
-                agent.effect.withdraw("book@0")
-            elif prepared_by:
-                by_then(agent)
-
-    bank = []
-    with Harness(Booker, retry=True) as harness:
-        clean_up(harness, Booker)
-        harness.hw.fork("a", harness.hw.get("a").version, "copy")
-        harness.start("copy", kind=Booker)
-        if not prepared_by:
-            assert harness.status("copy") == "stopped"
-            harness.call("copy", lambda agent: agent.effect.withdraw(CLEAN_UP))
-            harness.start("copy", kind=Booker)
-        assert (harness.status("copy"), bank) == ("waiting", ["book", "refund", "book"])
-
-
-def test_a_clean_up_is_repeated_if_the_interrupted_call_ends_meanwhile():
+def test_a_clean_up_is_repeated_if_the_interrupted_call_ends_meanwhile(caplog):
     class Buyer(HostedAgent):
         def step(self, agent):
             def pay():
@@ -158,3 +105,4 @@ def test_a_clean_up_is_repeated_if_the_interrupted_call_ends_meanwhile():
         clean_up(harness, Buyer)
         harness.advance("1m")
         assert (harness.status("a"), bank) == ("cancelled", ["refund"])
+    assert "without knowing" not in caplog.text

@@ -421,8 +421,6 @@ class SessionBase(FormerSession):
         self._has_follow_up = unmarks or bool(runtime.get(OUTBOX))
         if is_tracing():
             seal_traces(self._recorder)
-        if self._effects is not None and self._effects.guard is not None:
-            self._effects.guard(self._recorder)
         if NEXT in runtime:
             seal_next(self._recorder, self._ended_wait, self._origin, self._now_ms())
 

@@ -17,10 +17,8 @@ Notes:
 - A fork makes these calls anew: effects whose key contains the agent's id, effects without a key in
   a later ``state.step``, and the effects of children that it spawns.
 - A fork of a cancelled agent returns to the interrupted step, if that had effects. It lacks the
-  clean-up's finished effects without a key, so cancelling it makes those again.
-- If ``on_cancel`` has made effects, a fork stops with the unknown effect ``headwater.clean-up``. It
-  does not if the class has ``continues_after_clean_up``, or if the clean-up has withdrawn an effect
-  without a key that it has undone. The fork then makes that effect again.
+  clean-up's finished effects without a key, so cancelling it makes those again. A clean-up can
+  withdraw an effect without a key that it has undone, so that a fork makes it again.
 - If a clean-up has removed a result of the interrupted step, as by an effect of the same name, a
   fork reads it from the version before the cancellation. If that version is gone, or you import a
   checkpoint, the effect is unknown.
@@ -43,7 +41,6 @@ from headwater.log.records import IdLike
 from headwater.state.draft import StateView
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, RecordedEffect
 from headwater.state.ledger_notes import StepCall, Token
-from headwater.state.life import is_failing
 from headwater.state.types import Types
 
 
@@ -194,14 +191,12 @@ class EffectLedger(FormerLedger):
         call raised, or their step has diverged. :meth:`confirm` or :meth:`withdraw` each.
         """
         self._writer.attempt()
-        effects = [
+        return [
             self._loaded(effect)
             for effect in self._entries().effects(with_result=False)
             if (effect.unused or not (effect.finished or self._writer.is_local(effect)))
             and self._entries().get(effect.key) == effect  # another thread may have finished it
         ]
-        self._writer.mine.has_listed |= bool(effects)
-        return effects
 
     def confirm(self, key: IdLike, result: Any = None) -> None:
         """Decide that an unknown effect was made: it is never repeated, and returns ``result``.
@@ -251,11 +246,6 @@ class EffectLedger(FormerLedger):
             entries.decide_clean_up(has_undone=True)
             return
         entries.withdraw(effect)
-        mine = self._writer.mine
-        if effect.finished and mine.guard and not is_failing(self.session._document):
-            # This `on_cancel` says itself what a fork has to make again.
-            mine.cleans_up = False
-            entries.decide_clean_up(has_undone=False)
         attempt.close([text, *(each for each, _ in effect.unused)])
 
     def _decidable(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:

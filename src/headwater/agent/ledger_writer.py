@@ -35,7 +35,6 @@ from headwater.state.ledger import (
 )
 from headwater.state.ledger_notes import StepCall, StepPosition, Token
 from headwater.state.life import outcome_of
-from headwater.state.runtime import RuntimeDraft
 from headwater.state.values import pack
 from headwater.state.views import unwrap
 from headwater.text import Content
@@ -209,11 +208,7 @@ class SessionEffects:
         """Age, key and bytes of the effects that only their step keeps, oldest first."""
         self.overdue_at: StepPosition = (0, 0)
         self.cleans_up = False
-        """Whether its effects are those of a clean-up, after which another run needs a decision."""
-        self.guard: Callable[[RuntimeDraft], None] | None = None
-        """The `CleanUpGuard` of the present step."""
-        self.has_listed = False
-        """Whether ``pending()`` has returned an effect."""
+        """Whether its effects are those of ``on_failure``."""
         self.is_replayed = False
         """Whether the agent is a function."""
         self.progress_s = 0.0

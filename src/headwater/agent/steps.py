@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from numbers import Real
 from typing import Any, Final
 
-from headwater.agent.clean_up import CleanUpGuard, late_outcomes
+from headwater.agent.clean_up import InterruptedCalls, late_outcomes
 from headwater.agent.context import Context
 from headwater.agent.ledger_writer import OutcomeId
 from headwater.agent.session import Session
@@ -170,8 +170,8 @@ class StepCycle:
     """
 
     __slots__ = (
-        "_called", "_continues", "_empty_steps", "_failure", "_idle", "_marks", "_pause", "_seen",
-        "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
+        "_called", "_continues", "_empty_steps", "_failure", "_idle", "_interrupted", "_marks",
+        "_pause", "_seen", "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
         "calls_on_failure", "only_upgrades",
     )  # fmt: skip
 
@@ -186,6 +186,7 @@ class StepCycle:
         continues: bool = False,
         takes_stops: bool = False,
     ) -> None:
+        self._interrupted: InterruptedCalls | None = None
         self._upgrade = upgrade
         self._marks, self._continues, self._takes_stops = marks, continues, takes_stops
         self._session = session
@@ -282,7 +283,7 @@ class StepCycle:
         self.only_upgrades = self._needs_upgrade()
         self._called = self._idle and self.may_step() and not self.only_upgrades
         self.calls_on_failure = self._called and is_failing(session._document)
-        session._effects.cleans_up, session._effects.guard = self.calls_on_failure, None
+        session._effects.cleans_up = self.calls_on_failure
         if self._called:
             wake = WakeRequest() if self._wait is None else session._wake_request()
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
@@ -293,11 +294,9 @@ class StepCycle:
             session._check_blocked()
         return self._called
 
-    def guard_clean_up(self) -> None:
+    def watch_clean_up(self) -> None:
         """Directly before a class's ``on_cancel`` or ``on_failure`` is called."""
-        writer = self._session._ledger_writer()
-        writer.mine.cleans_up |= not self._continues
-        writer.mine.guard = CleanUpGuard(writer)
+        self._interrupted = InterruptedCalls(self._session._ledger_writer())
 
     def slow_down(self) -> float:
         """After a step: the seconds to add before the next, if the agent seems to spin."""
@@ -367,6 +366,8 @@ class StepCycle:
             return None, no_pause  # if it is reopened
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
+        if self._interrupted and (result is None or isinstance(result, Done | DoneType)):
+            self._interrupted.check_seen()
         self._session._effects.attempt.failures.end_step()
         if is_failing(document) and not self.calls_on_failure:
             return None, no_pause  # by state.then()
@@ -431,6 +432,9 @@ class StepCycle:
         """Take in the stored wait; whether there is anything to catch up on."""
         session = self._session
         self._wait = wait_of(session._document)
+        if self._interrupted and outcome_of(session._document):
+            self._interrupted.report()
+            self._interrupted = None
         if awaits_on_failure(session._document):
             self._failure = ""  # the clean-up has its own attempts
         elif self.calls_on_failure and not is_failing(session._document):

@@ -41,8 +41,8 @@ Notes:
 - If a step is just beginning, it may still run. The node checks the hold and its lease right before
   it calls ``step``. From then on, the step counts as running, even if its thread stalls before the
   first line. Its changes and effects are refused once the agent is cancelled.
-- To continue a cancelled agent's work, fork it. If the clean-up has made effects, the fork stops
-  with the unknown effect ``headwater.clean-up``, since its recorded calls may have been undone.
+- To continue a cancelled agent's work, fork it. The fork still has the results of calls that the
+  clean-up has undone, so it must make them under new keys.
 """
 
 from __future__ import annotations

@@ -113,7 +113,7 @@ class AgentRun:
         if not self.cycle.is_cleaning:
             return agent.step(self.handle)
         if not isinstance(agent, ReplayedAgent):
-            self.cycle.guard_clean_up()
+            self.cycle.watch_clean_up()
         result = (agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel)(self.handle)
         return result if self.handle is self.session else _awaited(result)
 
@@ -132,7 +132,7 @@ class AgentRun:
         return await self._call(agent)
 
     def _check_decided(self, hint: str = "") -> None:
-        # A clean-up may handle unknown effects itself, so `CleanUpGuard` checks only its end.
+        # A cancellation or a last attempt leaves the effects unknown that it has interrupted.
         if not self.cycle.is_cleaning and (effects := self.session.effect.pending()):
             error = unknown_effects(self.session.agent_id, effects)
             raise EffectUnknown(f"{error}{hint}", effects)

@@ -131,9 +131,8 @@ class HostedAgent:
         - It runs only if the agent was claimed by a node whose code has ``on_cancel``. So an agent
           that never ran ends at once. After you deploy a class that adds the method, call
           ``hw.wake(kind=)`` so that nodes claim the sleeping agents.
-        - It runs even if effects stay unknown. The node then stops the agent instead of ending it,
-          and calls this method again after the decision. The agent does end if this method has got
-          them from ``agent.effect.pending()``, or returns ``Failed``.
+        - It runs even if effects stay unknown, and sees them in ``agent.effect.pending()``. If it
+          leaves any, the node logs a warning that names them.
         """
 
     def on_failure(self, agent: Any) -> Any:

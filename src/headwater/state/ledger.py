@@ -51,7 +51,7 @@ NOTE = "headwater.note"
 """The name of entries that are notes, and the beginning of their keys."""
 
 CLEAN_UP = "headwater.clean-up"
-"""The key of the unknown effect that stops an agent which runs again after a clean-up."""
+"""The key of the unknown effect that stops an agent which runs again after ``on_failure``."""
 
 MAX_RESULT_BYTES = 16 << 20
 
@@ -668,7 +668,7 @@ def divergence_of(effect: RecordedEffect) -> str:
     named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
     if effect.key == CLEAN_UP:
         return (
-            f"it runs again after a clean-up began {named}, so its state and its recorded effects "
+            f"it runs again after on_failure began {named}, so its state and its recorded effects "
             f"may describe work that was undone. Correct its state, then withdraw {CLEAN_UP!r} to "
             "have every recorded effect made again, or confirm it to keep them all"
         )

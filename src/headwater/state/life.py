@@ -16,7 +16,6 @@ reopened   the id of the last message or redelivery for which its outcome was re
 cancelled  the reason of its cancellation; until it has an outcome, it cleans up
 cleans     True once a node has had it whose class has ``on_cancel``
 failing    the reason of its failure, while it cleans up; then that becomes its outcome
-listed     True once its clean-up has got unknown effects from ``pending()``
 undoes     True once a node has had it whose class has ``on_failure``
 ========== ===========================================================================
 """
@@ -67,7 +66,6 @@ from headwater.state.types import NO_TYPES, Stored
 
 START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
 FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
-LISTED = "listed"
 REOPENED, STARTED_AT = "reopened", "started_at"
 
 NODES_VERSION = 0
@@ -317,15 +315,6 @@ def set_next(draft: RuntimeDraft, following: NextStep) -> None:
     set_runtime(draft, NEXT, entry)
 
 
-def completes_clean_up(document: Document) -> bool:
-    """For a clean-up's draft: whether it stores an outcome that reports no failure of its own."""
-    runtime = runtime_of(document)
-    entry, reason = runtime.get(NEXT, {}), runtime.get(CANCELLED, runtime.get(FAILING))
-    if reason is None or "at" in entry or "error" not in entry:
-        return False
-    return bool(entry["error"].count(_CLEAN_UP_FAILED) == reason.count(_CLEAN_UP_FAILED))
-
-
 def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, now_ms: int) -> None:
     """At the end of a change: date a new entry ``next``, or remove a wait that has ended.
 
@@ -357,8 +346,7 @@ def _cleans_up_first(draft: RuntimeDraft, error: str) -> bool:
     if FAILING in runtime:
         ledger = LedgerEntries(draft.view.tool_contexts)
         ledger.end_clean_up(draft.document["step"], is_complete=error == runtime[FAILING])
-        for name in (FAILING, LISTED):
-            set_runtime(draft, name, None)
+        set_runtime(draft, FAILING, None)
     elif UNDOES in runtime and CANCELLED not in runtime:
         set_runtime(draft, FAILING, error)
         set_runtime(draft, NEXT, None)
