@@ -298,7 +298,7 @@ def test_a_restore_and_a_fork_remember_a_booking_without_a_reply(function, shop,
             h.start(name, kind=trip)
         shop.is_down.clear()
         h.cancel(name)
-        for _ in "ab" if name == "copy" else ():
+        if name == "copy":  # only the refund of "a" is not idempotent
             decide(h, trip, "withdraw")
         assert (h.status(name), shop.log) == ("cancelled", UNDONE)
 
