@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import threading
 import time
@@ -227,7 +228,8 @@ class Publisher:
         wake = asyncio.Event()
         pending.notify = partial(waker().wake, wake)
         loop = asyncio.get_running_loop()
-        timeout = loop.call_later(timeout_s, wake.set)
+        # A cancelled timer keeps its context, and the caller's would have its session.
+        timeout = loop.call_later(timeout_s, wake.set, context=contextvars.Context())
         # After the other tasks that are ready, whose records then share the request.
         hurry = loop.call_soon(self._hurry_for, pending)
         try:

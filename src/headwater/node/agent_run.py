@@ -28,8 +28,8 @@ class AgentRun:
     """
 
     __slots__ = (
-        "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle", "interrupted",
-        "is_built_in", "place", "session", "task", "timer", "waits",
+        "__weakref__", "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle",
+        "interrupted", "is_built_in", "place", "session", "task", "timer", "waits",
     )  # fmt: skip
 
     def __init__(

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop
 from typing import Any, TypeVar
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from headwater.agent.receiving import on_node_loop
 from headwater.agent.waits import StepWaits
@@ -116,8 +116,9 @@ class StepLoop:
         self._loop = asyncio.new_event_loop()
         self._loop.set_task_factory(self._make_task)
         self._loop.set_default_executor(threads)
-        self._runs: WeakKeyDictionary[asyncio.Task[Any], AgentRun] = WeakKeyDictionary()
-        """The run of each task, including tasks that a step has started."""
+        self._runs: WeakKeyDictionary[asyncio.Task[Any], ref[AgentRun]] = WeakKeyDictionary()
+        """The run of each task, including tasks that a step has started. A run's session refers
+        to its last task, so a strong value would keep both for ever."""
         self._tick_due_s = suspended_clock() + _TICK_S
         self._idle_tick: asyncio.TimerHandle | None = None
         self._longest_delay_s = 0.0
@@ -168,14 +169,15 @@ class StepLoop:
     def current_run(self) -> AgentRun | None:
         """The run whose step, or a task of it, runs now, and blocks the loop if that is delayed."""
         task = asyncio.current_task(self._loop)
-        return None if task is None else self._runs.get(task)
+        run = None if task is None else self._runs.get(task)
+        return None if run is None else run()
 
     def _make_task(
         self, loop: asyncio.AbstractEventLoop, work: Any, **options: Any
     ) -> asyncio.Task[Any]:
         task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **options)
         if (run := _RUN.get(None)) is not None:
-            self._runs[task] = run
+            self._runs[task] = ref(run)
         return task
 
     def forget(self, runs: Sequence[AgentRun]) -> None:
@@ -222,7 +224,7 @@ class StepLoop:
                 self._tick()
             run.waits = waits = StepWaits(run.session)
             run.task = self._loop.create_task(self._step(slot, run, waits))
-            self._runs[run.task] = run
+            self._runs[run.task] = ref(run)
         elif wait_s < NEVER:
             run.timer = self._loop.call_later(wait_s, self._schedule, slot, run)
 
