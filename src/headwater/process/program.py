@@ -99,14 +99,17 @@ def exit_after(seconds: float, await_start: Callable[[], bool] = lambda: True) -
 
 @contextmanager
 def settled() -> Iterator[None]:
-    """Within the block, the garbage collector runs more rarely, and skips the objects that exist
-    now. On busy processors a full collection stops all threads for half a second, which is almost
-    a whole lease of the fast profile.
+    """Within the block, the garbage collector skips the objects that exist now. On busy processors
+    they would stop all threads for half a second, which is almost a lease of the fast profile.
+
+    Full collections must stay frequent, because only they free the states of finished agents.
+    Python still skips them until the old objects have grown by a quarter.
     """
     before = gc.get_threshold()
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000, 20, 10)
+    gc.collect()  # or the frozen objects would count towards that quarter
+    gc.set_threshold(5000, 1, 1)
     try:
         yield
     finally:
