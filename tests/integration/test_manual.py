@@ -31,14 +31,14 @@ def terminal(headwater_kafka, tmp_path, monkeypatch):
         yield started
 
 
-def follow(page, terminal):
+def follow(page, terminal, variables=None):
     """Save the page's files, run its commands in one shell, and find the output that it shows."""
     for code in blocks(page, "python"):
         Path(re.match(r"# (\w+\.py)\n", code)[1]).write_text(code)
     script = "".join(blocks(page, "sh")) + "wait\n"
     script = re.sub(r"(?m)^headwater diff [^#\n]*", r"\g<0> || [ $? = 1 ] ", script)
-    variables = environment(terminal.config)
-    del variables["HEADWATER_NODE_ID"]
+    variables = variables or environment(terminal.config)
+    variables.pop("HEADWATER_NODE_ID", None)
     shell = Program(terminal.spawn("shell", ["sh", "-ec", f"exec > output\n{script}"], variables))
     shell.await_status(0, 180)
     output = Path("output").read_text()
