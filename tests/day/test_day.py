@@ -1,0 +1,245 @@
+"""A day in the life of an installation that uses everything together.
+
+    ./dev soak tests/day -s
+
+The first half has an upgrade, a deploy, and the kills of a node, a compactor and a broker. The
+second half has only work. HEADWATER_DAY_MINUTES sets the least length of both together.
+"""
+
+import os
+import time
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from statistics import median
+
+import psutil
+import pytest
+
+import headwater
+from benchmarks.cluster import make_topic
+from benchmarks.failover_brokers import settle_brokers
+from headwater.clock import wall_ms
+from headwater.encryption.keys import new_key
+from headwater.fleet.alerts import Alert
+from headwater.fleet.incidents import read_incidents
+from headwater.local import LocalKafka
+from tests.day.bank import Bank, banking
+from tests.day.customers import SOURCES, TOKEN, Customers
+from tests.day.installation import NODES, PATIENCE_S, Installation, distant_kafka, free_address
+from tests.day.usage import UsageLog
+from tests.integration.test_rolling_upgrade import releases
+from tests.support.processes import ROOT, count_down, eventually, programs
+from tests.support.progress import note_progress
+from tests.support.receiver import Receiver, get, receiving
+
+pytestmark = [pytest.mark.kafka, pytest.mark.faust, pytest.mark.soak]
+
+OLD_RELEASE = "d83d815b"
+LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 20)
+INTERVAL_S = 5
+DOWN_S, CALM_S = 60, 30
+"""How long a killed process stays away, and the time between two events."""
+
+
+@dataclass
+class Day:
+    config: headwater.Config
+    kafka: LocalKafka
+    site: Installation
+    new_release: dict
+    customers: Customers
+    bank: Bank
+    alerts: Receiver
+    web: str
+    console: str = ""
+    began_ms: int = field(default_factory=wall_ms)
+    faults: list = field(default_factory=list)
+
+    def elapsed_s(self):
+        return (wall_ms() - self.began_ms) / 1000
+
+    def say(self, text):
+        print(f"{self.elapsed_s():5.0f} s  {text}", flush=True)
+
+    def work(self, seconds, sample=lambda: None):
+        end_s = time.monotonic() + seconds
+        while time.monotonic() < end_s:
+            time.sleep(5)
+            self.site.check_running()
+            self.customers.unfinished()
+            sample()
+            note_progress()
+
+    def catch_up(self):
+        """Wait until the work that has arrived so far is booked."""
+        due = Counter(tuple(self.customers.entries))
+
+        def missing():
+            return list(due - self.bank.accounts())
+
+        count_down(lambda: len(missing()), PATIENCE_S, lambda: f"not booked: {missing()}", 1)
+
+    @contextmanager
+    def fault(self, *true_reports):
+        """An incident is true if it is found in this block, and has one of these titles."""
+        began_ms = wall_ms()
+        yield
+        self.faults.append((range(began_ms, wall_ms()), true_reports))
+
+    def is_true(self, incident):
+        return any(
+            incident.detected_at in during and title(incident).startswith(reports)
+            for during, reports in self.faults
+        )
+
+
+def title(incident):
+    name = incident.type if incident.failure else Alert.of(incident.escalation).name
+    return f"{name} {incident.component}"
+
+
+def upgrade(day):
+    day.site.release = day.new_release
+    day.site.replace(list(day.site.processes))
+    day.site.command("doctor", "--fix")
+
+
+def deploy(day):
+    day.site.host("tests.day.classes", "tests.day.app")
+    day.site.replace(NODES)
+    day.console = free_address()
+    day.site.commands["console"] = ["console", "--listen", day.console]
+    day.site.commands["web"] = ["web", "tests.day.app", "--listen", day.web]
+    day.site.start("console", day.console, "/")
+    day.site.start("web")
+    day.customers.use_everything()
+
+
+def kill_node(day):
+    """In the middle of bookings that have taken effect."""
+    day.bank.may_reply.clear()
+    eventually(lambda: len(day.bank.held) >= 10, PATIENCE_S, "bookings are held")
+    [(victim, _)] = Counter(node for node, _ in tuple(day.bank.held)).most_common(1)
+    with day.fault(f"NODE_FAILURE node:{victim}"):
+        supervisor = psutil.Process(day.site.processes.pop(victim).pid)
+        for process in (supervisor, *supervisor.children(recursive=True)):
+            process.kill()
+        day.bank.may_reply.set()
+        cut = {entry for node, entry in tuple(day.bank.held) if node == victim}
+        taken_s = eventually(lambda: cut <= set(day.bank.lookups), PATIENCE_S, "checks are made")
+        day.say(f"the other node has checked {len(cut)} interrupted bookings in {taken_s:.1f} s")
+        day.work(DOWN_S)
+        day.site.start(victim)
+
+
+def kill_compactor(day):
+    with day.fault("NODE_FAILURE compactor:compactor-1"):
+        day.site.processes.pop("compactor-1").kill()
+        day.work(DOWN_S)
+        day.site.start("compactor-1")
+
+
+def kill_broker(day):
+    with day.fault("BrokersUnreachable", "BrokersSlow"):
+        day.kafka.kill(1)
+        day.work(DOWN_S)
+        day.kafka.start_node(1)
+        settle_brokers(day.config, day.kafka)
+
+
+def second_half(day):
+    usage = UsageLog({name: process.pid for name, process in day.site.processes.items()})
+
+    def sample():
+        assert get(day.console, "/")[0] == 200
+        usage.sample()
+
+    day.say("second half")
+    psutil.cpu_percent()
+    day.work(day.elapsed_s(), sample)
+    day.say(f"the processors were {psutil.cpu_percent():.0f} % busy\n{usage}")
+    return usage
+
+
+def check_accounts(day):
+    customers = day.customers
+    customers.stop_arriving()
+    count_down(customers.unfinished, PATIENCE_S, "all customers have their results", 1)
+    day.catch_up()
+    with headwater.connect(day.config) as hw:
+
+        def unexpired():
+            return sorted(set(hw.agents()) - set(customers.deposits))
+
+        count_down(lambda: len(unexpired()), PATIENCE_S, lambda: f"not expired: {unexpired()}", 5)
+        for account, deposits in customers.deposits.items():
+            assert hw.recover(account).state.messages == deposits
+    assert day.bank.accounts() == Counter(customers.entries)
+    visits_s = customers.durations_s
+    day.say(f"{len(customers.entries)} entries, each booked once, for {dict(customers.begun)}")
+    day.say(f"a visit over HTTP took {median(visits_s):.1f} s, and at most {max(visits_s):.1f} s")
+
+
+def show_incidents(day):
+    for each in reversed(read_incidents(day.config)):
+        at_s, verdict = (each.detected_at - day.began_ms) / 1000, day.is_true(each)
+        print(f"{at_s:5.0f} s  {verdict}: {title(each)}, {each.stage}: {each.description}")
+
+
+def check_alerts(day):
+    incidents = read_incidents(day.config)
+    assert not [title(each) for each in incidents if each.open or not day.is_true(each)]
+    assert "NODE_FAILURE" in {each.type for each in incidents if each.failure}
+    posted = {alert["labels"]["failure_id"] for (alert,) in day.alerts.accepted}
+    assert posted == {each.failure_id for each in incidents if each.escalation}
+
+
+@pytest.fixture
+def day(tmp_path):
+    with ExitStack() as stack:
+        enter = stack.enter_context
+        bank, alerts = enter(banking()), enter(receiving())
+        old, new = releases(
+            OLD_RELEASE,
+            tmp_path,
+            BANK=bank.address,
+            HEADWATER_BACKUP=str(tmp_path / "backup"),
+            HEADWATER_FINISHED_KEEP="1m",
+            HEADWATER_WEBHOOK=alerts.url,
+            HEADWATER_WEB_TOKEN=TOKEN,
+            XDG_CACHE_HOME=str(tmp_path / "cache"),
+        )
+        (tmp_path / "old" / "tests").symlink_to(ROOT / "tests")
+        kafka = enter(distant_kafka(tmp_path / "kafka"))
+        servers, web = kafka.bootstrap_servers, free_address()
+        config = headwater.Config(bootstrap_servers=servers, encryption_key=new_key())
+        for topic in SOURCES:
+            make_topic(config, topic, 3, replication=3)
+        site = Installation(enter(programs(config, tmp_path)), old)
+        assert headwater.__version__ not in site.command("--version")
+        site.host("tests.day.classes")
+        for name in site.commands:
+            site.start(name)
+        customers = enter(closing(Customers(servers, web, INTERVAL_S)))
+        day = Day(config, kafka, site, new, customers, bank, alerts, web)
+        stack.callback(show_incidents, day)
+        yield day
+
+
+@pytest.mark.timeout(600)
+def test_a_day_in_the_life(day):
+    for event in (upgrade, deploy, kill_node, kill_compactor, kill_broker):
+        day.work(CALM_S)
+        day.catch_up()
+        day.say(event.__name__.replace("_", " "))
+        event(day)
+    day.work(max(CALM_S, LEAST_S / 2 - day.elapsed_s()))
+    usage = second_half(day)
+
+    check_accounts(day)
+    for words in (["verify"], ["backup", "verify"], ["doctor"]):
+        day.site.command(*words)
+    day.site.command("encryption", "status", "--fail-on", "plain")
+    check_alerts(day)
+    assert not usage.growing()
