@@ -18,12 +18,13 @@ from tests.support.processes import Program
 pytestmark = [pytest.mark.kafka, pytest.mark.soak, pytest.mark.timeout(1500)]
 
 PYTHONS = os.environ.get("HEADWATER_TEST_PYTHONS", "").split() or [sys.executable]
+GIT_URL = ROOT.as_uri().replace("file://", "git+file://localhost")  # pip 23 requires a host
 
 
 @pytest.mark.parametrize("source", ["wheel", "git"])
 @pytest.mark.parametrize("python", PYTHONS)
 def test_the_demo_and_the_tutorial_run(python, source, request, tmp_path, monkeypatch):
-    url = request.getfixturevalue("wheel").as_uri() if source == "wheel" else f"git+{ROOT.as_uri()}"
+    url = request.getfixturevalue("wheel").as_uri() if source == "wheel" else GIT_URL
     installed, project = tmp_path / "env/bin", tmp_path / "project"
     project.mkdir()
     monkeypatch.chdir(project)
