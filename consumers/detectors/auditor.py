@@ -38,6 +38,7 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import agent_component, events_component
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import FailureEvent, FailureType, Route
+from headwater.kafka.memory import trim_heap
 from headwater.kafka.prefetch import prefetching
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.kafka.shared_consumer import SharedConsumer
@@ -304,6 +305,9 @@ class StateAuditor:
                 with suppress(HeadwaterError):  # or one partition could hold up all others
                     left -= fetch_changes(prefetch, self._recovery, self._survey, cursors)
             yield left
+            has_fetched = bool(prefetch.spans)
+        if has_fetched:
+            trim_heap()
 
     def _resume(self, new: frozenset[int]) -> None:
         self._sweeps = dict.fromkeys(new, SweepPosition(covered_at=wall_ms())) | self._sweeps

@@ -3,11 +3,11 @@
 import gc
 import sys
 from concurrent.futures import Future, wait
-from types import SimpleNamespace
 
 from confluent_kafka import Uuid
 
 from headwater.kafka import clients, identity
+from headwater.kafka.memory import ReferenceLeak
 
 
 def _kept_ids():
@@ -25,18 +25,18 @@ def test_no_id_is_kept_even_if_its_answer_is_never_read(hw):
 
 
 def test_the_ids_of_a_mended_client_are_left_alone():
-    leak, held = identity._IdLeak("2.16.2"), Uuid(3, 4)
-    found = leak.take_id(SimpleNamespace(topic_id=Uuid(1, 2)))
+    leak, held = ReferenceLeak("2.16.2"), Uuid(3, 4)
+    leak.free([Uuid(1, 2)])
     references = sys.getrefcount(held)
-    leak.take_id(SimpleNamespace(topic_id=held))
+    leak.free([held])
     after = sys.getrefcount(held)
-    assert (found, after) == (str(Uuid(1, 2)), references)
+    assert after == references
 
 
 def test_an_id_that_an_unknown_release_still_uses_is_not_freed():
     held = Uuid(3, 4)
     references = sys.getrefcount(held)
-    identity._IdLeak("99.0.0").take_id(SimpleNamespace(topic_id=held))
+    ReferenceLeak("99.0.0").free([held])
     after = sys.getrefcount(held)
     assert after == references
 

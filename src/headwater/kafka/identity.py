@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import ctypes
 import logging
-import sys
 import time
 from collections.abc import Iterable
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
-import confluent_kafka
 from confluent_kafka import KafkaError, KafkaException, TopicCollection, Uuid
 from confluent_kafka.admin import AdminClient
 
@@ -19,6 +16,7 @@ from headwater.config import Config
 from headwater.errors import HeadwaterError, TerminalError
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
+from headwater.kafka.memory import ReferenceLeak
 
 log = logging.getLogger("headwater.kafka")
 
@@ -26,7 +24,8 @@ _WATCH_S = 2.0
 _ASK_S = 3.0
 _NO_ID = "AAAAAAAAAAAAAAAAAAAAAA"
 """What the client reports for brokers without topic ids, such as Kafka before 2.8."""
-_LEAKING_RELEASES = ("2.14.2", "2.15.0", "2.15.1", "2.16.0", "2.16.1", "2.16.2")
+_leak = ReferenceLeak()
+"""In ``Admin_c_TopicDescription_to_py``. The client has no other request for ids."""
 
 AskedIds = dict[str, Future[str]]
 
@@ -82,37 +81,20 @@ def _describe(admin: AdminClient, topics: list[str], timeout_s: float) -> AskedI
 def _pass_id(asked: Future[str], answer: Future[Any]) -> None:
     try:
         if (error := answer.exception()) is None:
-            asked.set_result(_leak.take_id(answer.result()))
+            asked.set_result(_take_id(answer.result()))
         else:
             asked.set_exception(error)
     except Exception as failure:  # noqa: BLE001 - the caller waits without a timeout
         asked.set_exception(failure)
 
 
-class _IdLeak:
-    """confluent-kafka keeps a reference to each id that it returns (in
-    ``Admin_c_TopicDescription_to_py``), and has no other request for ids. This drops that
-    reference, but only in releases known to leak it: a count cannot tell a leaked reference from
-    one in use. One answer without it shows a patched build, whose ids are left alone from then on.
-    """
-
-    def __init__(self, release: str) -> None:
-        self.is_present = release in _LEAKING_RELEASES and sys.implementation.name == "cpython"
-
-    def take_id(self, description: Any) -> str:
-        """Remove the id from a description that no other code uses."""
-        found, control = description.topic_id, Uuid(0, 0)
-        if self.is_present and type(found) is Uuid:
-            description.topic_id = None
-            surplus = sys.getrefcount(found) - sys.getrefcount(control)
-            if surplus <= 0:
-                self.is_present = False
-            elif surplus == 1:
-                ctypes.pythonapi.Py_DecRef(ctypes.py_object(found))
-        return str(found)
-
-
-_leak = _IdLeak(str(confluent_kafka.__version__))
+def _take_id(description: Any) -> str:
+    """Remove the id from a description that no other code uses."""
+    found = str(description.topic_id)
+    if type(description.topic_id) is Uuid:
+        holder, description.topic_id = [description.topic_id], None
+        _leak.free(holder)
+    return found
 
 
 def told_id(asked: Future[str], topic: str) -> str | None:

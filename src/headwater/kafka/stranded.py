@@ -16,11 +16,13 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from inspect import isbuiltin
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater.errors import HeadwaterError
+from headwater.kafka.memory import ReferenceLeak
 
 log = logging.getLogger("headwater.kafka")
 
@@ -31,6 +33,8 @@ _WITNESS_S = 20.0
 _ASK_S = 0.02
 _CONFIRMATIONS = 3
 """More than one, because a client that backs off may reconnect later than a new one."""
+_leak = ReferenceLeak()
+"""In each error that the client raises. The check of an idle client usually ends with one."""
 
 
 class StrandedCheck:
@@ -78,5 +82,9 @@ class StrandedCheck:
         try:
             client.list_topics(self._topic, timeout=_ASK_S)
         except KafkaException as error:  # after a timeout, the request was at least sent
-            return bool(error.args[0].code() != KafkaError._TRANSPORT)
+            code = error.args[0].code()
+            if isbuiltin(client.list_topics):  # a wrapper may still use the error
+                holder, error.args = [error.args[0]], ()
+                _leak.free(holder)
+            return bool(code != KafkaError._TRANSPORT)
         return True

@@ -1,0 +1,49 @@
+"""Memory that the Kafka client or its C library would keep."""
+
+import gc
+import platform
+import subprocess
+import sys
+from unittest.mock import Mock
+
+import pytest
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
+
+from benchmarks.child import checkout_environment
+from headwater.kafka.stranded import StrandedCheck
+
+FRAGMENTED = """
+import psutil
+from headwater.kafka.memory import trim_heap
+
+kept = [b"x" * size for size in [50_000] * 1000][::50]
+before = psutil.Process().memory_info().rss
+trim_heap()
+print(before - psutil.Process().memory_info().rss)
+"""
+
+
+def _kept_errors():
+    gc.collect()
+    return sum(type(each) is KafkaError for each in gc.get_objects())
+
+
+@pytest.mark.parametrize("kind", [Consumer, Producer])
+def test_checking_a_client_keeps_no_errors(kind):
+    client, check = kind({"group.id": "g", "log_level": 0}), StrandedCheck(Mock(), "t")
+    before = _kept_errors()
+    assert not any(check._is_connected(client) for _ in range(20))
+    client.close()
+    assert _kept_errors() - before < 10
+
+
+def test_an_error_from_a_wrapper_is_left_alone():
+    error = KafkaException(KafkaError(KafkaError._TIMED_OUT))
+    assert StrandedCheck(Mock(), "t")._is_connected(Mock(list_topics=Mock(side_effect=error)))
+    assert error.args[0].code() == KafkaError._TIMED_OUT
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_freed_memory_returns_to_the_system():
+    freed = subprocess.check_output([sys.executable, "-c", FRAGMENTED], env=checkout_environment())
+    assert int(freed) > 30e6
