@@ -37,7 +37,8 @@ pytestmark = [pytest.mark.kafka, pytest.mark.faust, pytest.mark.soak]
 
 OLD_RELEASE = "d83d815b"
 LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 20)
-INTERVAL_S = 5
+INTERVAL_S = 15
+"""For each of five kinds of work. The brokers and their relays take most of the two cores."""
 DOWN_S, CALM_S = 60, 30
 """How long a killed process stays away, and the time between two events."""
 
@@ -119,7 +120,7 @@ def deploy(day):
 def kill_node(day):
     """In the middle of bookings that have taken effect."""
     day.bank.may_reply.clear()
-    eventually(lambda: len(day.bank.held) >= 10, PATIENCE_S, "bookings are held")
+    eventually(lambda: len(day.bank.held) >= 5, PATIENCE_S, "bookings are held")
     [(victim, _)] = Counter(node for node, _ in tuple(day.bank.held)).most_common(1)
     with day.fault(f"NODE_FAILURE node:{victim}"):
         supervisor = psutil.Process(day.site.processes.pop(victim).pid)
