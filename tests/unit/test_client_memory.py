@@ -21,6 +21,18 @@ before = psutil.Process().memory_info().rss
 trim_heap()
 print(before - psutil.Process().memory_info().rss)
 """
+THREADS = """
+import ctypes, threading
+from headwater.process.startup import prepare_process
+
+prepare_process()
+barrier = threading.Barrier(5)
+for _ in range(4):
+    threading.Thread(target=lambda: (bytearray(5000), barrier.wait())).start()
+barrier.wait()
+ctypes.CDLL(None).malloc_stats()
+"""
+needs_glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
 
 
 def _kept_errors():
@@ -43,7 +55,16 @@ def test_an_error_from_a_wrapper_is_left_alone():
     assert error.args[0].code() == KafkaError._TIMED_OUT
 
 
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+@needs_glibc
+@pytest.mark.parametrize(("variables", "heaps"), [({}, 1), ({"MALLOC_ARENA_MAX": "3"}, 3)])
+def test_threads_share_one_heap_by_default(variables, heaps, monkeypatch):
+    monkeypatch.delenv("MALLOC_ARENA_MAX", raising=False)
+    command, environment = [sys.executable, "-c", THREADS], checkout_environment() | variables
+    stats = subprocess.check_output(command, env=environment, stderr=subprocess.STDOUT)
+    assert stats.count(b"Arena") == heaps
+
+
+@needs_glibc
 def test_freed_memory_returns_to_the_system():
     freed = subprocess.check_output([sys.executable, "-c", FRAGMENTED], env=checkout_environment())
     assert int(freed) > 30e6

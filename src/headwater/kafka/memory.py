@@ -34,8 +34,6 @@ class ReferenceLeak:
 
 
 def trim_heap() -> None:
-    """Return freed memory to the system. The client has a thread for each broker, and glibc would
-    keep the largest read of each thread in that thread's own heap.
-    """
+    """Return freed memory to the system. glibc would keep as much as the largest read took."""
     with suppress(AttributeError, OSError):  # another C library
         ctypes.CDLL(None).malloc_trim(ctypes.c_size_t(0))

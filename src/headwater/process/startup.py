@@ -19,6 +19,7 @@ is_own_program = threading.Event()
 
 _PR_SET_PDEATHSIG, _PR_GET_CHILD_SUBREAPER = 1, 37
 _SI_KERNEL = 0x80
+_M_ARENA_MAX = -8
 
 
 def prepare_process() -> None:
@@ -30,12 +31,15 @@ def prepare_process() -> None:
       that is lower. The library changes no limit.
     - They also enable ``faulthandler``, so after a crash in native code their log ends with the
       stacks of all threads. For your own program, set ``PYTHONFAULTHANDLER=1``.
+    - With glibc, their threads share one heap, unless you set ``MALLOC_ARENA_MAX``. Raise it for a
+      node whose steps run native code on many cores. In your own program, 1 saves memory.
     """
     is_own_program.set()
     if not faulthandler.is_enabled():
         with suppress(AttributeError, OSError, RuntimeError, ValueError):  # stderr is no file
             faulthandler.enable()
     _raise_open_files()
+    _share_one_heap()
     if _inherits_orphans():
         _fork_from_reaper()
 
@@ -48,6 +52,18 @@ def _raise_open_files() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             return
         wanted //= 2
+
+
+def _share_one_heap() -> None:
+    """Kafka's clients have hundreds of threads. glibc would spread them over eight heaps for each
+    core, each of which grows to its own peak.
+    """
+    if "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", ""):
+        return
+    with suppress(AttributeError, ImportError, OSError):  # another C library
+        import ctypes
+
+        ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 1)
 
 
 def _inherits_orphans() -> bool:
