@@ -1,15 +1,21 @@
 """Three distant brokers, and the processes of either release."""
 
+import os
+import re
 from contextlib import ExitStack, contextmanager, suppress
+from unittest.mock import patch
 
 from benchmarks.failover import STEADY_BROKERS
 from headwater.local import LocalKafka
 from headwater.local.ports import choose_nodes, is_free
+from headwater.local.settings import server_properties
 from tests.support.processes import eventually
 from tests.support.receiver import get
 from tests.support.relay import Relay
 
 ROUND_TRIP_S, PATIENCE_S = 0.010, 180
+NICE = 10
+"""Real brokers do not wait for their clients' processors."""
 NODES = ("node-1", "node-2")
 SERVICES = {  # in the order of an upgrade
     "compactor-1": ["compact"],
@@ -26,13 +32,22 @@ def free_address():
     return f"127.0.0.1:{choose_nodes(1)[0].port}"
 
 
+def with_peer_listener(*arguments):
+    found, listener = server_properties(*arguments), f",PEERS://{free_address()}"
+    found["listeners"] += listener
+    found["advertised.listeners"] += listener
+    found["listener.security.protocol.map"] += ",PEERS:PLAINTEXT"
+    return found | {"inter.broker.listener.name": "PEERS"}
+
+
 @contextmanager
 def distant_kafka(directory):
-    """With Kafka's default timeouts. The brokers replicate through the relays too."""
+    """With Kafka's default timeouts. The brokers are far from clients, but near each other."""
     first = choose_nodes(1)[0].port
     while not all(is_free(first + n) for n in range(3)):
         first = choose_nodes(1)[0].port
     with ExitStack() as stack:
+        stack.enter_context(patch("headwater.local.layout.server_properties", with_peer_listener))
         relays = [stack.enter_context(Relay(first + n)) for n in range(3)]
         for relay in relays:
             relay.delay(far_s=ROUND_TRIP_S)
@@ -48,7 +63,7 @@ class Installation:
 
     def __init__(self, run, release):
         self._run, self.release = run, release
-        self.commands, self.processes = dict(SERVICES), {}
+        self.commands, self.processes, self._metrics = dict(SERVICES), {}, {}
 
     def host(self, *modules):
         for name in NODES:
@@ -56,10 +71,11 @@ class Installation:
 
     def start(self, name, address=None, path="/readyz"):
         """Start a process, and wait until it answers with 200."""
-        metrics = free_address()
+        metrics = self._metrics[name] = free_address()
         variables = self.release | {"HEADWATER_METRICS_LISTEN": metrics}
         process = self._run.start(name, "headwater", ["-v", *self.commands[name]], **variables)
         self.processes[name] = process
+        os.setpriority(os.PRIO_PROCESS, process.pid, NICE)
 
         def is_ready():
             assert process.running, process.tail()
@@ -79,6 +95,11 @@ class Installation:
         process = self._run.start(name, "headwater", list(words), **self.release)
         process.await_status(0, PATIENCE_S)
         return process.log.read_text()
+
+    def heartbeat_ms(self):
+        """The round trip by which `BrokersSlow` is judged."""
+        metrics = get(self._metrics["strategies"], "/metrics")[1]
+        return 1000 * float(re.search(r"\nheadwater_kafka_round_trip_seconds\S* (.*)", metrics)[1])
 
     def check_running(self):
         for process in self.processes.values():

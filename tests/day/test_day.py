@@ -36,7 +36,8 @@ from tests.support.receiver import Receiver, get, receiving
 pytestmark = [pytest.mark.kafka, pytest.mark.faust, pytest.mark.soak]
 
 OLD_RELEASE = "d83d815b"
-LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 20)
+LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 30)
+"""The console collects 15 minutes of metrics, so its memory is level only after that."""
 INTERVAL_S = 15
 """For each of five kinds of work. The brokers and their relays take most of the two cores."""
 DOWN_S, CALM_S = 60, 30
@@ -151,8 +152,10 @@ def kill_broker(day):
 
 def second_half(day):
     usage = UsageLog({name: process.pid for name, process in day.site.processes.items()})
+    heartbeats_ms = []
 
     def sample():
+        heartbeats_ms.append(day.site.heartbeat_ms())
         assert get(day.console, "/")[0] == 200
         usage.sample()
 
@@ -160,6 +163,7 @@ def second_half(day):
     psutil.cpu_percent()
     day.work(day.elapsed_s(), sample)
     day.say(f"the processors were {psutil.cpu_percent():.0f} % busy\n{usage}")
+    day.say(f"a heartbeat took {median(heartbeats_ms):.0f} ms")
     return usage
 
 
@@ -236,6 +240,7 @@ def test_a_day_in_the_life(day):
         day.say(event.__name__.replace("_", " "))
         event(day)
     day.work(max(CALM_S, LEAST_S / 2 - day.elapsed_s()))
+    outlasting = [title(each) for each in read_incidents(day.config) if each.open]
     usage = second_half(day)
 
     check_accounts(day)
@@ -243,4 +248,5 @@ def test_a_day_in_the_life(day):
         day.site.command(*words)
     day.site.command("encryption", "status", "--fail-on", "plain")
     check_alerts(day)
+    assert not outlasting
     assert not usage.growing()

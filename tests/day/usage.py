@@ -6,6 +6,9 @@ from typing import NamedTuple
 
 import psutil
 
+CLIENT_THREADS, CLIENT_FDS = 7, 14
+"""Of one more Kafka client in a pool."""
+
 
 class Usage(NamedTuple):
     rss_mb: float
@@ -16,8 +19,8 @@ class Usage(NamedTuple):
         """Pools of threads and connections follow the load, so their counts have some room."""
         return (
             self.rss_mb <= 1.05 * earlier.rss_mb
-            and self.threads <= 1.1 * earlier.threads
-            and self.descriptors <= 1.1 * earlier.descriptors
+            and self.threads <= max(1.1 * earlier.threads, earlier.threads + CLIENT_THREADS)
+            and self.descriptors <= max(1.1 * earlier.descriptors, earlier.descriptors + CLIENT_FDS)
         )
 
 
