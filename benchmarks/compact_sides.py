@@ -12,6 +12,7 @@ from benchmarks.compaction import Positions
 from benchmarks.measure import Meter, per_event, percentile
 from headwater.log.snapshots import POSITION_KEY
 from headwater.process.program import settled
+from headwater.process.startup import prepare_process
 from headwater.recovery import Failed
 from headwater.wire import codec
 from streams.snapshots import Compactor, to_json
@@ -24,6 +25,7 @@ def compact(params: dict[str, Any]) -> dict[str, Any]:
     """Side: a compactor with its own defaults, to its orderly end; measured as its peers are,
     once it is warm, and beside that from its start.
     """
+    prepare_process()
     compactor = Compactor(config_of(params))
     total = params["total"]
     stop = threading.Event()
