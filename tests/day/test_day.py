@@ -239,7 +239,8 @@ def test_a_day_in_the_life(day):
         day.catch_up()
         day.say(event.__name__.replace("_", " "))
         event(day)
-    day.work(max(CALM_S, LEAST_S / 2 - day.elapsed_s()))
+    # A console without visitors stops reading, and then begins again with a waiting page.
+    day.work(max(CALM_S, LEAST_S / 2 - day.elapsed_s()), lambda: get(day.console, "/"))
     outlasting = [title(each) for each in read_incidents(day.config) if each.open]
     usage = second_half(day)
 
