@@ -28,6 +28,8 @@ _WORST = 8
 _STEP = 0.25
 _HALVING_BEATS = 10
 _UNUSED_S = 10.0
+_FORGOTTEN = -1
+"""The sequence of no canary, so it proves nothing."""
 
 
 class LocalHealth:
@@ -96,11 +98,14 @@ class Canary:
         if took_s > self._interval_s / 2 and took_s >= self.held_up_s(now_s):
             self._held_up_s, self._held_up_at_s = took_s, now_s
 
-    def forget(self) -> None:
-        """Ignore the canaries in flight: the detector was suspended, so their delays say nothing
-        about the partition.
+    def forget(self, late_s: float = 0.0) -> None:
+        """Ignore the canaries in flight, because the detector was suspended for ``late_s``. A delay
+        that they had before still counts: the partition may be in an outage.
         """
+        oldest_s = self._waiting[0][1] if self._waiting else math.inf
         self._waiting.clear()
+        if self.sent_s - oldest_s > self._interval_s / 2:
+            self._waiting.append((_FORGOTTEN, oldest_s + late_s))
 
     def held_up_s(self, now_s: float) -> float:
         """The longest recent delay of a canary; it decays after two leases."""

@@ -165,7 +165,7 @@ class NodeFailureDetector:
         """Do not count this time as silence, since the detector was suspended."""
         self._away_s += late_s
         for canary in self._canaries.values():
-            canary.forget()
+            canary.forget(late_s)
 
     def _check_later(self, process: MonitoredProcess, at_s: float) -> None:
         heapq.heappush(self._heap, (at_s, next(self._entries), process))

@@ -459,3 +459,19 @@ def test_an_old_crash_is_not_reported_by_an_instance_that_takes_over() -> None:
     nodes.take(beat("n", 1, incarnation=TWO), 0, 1.0)
     assert [each.component for each in nodes.findings(2.0)] == ["node:n"]
     assert list(nodes.findings(1000.0)) == []
+
+
+@pytest.mark.parametrize("suspensions", [1, 3])
+def test_a_detector_that_is_suspended_in_an_outage_still_allows_for_the_outage(suspensions):
+    world = SimulatedPartition("alive", "dead")
+    world.run(5)
+    world.broker_until_s = world.now_s + 20 * LEASE_S
+    world.dead |= {"alive", "dead"}  # their heartbeats time out
+    world.run(15 * LEASE_S)
+    for _ in range(suspensions):
+        world.asleep_until_s = world.now_s + INTERVAL_S
+        world.run(LEASE_S)
+    world.run(world.broker_until_s - world.now_s + LEASE_S)
+    world.dead.remove("alive")
+    world.run(4 * LEASE_S)
+    assert list(world.failed_at) == ["dead"]
