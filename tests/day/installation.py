@@ -32,8 +32,8 @@ def free_address():
     return f"127.0.0.1:{choose_nodes(1)[0].port}"
 
 
-def with_peer_listener(*arguments):
-    found, listener = server_properties(*arguments), f",PEERS://{free_address()}"
+def with_peer_listener(node, *arguments):
+    found, listener = server_properties(node, *arguments), f",PEERS://127.0.0.1:{node.port + 3}"
     found["listeners"] += listener
     found["advertised.listeners"] += listener
     found["listener.security.protocol.map"] += ",PEERS:PLAINTEXT"
@@ -44,7 +44,7 @@ def with_peer_listener(*arguments):
 def distant_kafka(directory):
     """With Kafka's default timeouts. The brokers are far from clients, but near each other."""
     first = choose_nodes(1)[0].port
-    while not all(is_free(first + n) for n in range(3)):
+    while not all(is_free(first + n) for n in range(6)):
         first = choose_nodes(1)[0].port
     with ExitStack() as stack:
         stack.enter_context(patch("headwater.local.layout.server_properties", with_peer_listener))

@@ -221,6 +221,7 @@ def day(tmp_path):
         config = headwater.Config(bootstrap_servers=servers, encryption_key=new_key())
         for topic in SOURCES:
             make_topic(config, topic, 3, replication=3)
+        settle_brokers(config, kafka)
         site = Installation(enter(programs(config, tmp_path)), old)
         assert headwater.__version__ not in site.command("--version")
         site.host("tests.day.classes")
