@@ -10,6 +10,7 @@ from headwater.agent import doubt, owning
 from headwater.agent.claim import Takeover, same_session
 from headwater.agent.lease import Lease
 from headwater.agent.owning import own
+from headwater.agent.pending import Flight
 from headwater.life import deleting
 from headwater.waves import alone
 from tests.support.clusters import fresh_config
@@ -145,3 +146,34 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
         with owning.releasing(own(hw._context, same_session(found), "wait", 30)):
             hw.send(name, "kept")
         assert [each.payload for each in hw.inbox(name)] == ["kept"]
+
+
+@pytest.mark.parametrize("deletes", [False, True])
+def test_a_release_that_is_acknowledged_late_succeeds_though_another_has_claimed(
+    hw, monkeypatch, deletes
+):
+    name, delivered, claim_again = f"handed-over-{deletes}", Flight.delivered, doubt.claim_again
+
+    def after_a_lapse(flight, *report):
+        flight._generation -= 1
+        delivered(flight, *report)
+
+    def after_a_rival(*arguments):
+        monkeypatch.undo()
+        with headwater.connect(hw.config, node_id="rival") as rival:
+            with rival.agent(name) as agent, agent.change() as state:
+                state.task += " second"
+            if deletes:
+                rival.delete(name)
+        return claim_again(*arguments)
+
+    with hw.agent(name) as agent:
+        with agent.change() as state:
+            state.task = "first"
+        monkeypatch.setattr(Flight, "delivered", after_a_lapse)
+        monkeypatch.setattr(doubt, "claim_again", after_a_rival)
+    if deletes:
+        assert name not in hw.agents()
+    else:
+        with hw.agent(name) as agent:
+            assert agent.state.task == "first second"

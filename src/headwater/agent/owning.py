@@ -216,5 +216,7 @@ def _is_idle(session: Session) -> bool:
     """Whether nothing has to be written, or waited for, before a release."""
     if session._is_stopped() or session._has_follow_up or any(session._pauses_before_release()):
         return False
+    if not session._context.lease.holds(session._claim.generation):
+        return False
     has_outcomes = session._context.outcomes.of_agent(session.agent_id)
     return session._flight.calm() and not (has_outcomes or session._ledger_writer().lacks_notes())

@@ -632,6 +632,7 @@ class Session(WritingSession):
     def _finish(self, kind: str, patch: bytes = b"", sent: Pending | None = None) -> bool:
         """Write the session's last record, again after a new claim; whether it was written."""
         self._is_deleting = kind == "DELETE"
+        was_owner = sent is not None or self._context.lease.holds(self._claim.generation)
         try:
             for _ in doubt.attempts_within_lease(self.agent_id, f"its {kind}", self._patience_s):
                 if sent is None and self._is_stopped():
@@ -642,6 +643,10 @@ class Session(WritingSession):
                 if self._claim is claim:
                     self._context.claims.discard(claim.nonce)
                     return True
+        except Fenced:
+            # All changes count, and the other claim may merely have followed a late RELEASE.
+            if self._is_deleting or not was_owner:
+                raise
         finally:
             self._end()
         return False
