@@ -55,6 +55,7 @@ def choose_nodes(
     if not wanted or not all(is_free(port, host) for port in wanted):
         wanted = [next(free) for _ in range(brokers)]
     controllers = [node.controller_port for node in known] or [0] * brokers
+    free = (port for port in free if port not in wanted and port not in controllers)
     return tuple(
         BrokerNode(
             id=number,

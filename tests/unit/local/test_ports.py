@@ -65,3 +65,10 @@ def test_a_controller_yields_to_an_asked_for_port() -> None:
     (now,) = choose_nodes(1, known=[before], first=before.controller_port)
     assert now.port == before.controller_port
     assert now.controller_port != now.port
+
+
+def test_no_controller_gets_a_port_that_was_asked_for(monkeypatch):
+    monkeypatch.setattr("headwater.local.ports.is_free", lambda *_: True)
+    monkeypatch.setattr("headwater.local.ports._free_ports", lambda _: iter(range(20_000, 20_009)))
+    nodes = choose_nodes(2, first=20_000)
+    assert [node.controller_port for node in nodes] == [20_002, 20_003]
