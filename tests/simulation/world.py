@@ -151,6 +151,7 @@ class World:
         self.story: list[str] = []
         self.faults = Faults(self, scenario)
         self._disturbed_until: dict[str, float] = {}
+        brokers.cluster.on_fatal_error = self._producer_failed
         self._count = 0
         self._calm_since = kernel.FOREVER_S
         self.keys = keys.KeyService(self) if scenario.has("keys") else None
@@ -221,6 +222,11 @@ class World:
         """A fault that a process may notice."""
         until = self.sim.now + seconds
         self._disturbed_until[proc.name] = max(self._disturbed_until.get(proc.name, 0.0), until)
+
+    def _producer_failed(self, producer) -> None:
+        """A new producer can wait 0.5 s for its id, which is too long for the shortest lease."""
+        if producer.conf.get("client.id", "").endswith("-lease"):
+            self.disturb(producer.proc, 0.5)
 
     def check_error(self, who: str, error: HeadwaterError) -> None:
         """An error must have a cause: a process that was not disturbed keeps what it owns."""

@@ -123,6 +123,8 @@ class Cluster:
         """How many were sent, by kind."""
         self.repeats: list[str] = []
         """Requests that a client sent while an equal one, which it had abandoned, was under way."""
+        self.on_fatal_error: Callable[[Client], None] = lambda _: None
+        """Called when a fault ends a producer."""
         self._producer_ids = 0
         self.create(TRANSACTIONS, 1, {})
 

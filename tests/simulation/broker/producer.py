@@ -230,6 +230,7 @@ class Producer(Client):
             line.in_flight.remove(batch)
             code = KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER
             self._fail(KafkaError(code, "sequence desynchronization with broker", fatal=True))
+            self.cluster.on_fatal_error(self)
             self._report(line.partition, batch, KafkaError(code), -1001)
             for each in self._lines.values():
                 self._purge_queue(each)
