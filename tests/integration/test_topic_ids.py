@@ -3,6 +3,7 @@
 import gc
 import sys
 from concurrent.futures import Future, wait
+from types import SimpleNamespace
 
 from confluent_kafka import Uuid
 
@@ -22,6 +23,11 @@ def test_no_id_is_kept_even_if_its_answer_is_never_read(hw):
         assert identity.id_by_full_name(admin, hw.config, topics[0])
         wait(identity.ask_ids(admin, hw.config, topics).values())
     assert _kept_ids() - before < 10  # the client's guard may have an answer under way
+
+
+def test_an_id_has_the_text_that_the_client_gives_it():
+    held = [Uuid(1, 2)] * 2  # one further reference would be taken for the leaked one
+    assert identity._take_id(SimpleNamespace(topic_id=held[0])) == "AAAAAAAAAAEAAAAAAAAAAg"
 
 
 def test_the_ids_of_a_mended_client_are_left_alone():
