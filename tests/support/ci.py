@@ -7,6 +7,7 @@ import pytest
 EXPECTED_SKIPS = (
     "MCP needs `fastmcp`",  # an optional part of Pydantic AI's conformance tests
     "for the lowest versions",  # test_lowest.py runs these in another environment
+    "needs glibc",
     "no recorded histories",  # they cannot be downloaded in our format
     "the machine is too busy to tell",
 )

@@ -4,6 +4,7 @@ import gc
 import platform
 import subprocess
 import sys
+import threading
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +12,8 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
 from benchmarks.child import checkout_environment
 from headwater.kafka.stranded import StrandedCheck
+from headwater.process import program
+from headwater.text import Throttle
 
 FRAGMENTED = """
 import psutil
@@ -68,3 +71,17 @@ def test_threads_share_one_heap_by_default(variables, heaps, monkeypatch):
 def test_freed_memory_returns_to_the_system():
     freed = subprocess.check_output([sys.executable, "-c", FRAGMENTED], env=checkout_environment())
     assert int(freed) > 30e6
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_service_trims_the_heap_now_and_then_unless_it_is_a_guest(is_own, monkeypatch):
+    for name in ("connect_topics", "Heartbeats", "trim_heap"):
+        monkeypatch.setattr(program, name, Mock())
+    monkeypatch.setattr(program, "_trims", Throttle(15, iter([0, 1, 16]).__next__))
+    monkeypatch.setattr(program, "is_own_program", threading.Event())
+    if is_own:
+        program.is_own_program.set()
+    with program.heartbeats_of(Mock(timing=Mock(lease_ms=600)), Mock()) as heartbeats:
+        for _ in range(3):
+            heartbeats.report(True)
+    assert program.trim_heap.call_count == (2 if is_own else 0)

@@ -35,13 +35,14 @@ from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
 from headwater.kafka.guard import guard_of
+from headwater.kafka.memory import trim_heap
 from headwater.kafka.topics import connect_topics
 from headwater.loops import LoopThreads
 from headwater.process.endpoint import Monitor
 from headwater.process.logs import shown_error, withholding_content
 from headwater.process.signals import STOPS, SignalEvent, exit_now, handling, noticing_stops
 from headwater.process.startup import is_own_program
-from headwater.text import log_to_stderr
+from headwater.text import Throttle, log_to_stderr
 
 log = logging.getLogger("headwater")
 
@@ -49,6 +50,7 @@ _LEAST_IDLE_MS = 6000
 _AGAIN_S = 2.0
 _EXIT_POLL_S = 0.1
 _carriers: list[HeartbeatCarrier] = []
+_trims = Throttle(interval_s=15.0)
 
 
 def run_program(name: str, run: Callable[[], object]) -> int:
@@ -176,7 +178,14 @@ def heartbeats_of(
     carrier = next(reversed(_carriers), None)
     heartbeats = Heartbeats(config, carrier=carrier, connections_max_idle_ms=_idle_ms(config))
     address = "" if monitor is None else monitor.address
-    heartbeats.report = lambda _: {"role": role.value, "address": address}
+
+    def report(_detailed: bool) -> dict[str, str]:
+        # Here, since every service has this thread. Otherwise, its memory would only ever grow.
+        if is_own_program.is_set() and _trims.allow() is not None:
+            trim_heap()
+        return {"role": role.value, "address": address}
+
+    heartbeats.report = report
     if monitor is not None:
         monitor.heartbeats = heartbeats
         heartbeats.headers = lambda: (
