@@ -197,6 +197,28 @@ def test_a_write_of_a_reader_is_refused_by_name(tenants, write):
             assert hw.get("own").version == 1
 
 
+@pytest.mark.parametrize("finder", ["flush", "produce"])
+def test_a_fatal_error_loses_no_delivery_report(tenants, finder):
+    config, sent, reports = tenants[0].config("reader"), [], []
+
+    def report(error, message):
+        reports.append((message.value(), error is not None))
+
+    with closing(clients.LastingProducer(config)) as producer:
+        first = producer.client
+
+        def send():
+            sent.append((value := b"%d" % len(sent), True))
+            producer.produce(f"{config.prefix}{len(sent)}", value, None, 0, report)
+            return producer.client is not first
+
+        send()
+        if finder == "produce":
+            eventually(send, PATIENCE_S, "the replacement of the producer")
+        producer.flush(PATIENCE_S)
+    assert sorted(reports) == sorted(sent)
+
+
 @pytest.mark.parametrize(
     "command", ["send own hello", "start other --kind Echo", "delete own --yes"]
 )

@@ -42,6 +42,7 @@ atexit.register(_client_log.summarise)
 flush_log = _client_log.flush
 
 _LAST_REPORTS_S = 1.0
+_FLUSH_STEP_S = 0.19
 # Connecting can hang, too. One attempt of 30 s, the default, would use up a whole read timeout.
 _CONNECT_TIMEOUT_MS = 10_000
 # A fetch that takes longer fails, and is sent again: over a slow line a larger one never succeeds.
@@ -176,6 +177,22 @@ def producer(config: Config, **properties: Any) -> Producer:
     return cast("Producer", CheckedProducer(client, merged, ends))
 
 
+def _flush_in_steps(client: Producer, timeout_s: float) -> int:
+    """A longer flush continues after a fatal error, and runs callbacks with that exception set.
+    Their reports are then lost, and so may be the exception.
+    """
+    while (left := client.flush(min(timeout_s, _FLUSH_STEP_S))) and timeout_s > _FLUSH_STEP_S:
+        timeout_s -= _FLUSH_STEP_S
+    return left
+
+
+def _take_last_reports(client: Producer) -> None:
+    for _ in range(2):  # the first flush may end with the client's fatal error
+        with suppress(Exception):
+            _flush_in_steps(client, _LAST_REPORTS_S)
+            return
+
+
 class LastingProducer:
     """A producer that outlasts fatal errors. After one, as when brokers have lost records,
     librdkafka refuses all further records, so a new client takes its place, as it does for one that
@@ -217,8 +234,7 @@ class LastingProducer:
             return False
         if cause.code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED:
             self._refused = client
-            with suppress(Exception):  # as in _renew
-                client.flush(_LAST_REPORTS_S)
+            _take_last_reports(client)
             return True
         if self.client is client and self._refused is not client:
             log.error("a producer failed, and is replaced: %s", cause.str())
@@ -231,8 +247,7 @@ class LastingProducer:
                 return
             self.client, self._refused = self._make(), None
         client.purge()
-        with suppress(Exception):  # it may raise its fatal error again, from within a callback
-            client.flush(_LAST_REPORTS_S)
+        _take_last_reports(client)
 
     def poll(self, timeout_s: float) -> int:
         """Handle delivery reports."""
@@ -240,7 +255,7 @@ class LastingProducer:
 
     def flush(self, timeout_s: float) -> int:
         """Send without lingering; returns how many records are still in flight."""
-        return self._serve(lambda client: client.flush(timeout_s))
+        return self._serve(lambda client: _flush_in_steps(client, timeout_s))
 
     def _serve(self, call: Callable[[Producer], int]) -> int:
         client = self.client
