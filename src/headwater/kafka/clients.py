@@ -42,7 +42,6 @@ atexit.register(_client_log.summarise)
 flush_log = _client_log.flush
 
 _LAST_REPORTS_S = 1.0
-_FLUSH_STEP_S = 0.19
 # Connecting can hang, too. One attempt of 30 s, the default, would use up a whole read timeout.
 _CONNECT_TIMEOUT_MS = 10_000
 # A fetch that takes longer fails, and is sent again: over a slow line a larger one never succeeds.
@@ -177,19 +176,10 @@ def producer(config: Config, **properties: Any) -> Producer:
     return cast("Producer", CheckedProducer(client, merged, ends))
 
 
-def _flush_in_steps(client: Producer, timeout_s: float) -> int:
-    """A longer flush continues after a fatal error, and runs callbacks with that exception set.
-    Their reports are then lost, and so may be the exception.
-    """
-    while (left := client.flush(min(timeout_s, _FLUSH_STEP_S))) and timeout_s > _FLUSH_STEP_S:
-        timeout_s -= _FLUSH_STEP_S
-    return left
-
-
 def _take_last_reports(client: Producer) -> None:
     for _ in range(2):  # the first flush may end with the client's fatal error
         with suppress(Exception):
-            _flush_in_steps(client, _LAST_REPORTS_S)
+            client.flush(_LAST_REPORTS_S)
             return
 
 
@@ -255,7 +245,7 @@ class LastingProducer:
 
     def flush(self, timeout_s: float) -> int:
         """Send without lingering; returns how many records are still in flight."""
-        return self._serve(lambda client: _flush_in_steps(client, timeout_s))
+        return self._serve(lambda client: client.flush(timeout_s))
 
     def _serve(self, call: Callable[[Producer], int]) -> int:
         client = self.client

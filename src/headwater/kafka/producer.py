@@ -28,7 +28,9 @@ from headwater.kafka.resent_ends import EndTxnLog
 
 _IDLE_S = 60.0
 """Brokers forget an idle producer after `producer.id.expiration.ms`, by default a day."""
-_FLUSH_S = 0.2
+_FLUSH_S = 0.19
+"""A longer flush continues after a fatal error, and runs callbacks with that exception set. Their
+reports are then lost, and so may be the exception."""
 _OF_ONE_RECORD = (KafkaError.MSG_SIZE_TOO_LARGE, KafkaError._RETRY)
 
 OnDelivery = Callable[[KafkaError | None, Message], object]
@@ -281,15 +283,15 @@ class CheckedProducer:
 
     def flush(self, timeout: float = -1) -> int:
         """As that of librdkafka's producer."""
-        deadline_s = time.monotonic() + timeout if timeout >= 0 else math.inf
+        left_s = timeout if timeout >= 0 else math.inf
+        deadline_s = time.monotonic() + left_s
         while True:
             self._tend()
-            left = self.client.flush(timeout)
-            if not (self._holding or self._failed):
+            left = self.client.flush(min(left_s, _FLUSH_S))
+            if not (self._holding or self._failed or (left and left_s > _FLUSH_S)):
                 return left
             if (left_s := deadline_s - time.monotonic()) <= 0:
                 return len(self)
-            timeout = min(left_s, _FLUSH_S)
 
     def purge(self, in_queue: bool = True, in_flight: bool = True, blocking: bool = True) -> None:
         """As that of librdkafka's producer."""
