@@ -14,7 +14,7 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
 from headwater.agent.call_errors import causes_of
-from headwater.agent.effect_blocks import running_call
+from headwater.agent.effect_blocks import _enclosing, running_call
 from headwater.agent.limit import block_of_turn
 from headwater.agent.steps import DONE, Wait
 from headwater.agent.waits import stop_points
@@ -280,6 +280,7 @@ class FunctionTurn:
     async def _run(self, call: Callable[[], Any]) -> Any:
         replay, outcome = self.replay, None
         running_call.set("")
+        _enclosing.set(())  # a Harness runs steps in its caller's context
         block_of_turn.set(self._limits.block_of)
         stop_points.set(self.stop)
         if replay.is_async and self._journal.get(PARALLEL):

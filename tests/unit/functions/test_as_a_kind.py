@@ -196,7 +196,8 @@ def test_two_equal_runs_of_a_framework_each_pay_once(model, framework, everywher
 
 
 @pytest.mark.parametrize("framework", [on_openai_agents, on_pydantic_ai])
-def test_a_stopped_run_of_a_framework_names_its_finished_tool(model, framework):
+@pytest.mark.parametrize("in_an_effect", [False, True])
+def test_a_stopped_run_of_a_framework_names_its_finished_tool(model, framework, in_an_effect):
     async def pay(invoice: int) -> str:
         h.stop_turn("d", run=False)
         return "paid"
@@ -208,8 +209,15 @@ def test_a_stopped_run_of_a_framework_names_its_finished_tool(model, framework):
         ctx.messages.append({"role": "user", "content": (await ctx.receive()).payload})
         return await ctx.run(consult, "Pay 7", idempotent=True)
 
-    with Harness(desk) as h:
-        h.start("d", kind=desk)
+    def call():
         with pytest.raises(headwater.TurnStopped):
             h.hw.call("d", "Pay 7")
+
+    with Harness(desk) as h:
+        h.start("d", kind=desk)
+        if in_an_effect:
+            with h.hw.agent("caller") as caller, caller.effect("ask") as effect:
+                effect.run(call)
+        else:
+            call()
         assert h.state("d").messages[-1]["content"].lower().endswith("had finished: pay.")
