@@ -11,11 +11,12 @@ from tests.support.http_site import repeated, site, start_node
 from tests.support.processes import programs
 from tests.support.relay import Relay, client_of
 
-pytestmark = [pytest.mark.kafka, pytest.mark.long]
+pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.alone]
 
 AGENTS = 112
 BUDGETS = {"start": 4.5, "call": 1.6, "read": 8, "list": 8, "close": 1.6, "result": 2.5}
-"""The worker's requests to Kafka for each HTTP request."""
+"""The worker's requests to Kafka for each HTTP request. Only requests that overlap can share one,
+so the counts grow with the length of a burst, which other tests would stretch."""
 
 
 class CountingRelay(Relay):
