@@ -96,6 +96,7 @@ def test_a_turn_answers_its_call_or_the_call_that_answers_its_question(chat):
     crash_at_every_point(scenario, chat)
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("turns", [100, pytest.param(10_000, marks=pytest.mark.long)])
 def test_a_turn_takes_three_changes_and_leaves_no_bookkeeping(chat, turns):
     def after(count):
