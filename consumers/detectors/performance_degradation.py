@@ -38,6 +38,7 @@ _ENOUGH = 12
 _IN_A_ROW = 3
 _SCORE = 6.0
 _FACTOR = 2.0
+_TAIL_FACTOR = 1.5
 _WINDOW_MS = 2000
 _LEAST_STEPS = 5
 _USUAL_AFTER = 150
@@ -67,6 +68,8 @@ class MetricSeries:
     values: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
     brokers_ms: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
     """The fleet's round trip to Kafka in the windows of ``values``."""
+    tails: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
+    """If ``values`` are median step times, the 95th percentiles of the same windows."""
     last_ms: int = -1
     value: float = 0.0
     bad: int = 0
@@ -87,15 +90,18 @@ class MetricSeries:
         share = math.exp(-by / usual) if usual > 0 else 0.0
         return min(usual * share, usual - self.least, usual / _FACTOR)
 
-    def take(self, start_ms: int, value: float, brokers: BrokerDelay | None = None) -> None:
+    def take(
+        self, start_ms: int, value: float, brokers: BrokerDelay | None = None, tail: float = 0.0
+    ) -> None:
         """Add the value of the window that started at ``start_ms``; a repeated window is
         ignored.
         """
         if start_ms <= self.last_ms:
             return
         self.last_ms, self.value = start_ms, value
-        if self.sign * value <= self.sign * self.limit():
+        if self.sign * value <= self.sign * self.limit() or self._is_usual_tail(tail):
             self.values.append(value)
+            self.tails.append(tail)
             self.brokers_ms.append(brokers.latest_ms if brokers else 0.0)
             self.good, self.bad, self.unusual = self.good + 1, 0, 0
             return
@@ -105,8 +111,15 @@ class MetricSeries:
             self.bad += 1
         if self.unusual >= _USUAL_AFTER:
             self.values.clear()
+            self.tails.clear()
             self.brokers_ms.clear()
             self.bad = self.unusual = 0
+
+    def _is_usual_tail(self, tail: float) -> bool:
+        """If a kind has quick and slow steps, the median jumps whenever the slow ones happen to be
+        the majority, although no step has become slower.
+        """
+        return 0 < tail <= _TAIL_FACTOR * quantiles(self.tails)[-1]
 
     def _is_explained_by(self, brokers_ms: float) -> bool:
         """Whether Kafka is slower than in the baseline, by much or by enough for the last value.
@@ -177,7 +190,8 @@ class PerformanceDegradationDetector:
         component = node_component(process.node_id)
         if sum(counts.values()) >= _LEAST_STEPS:
             series = self._of(component, f"step_ms:{kind.kind}", 1, LEAST_MS["step_ms"])
-            series.take(begun.at_ms, quantile_ms(counts, 0.5), self._brokers)
+            p50, p95 = quantile_ms(counts, 0.5), quantile_ms(counts, 0.95)
+            series.take(begun.at_ms, p50, self._brokers, p95)
         # Steps per running agent: neither fewer agents nor idle ones are a degradation.
         at_work = [
             bool(a.step_started_at)
@@ -199,7 +213,8 @@ class PerformanceDegradationDetector:
         # The steps of nodes are measured from heartbeats, which is faster.
         if metric.count >= _LEAST_STEPS and not (of_node and metric.name == "step_ms"):
             series = self._of(metric.component, metric.name, 1, least)
-            series.take(metric.window_start, metric.p50, self._brokers)
+            tail = metric.p95 if metric.name == "step_ms" else 0.0
+            series.take(metric.window_start, metric.p50, self._brokers, tail)
 
     def _of(self, component: str, figure: str, sign: int, least: float) -> MetricSeries:
         series = self._series.get((component, figure))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -24,7 +25,7 @@ from consumers.detectors.performance_degradation import (
 from consumers.detectors.resource_exhaustion import ResourceExhaustionDetector
 from consumers.detectors.robust_statistics import rising, score, slope, spread
 from consumers.detectors.timeout import TimeoutDetector
-from headwater.fleet.latency import quantile_ms
+from headwater.fleet.latency import bucket_of, quantile_ms
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentMode, LatencyBucket, Metric, Route, RouteStatus, Severity
 from headwater.fleet.routes import RouteTable
@@ -479,3 +480,32 @@ def test_slower_steps_and_fewer_steps_are_a_degradation() -> None:
     steps_in_windows(processes, detector, usual)
     assert "is back at" in detector.cleared(event, 0.0)
     assert ONE
+
+
+@pytest.mark.parametrize("slow_share", [0.15, 0.3, 0.45, 0.6])
+@pytest.mark.parametrize("component", ["node:n", "kind:K"])
+def test_a_mix_of_quick_and_slow_steps_is_degraded_only_if_they_slow_down(component, slow_share):
+    chance, processes, latency = random.Random(1), {}, Counter()
+    detector = PerformanceDegradationDetector(processes)
+
+    def degraded_after_window(factor):
+        times = [factor * (225 if chance.random() < slow_share else 20) for _ in range(7)]
+        counts = Counter(map(bucket_of, times))
+        latency.update(counts)
+        at_ms = 1000 * latency.total()
+        if component == "node:n":
+            buckets = [LatencyBucket(bucket=b, count=n) for b, n in latency.items()]
+            report = kind(steps=latency.total(), latency=buckets)
+            processes["n"] = process(kinds=[report], sent_at=at_ms)
+            detector.take(processes["n"])
+        else:
+            metric = Metric(
+                name="step_ms", component=component, window_start=at_ms, window_ms=5000,
+                count=len(times), sum=sum(times), min=min(times), max=max(times),
+                p50=quantile_ms(counts, 0.5), p95=quantile_ms(counts, 0.95),
+            )  # fmt: skip
+            detector.take_metric(metric)
+        return [each.component for each in detector.findings(0.0)]
+
+    assert not any(degraded_after_window(1) for _ in range(1000))
+    assert [component] in [degraded_after_window(3) for _ in range(20)]
