@@ -27,8 +27,8 @@ PURE = (
     "headwater._checkout",  # runs under the import lock, where no thread may be preempted
 )
 """Functions of their arguments alone: where they are interrupted makes no difference."""
-CPU_LIMIT_S = 600
-"""Ends a run that spins. The costliest seeds that end by themselves take over 120 s."""
+CPU_LIMIT_S = 200
+"""Ends a run that spins, before pytest's timeout. The costliest seeds that end take up to 140 s."""
 WARM_UP = replace(
     draw(0, only=["async"]), clients=2, length_s=5.0, quantum=0, slow_s=0.0, latency_s=0.001
 )
