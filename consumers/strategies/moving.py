@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain, count
+from itertools import chain, count, filterfalse
 from typing import Any
 
 import msgspec
@@ -115,6 +115,7 @@ class AgentMover:
         self._claim = claim
         self._items = {item.agent_id: item for item in context.journal.result.items}
         self._tried: dict[str, set[str]] = {}
+        self._refused: set[str] = set()
 
     @property
     def items(self) -> list[RecoveryItem]:
@@ -125,6 +126,11 @@ class AgentMover:
     def moved(self) -> set[str]:
         """The agents that run on another node."""
         return {agent for agent, item in self._items.items() if item.ok}
+
+    @property
+    def without_room(self) -> set[str]:
+        """The agents that wait because nodes were full, or because none was left to try again."""
+        return self._refused - self.moved
 
     def has_moved(self, agent: str) -> bool:
         """Whether the agent runs on another node."""
@@ -174,6 +180,23 @@ class AgentMover:
         one has completed a step, or after a while.
         """
         self._until_placed(name, list(agents), self._in_turns)
+
+    def offer_again(self, agents: Sequence[str], *, one_by_one: bool = False) -> dict[str, int]:
+        """Within a step: try all nodes once more. Returns the strikes that were reset."""
+        strikes: dict[str, int] = {}
+        self._tried |= {agent: set() for agent in agents}
+        self.find_moved(agents)
+        plan = self.plan(filterfalse(self.has_moved, agents))
+        self._refused.update(*plan["refused"].values())
+        self._refused.difference_update(*plan["targets"].values())
+        while targets := plan["targets"]:
+            name = f"again.{wall_ms()}"  # a node would not execute the same command again
+            if one_by_one:
+                strikes |= self._in_turns(name, {"targets": targets, "refused": {}})["strikes"]
+            else:
+                self._started(self._commands(name, targets), {})
+            plan = self.plan(filterfalse(self.has_moved, agents))
+        return strikes
 
     def _until_placed(
         self, name: str, agents: list[str], act: Callable[[str, Mapping[str, Any]], dict[str, Any]]
@@ -356,6 +379,8 @@ class AgentMover:
             if not (place := places[agent]):
                 in_vain[agent] = target
                 self.exclude(agent, target)
+                if is_cause(answers.causes.get(agent), NO_ROOM):
+                    self._refused.add(agent)
             self._items[agent] = RecoveryItem(
                 agent_id=agent,
                 ok=bool(place),

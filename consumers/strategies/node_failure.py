@@ -41,6 +41,7 @@ from .context import RecoveryContext
 from .journal import FOUND, MUST_FINISH
 from .moving import AgentMover, Origin, Origins
 from .quarantine import LIMIT, confirmed_crashers, count_strikes
+from .room import await_room, lacks_room
 from .strategy import StrategyResult
 
 log = logging.getLogger("headwater.strategies")
@@ -112,6 +113,8 @@ class NodeFailureStrategy:
         mover = AgentMover(context, origins, excluded=(), owner=incarnation)
         hosted = [agent for agent, origin in origins.items() if origin.kind]
         self._move(context, mover, hosted, rounds=_ROUNDS)
+        if lacks_room(context, mover):
+            await_room(context, mover, hosted, (), self._patience_s)
         if len(hosted) < len(origins):
             context.wait_for(lambda: context.cleared, self._patience_s)
         left = {} if context.cleared else _owned(context, origins, incarnation)
@@ -186,6 +189,8 @@ class NodeFailureStrategy:
             mover.move_one_by_one("trial", sorted(trial - mover.moved))
         # Last, because agents that fit no node may wait for long.
         self._move(context, mover, simple, rounds=_ROUNDS)
+        if lacks_room(context, mover) and not self._has_missed(context, node_id, origins):
+            await_room(context, mover, simple, sorted(trial), self._patience_s)
         result = self._result(context, node_id, mover, quarantined)
         if (result.success or not result.again) and self._has_missed(context, node_id, origins):
             late = "the routes of further agents were read late"
