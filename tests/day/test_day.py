@@ -42,6 +42,9 @@ INTERVAL_S = 15
 """For each of five kinds of work. The brokers and their relays take most of the two cores."""
 DOWN_S, CALM_S = 60, 30
 """How long a killed process stays away, and the time between two events."""
+SHORT_HISTORY = {"snapshots_keep": "1m", "erase_within": "17m"}
+"""Retention keeps six minutes of events, so the log is as level in the second half as it is after
+a day with the defaults. While a new log grows, so do the services' bounded buffers."""
 
 
 @dataclass
@@ -150,6 +153,13 @@ def kill_broker(day):
         settle_brokers(day.config, day.kafka)
 
 
+def count_events(day):
+    """The number of deleted events, and that of all events."""
+    with headwater.connect(day.config) as hw:
+        ranges = [hw._recovery.events_range(number) for number in range(hw.partitions)]
+    return map(sum, zip(*ranges, strict=True))
+
+
 def second_half(day):
     usage = UsageLog({name: process.pid for name, process in day.site.processes.items()})
     heartbeats_ms = []
@@ -160,11 +170,14 @@ def second_half(day):
         usage.sample()
 
     day.say("second half")
+    _, written = count_events(day)
     psutil.cpu_percent()
     day.work(day.elapsed_s(), sample)
     day.say(f"the processors were {psutil.cpu_percent():.0f} % busy\n{usage}")
     day.say(f"a heartbeat took {median(heartbeats_ms):.0f} ms")
-    return usage
+    deleted, total = count_events(day)
+    day.say(f"retention has deleted {deleted} of {total} events; the first half wrote {written}")
+    return usage, deleted >= written
 
 
 def check_accounts(day):
@@ -214,11 +227,13 @@ def day(tmp_path):
             HEADWATER_WEBHOOK=alerts.url,
             HEADWATER_WEB_TOKEN=TOKEN,
             XDG_CACHE_HOME=str(tmp_path / "cache"),
+            **{f"HEADWATER_{name.upper()}": value for name, value in SHORT_HISTORY.items()},
         )
         (tmp_path / "old" / "tests").symlink_to(ROOT / "tests")
         kafka = enter(distant_kafka(tmp_path / "kafka"))
         servers, web = kafka.bootstrap_servers, free_address()
-        config = headwater.Config(bootstrap_servers=servers, encryption_key=new_key())
+        key = new_key()
+        config = headwater.Config(bootstrap_servers=servers, encryption_key=key, **SHORT_HISTORY)
         for topic in SOURCES:
             make_topic(config, topic, 3, replication=3)
         settle_brokers(config, kafka)
@@ -243,7 +258,7 @@ def test_a_day_in_the_life(day):
     # A console without visitors stops reading, and then begins again with a waiting page.
     day.work(max(CALM_S, LEAST_S / 2 - day.elapsed_s()), lambda: get(day.console, "/"))
     outlasting = [title(each) for each in read_incidents(day.config) if each.open]
-    usage = second_half(day)
+    usage, is_pruned = second_half(day)
 
     check_accounts(day)
     for words in (["verify"], ["backup", "verify"], ["doctor"]):
@@ -251,4 +266,5 @@ def test_a_day_in_the_life(day):
     day.site.command("encryption", "status", "--fail-on", "plain")
     check_alerts(day)
     assert not outlasting
+    assert is_pruned
     assert not usage.growing()
