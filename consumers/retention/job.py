@@ -315,7 +315,7 @@ class Retention:
             part, at = done.plan.partitions[number], cache.last_erasure(number, due_ms)
             if at is None:
                 continue
-            if part.low_water < self._broker.offsets.since("events", [number], at)[number]:
+            if part.low_water < self._broker.events_since([number], at)[number]:
                 log.error(
                     "erased content may stay for longer than erase_within: events[%d] is kept "
                     "from offset %d on for: %s", number, part.low_water, part.because,
@@ -338,7 +338,7 @@ class Retention:
         end = self._broker.offsets.upper_ends("events", [number])[number]
         oldest = next(iter(self._broker.read("events", number, low_water, end)), None)
         at_ms = now_ms if oldest is None else min(now_ms, oldest.timestamp()[1])
-        since = self._broker.offsets.since("events", [number], at_ms - self.policy.parts_keep_ms)
+        since = self._broker.events_since([number], at_ms - self.policy.parts_keep_ms)
         part.low_water = max(min(since[number], low_water), part.events_start)
 
     def _counted(
@@ -432,7 +432,7 @@ class Retention:
         self._validate()
         self._follow(stop)
         starts = self._broker.offsets.firsts("events", self._numbers)
-        young = self._broker.offsets.since("events", self._numbers, now_ms - self.policy.events_ms)
+        young = self._broker.events_since(self._numbers, now_ms - self.policy.events_ms)
 
         def fleet(work: list[tuple[int, Followed]]) -> list[PartitionRecords]:
             progress = self._cache.header.partitions

@@ -68,6 +68,10 @@ class Broker:
         pool = self._decided if decided else self._undecided
         return pool.topic(topic).scan(partition, start, end)
 
+    def events_since(self, partitions: Collection[int], at_ms: int) -> dict[int, int]:
+        """The offset of the first event since ``at_ms`` that is kept, or else the upper end."""
+        return self.offsets.since("events", partitions, at_ms, self._undecided.topic("events"))
+
     def delete_events(self, offsets: Mapping[int, int]) -> None:
         """Delete the events below an offset in each partition."""
         name = self._config.topic("events")

@@ -49,6 +49,9 @@ _DERIVED = "routes"
 """May be deleted and created again while it is read: the compactor fills it again."""
 _LOOK_UP_S, _LOOK_UP_EVERY_S = 0.1, 1.0
 
+_PRUNED = ("audit",)
+"""Retention copies its records without erased content, and deletes the originals."""
+
 FeedStart = SpanStart
 
 
@@ -119,7 +122,8 @@ class Feed:
             spans = {p: (end, end) for p, end in start.items()}
         else:
             with closing(Reader(config, clients.POINT_READS)) as reader:
-                spans = reader.spans(self._topic, range(partitions_of(topic)), start)
+                numbers = range(partitions_of(topic))
+                spans = reader.spans(self._topic, numbers, start, is_pruned=topic in _PRUNED)
         self.positions = {p: first for p, (first, _) in spans.items()}
         self._ends: dict[int, float] = {p: end for p, (_, end) in spans.items()}
         self._consumer: AssignedConsumer | None = None

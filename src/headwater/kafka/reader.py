@@ -338,6 +338,11 @@ class Topic:
         with self._pool.lend() as reader:
             return reader.first_after(self.name, partition, time_ms)
 
+    def first_kept_after(self, partition: int, time_ms: int) -> int | None:
+        """See :meth:`Reader.first_kept_after`."""
+        with self._pool.lend() as reader:
+            return reader.first_kept_after(self.name, partition, time_ms)
+
     def get(self, partition: int, offset: int) -> Message | None:
         """See :meth:`Reader.get`."""
         with self._pool.lend() as reader:

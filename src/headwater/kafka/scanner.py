@@ -269,7 +269,7 @@ class Scanner:
 
     def first_after(self, topic: str, partition: int, time_ms: int) -> int | None:
         """Offset of the earliest record with a timestamp after ``time_ms`` (ms since 1970), or
-        None if there is none.
+        None if there is none. If records are deleted by request, use :meth:`first_kept_after`.
         """
         asked = TopicPartition(topic, partition, time_ms + 1)
         (found,) = self._ask_leader(
@@ -278,6 +278,25 @@ class Scanner:
             lambda timeout_s: self._consumer.offsets_for_times([asked], timeout=timeout_s),
         )
         return found.offset if found.offset >= 0 else None
+
+    def first_kept_after(self, topic: str, partition: int, time_ms: int) -> int | None:
+        """:meth:`first_after` for a topic whose oldest records may have been deleted by request.
+
+        A broker searches only the first segment that has a later record. If that segment lies
+        below the first offset, it finds nothing until it removes the file, which takes minutes.
+        """
+        if (found := self.first_after(topic, partition, time_ms)) is not None:
+            return found
+        if self.first_after(topic, partition, 0) is not None:
+            # There is no such segment now, but there may have been one during the first search.
+            return self.first_after(topic, partition, time_ms)
+        first, end = self.range(topic, partition)
+        with closing(self.scan(topic, partition, first, end)) as batches:
+            oldest: list[Message] = next(filter(None, batches), [])
+        later = next((each for each in oldest if each.timestamp()[1] > time_ms), None)
+        if later is None:
+            return None
+        return first if later is oldest[0] else offset_of(later)
 
     def get_many(
         self, topic: str, partition: int, offsets: Iterable[int], gap: int = NEAR
@@ -382,10 +401,11 @@ class Scanner:
         return self._told(topic, partitions, OFFSET_BEGINNING)
 
     def spans(
-        self, topic: str, partitions: Collection[int], start: SpanStart
+        self, topic: str, partitions: Collection[int], start: SpanStart, *, is_pruned: bool = False
     ) -> dict[int, tuple[int, int]]:
         """For each partition the offset of ``start``, and the end: two requests to each leader.
-        Partitions without an answer are asked singly, which searches for their leaders.
+        Partitions without an answer are asked singly, which searches for their leaders. In a topic
+        that ``is_pruned``, a time is found by :meth:`first_kept_after`.
         """
         told = self.told_ends(topic, partitions)
         ends = {p: told[p] if p in told else self.end(topic, p) for p in partitions}
@@ -395,9 +415,11 @@ class Scanner:
         if start == "beginning":
             told = self.told_firsts(topic, partitions)
             return {p: (told[p] if p in told else self.range(topic, p)[0], ends[p]) for p in ends}
-        told, spans = self._told(topic, partitions, max(0, start + 1)), {}
+        start, spans = max(start, -1), {}  # the client has other meanings for negative times
+        told = {} if is_pruned else self._told(topic, partitions, start + 1)
+        search = self.first_kept_after if is_pruned else self.first_after
         for p, end in ends.items():
-            first = told[p] if p in told else self.first_after(topic, p, start)
+            first = told[p] if p in told else search(topic, p, start)
             spans[p] = end if first is None or first == OFFSET_END else first, end
         return spans
 

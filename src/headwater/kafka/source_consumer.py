@@ -511,7 +511,10 @@ class SourceConsumer:
             for each in consumer.offsets_for_times(times, self._timeout_s):
                 if each.error:
                     raise KafkaException(each.error)
-                starts[each.partition] = each.offset if each.offset >= 0 else ends[each.partition]
+                found: int | None = each.offset
+                if each.offset < 0:
+                    found = self._reader.first_kept_after(each.partition, self._since_ms - 1)
+                starts[each.partition] = ends[each.partition] if found is None else found
         return starts
 
     def _lose(self, consumer: Consumer, places: list[TopicPartition]) -> None:

@@ -10,6 +10,7 @@ from headwater.config import Config
 from headwater.errors import RetryableError
 from headwater.kafka.clients import LastingAdmin
 from headwater.kafka.offsets import EARLIEST, LATEST, list_offsets, told_offsets
+from headwater.kafka.reader import Topic
 
 
 class OffsetSurvey:
@@ -38,12 +39,19 @@ class OffsetSurvey:
         """The end offsets, which include the records of open transactions."""
         return self._ask(name, partitions, LATEST)
 
-    def since(self, name: str, partitions: Collection[int], at_ms: int) -> dict[int, int]:
-        """The offset of the first record since ``at_ms`` (ms since 1970), or else the upper end."""
+    def since(
+        self, name: str, partitions: Collection[int], at_ms: int, pruned: Topic | None = None
+    ) -> dict[int, int]:
+        """The offset of the first record since ``at_ms`` (ms since 1970), or else the upper end.
+        If the topic's records are deleted by request, pass a reader of it as ``pruned``.
+        """
         # The ends first: a later end could lie above a record that arrived between the requests.
         ends = self.upper_ends(name, partitions)
         found = self._ask(name, ends, OffsetSpec.for_timestamp(max(at_ms, 0)))
-        return {p: offset if offset >= 0 else ends[p] for p, offset in found.items()}
+        for p in [p for p, offset in found.items() if offset < 0]:
+            kept = pruned.first_kept_after(p, max(at_ms, 0) - 1) if pruned and ends[p] else None
+            found[p] = ends[p] if kept is None else kept
+        return found
 
     def _ask(
         self, name: str, partitions: Collection[int], spec: OffsetSpec, *, committed: bool = False

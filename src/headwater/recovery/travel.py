@@ -229,7 +229,7 @@ class _Journey:
         past, limit = self.past, milliseconds(moment)
         topic = self._recovery.undecided.topic("events")
         first, end = topic.range(self._partition)
-        later = topic.first_after(self._partition, limit)
+        later = (topic.first_kept_after if first else topic.first_after)(self._partition, limit)
         offset = end if later is None else later
         try:
             entry = past.entry

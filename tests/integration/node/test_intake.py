@@ -51,8 +51,9 @@ class Tickets:
         self.is_taking = threading.Event()
         self.is_taking.set()
 
-    def create(self, partitions=1):
-        self.admin.create_topics([NewTopic(self.topic, partitions)])[self.topic].result()
+    def create(self, partitions=1, config=None):
+        topic = NewTopic(self.topic, partitions, config=config or {})
+        self.admin.create_topics([topic])[self.topic].result()
         until(lambda: id_by_full_name(self.admin, self.hw.config, self.topic), "it exists")
         self.producer = clients.producer(self.hw.config)
 
@@ -244,6 +245,16 @@ def test_a_missing_topic_is_awaited_and_a_new_one_is_read_from_its_start(hw, tic
         tickets.write("a", 3, 4, 5)
         tickets.await_taken("a", [1, 2, 3, 4, 5])
         until(lambda: list(tickets.alerts()) == ["SourceRewound"], "the alert changes")
+
+
+def test_a_source_takes_the_kept_records_if_its_time_is_in_a_deleted_segment(hw, tickets):
+    tickets.create(config={"segment.ms": "1000"})
+    since = datetime.fromtimestamp(time.time() - 60, UTC)
+    tickets.write("a", "deleted", timestamp=round(since.timestamp() * 1000) + 1000)
+    tickets.write("a", 1)
+    delete_before(tickets.admin, tickets.topic, {0: 1}, 30)
+    with node(hw, tickets.kind(since=since)):
+        tickets.await_taken("a", [1])
 
 
 @pytest.mark.long

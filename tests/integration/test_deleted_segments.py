@@ -1,0 +1,94 @@
+"""Searches by time while a segment lies below a partition's first offset.
+
+The broker finds nothing for the times in such a segment, and before it, until it removes the file.
+"""
+
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+
+import pytest
+
+import headwater
+from consumers.retention import Retention
+from consumers.retention.kafka import Broker
+from headwater.clock import wall_ms
+from headwater.fleet.audit import audit, read_audit
+from headwater.fleet.feed import Sender
+from headwater.kafka import clients
+from headwater.kafka.offsets import delete_before
+from headwater.kafka.topics import connect_fleet
+from tests.integration.test_no_harm import compact, write
+from tests.support.clusters import fresh_config
+
+pytestmark = pytest.mark.kafka
+
+SEGMENT_MS = 100
+
+
+@pytest.fixture
+def config(headwater_kafka):
+    topics = {f"{name}.segment.ms": str(SEGMENT_MS) for name in ("events", "audit")}
+    return fresh_config(headwater_kafka, profile="default", partitions=1, topics=topics)
+
+
+@pytest.fixture
+def hw(config):
+    with headwater.connect(config) as client:
+        yield client
+
+
+@pytest.fixture
+def broker(hw):
+    with closing(Broker(hw.config)) as broker:
+        yield broker
+
+
+def write_and_delete(broker, config, topic, write_one):
+    """Write "old" and "new" into separate segments, and delete "old". Returns the next offset."""
+    write_one("old")
+    first = broker.offsets.upper_ends(topic, [0])[0]
+    time.sleep(2 * SEGMENT_MS / 1000)
+    write_one("new")
+    if topic == "events":
+        compact(config)
+    delete_before(clients.admin(config), config.topic(topic), {0: first}, 30)
+    return first
+
+
+@pytest.fixture
+def began_ms():
+    return wall_ms() - 1
+
+
+@pytest.fixture
+def first(hw, broker, began_ms):
+    return write_and_delete(broker, hw.config, "events", lambda text: write(hw, "a", text=text))
+
+
+def test_an_old_time_does_not_give_the_newest_state(hw, began_ms, first):
+    with pytest.raises(headwater.PointNotFound):
+        hw.at("a", datetime.fromtimestamp(began_ms / 1000, UTC))
+    assert hw.at("a", datetime.now(UTC)).state.messages == ["old", "new"]
+
+
+def test_retention_keeps_the_history_after_an_earlier_prune(config, broker, first):
+    with closing(Retention(config, 1)) as retention:
+        retention.run(wall_ms())
+    assert broker.offsets.firsts("events", [0]) == {0: first}
+
+
+def test_events_since_a_time_begin_at_the_first_that_is_kept(broker, began_ms, first):
+    assert broker.events_since([0], began_ms) == {0: first}
+    assert broker.events_since([0], wall_ms() + 1) == broker.offsets.upper_ends("events", [0])
+
+
+def test_the_audit_is_read_from_an_old_time(config, broker, began_ms):
+    def write_one(text):
+        sender.settle(audit(sender, "test", "agent.restarted", "agent:a", message=text))
+
+    connect_fleet(config)
+    with closing(Sender(config)) as sender:
+        write_and_delete(broker, config, "audit", write_one)
+    assert [each.message for each in read_audit(config, began_ms)] == ["new"]
+    assert list(read_audit(config, wall_ms())) == []
