@@ -44,7 +44,7 @@ DOWN_S, CALM_S = 60, 30
 """How long a killed process stays away, and the time between two events."""
 SHORT_HISTORY = {"snapshots_keep": "1m", "erase_within": "17m"}
 """Retention keeps six minutes of events, so the log is as level in the second half as it is after
-a day with the defaults. While a new log grows, so do the services' bounded buffers."""
+a day with the defaults. While a new log grows, so do the audit's bounded buffers."""
 
 
 @dataclass
