@@ -415,11 +415,11 @@ class Scanner:
         if start == "beginning":
             told = self.told_firsts(topic, partitions)
             return {p: (told[p] if p in told else self.range(topic, p)[0], ends[p]) for p in ends}
-        start, spans = max(start, -1), {}  # the client has other meanings for negative times
-        told = {} if is_pruned else self._told(topic, partitions, start + 1)
+        time_ms, spans = max(start, -1), {}  # the client has other meanings for negative times
+        told = {} if is_pruned else self._told(topic, partitions, time_ms + 1)
         search = self.first_kept_after if is_pruned else self.first_after
         for p, end in ends.items():
-            first = told[p] if p in told else search(topic, p, start)
+            first = told[p] if p in told else search(topic, p, time_ms)
             spans[p] = end if first is None or first == OFFSET_END else first, end
         return spans
 
