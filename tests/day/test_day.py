@@ -43,8 +43,8 @@ INTERVAL_S = 15
 DOWN_S, CALM_S = 60, 30
 """How long a killed process stays away, and the time between two events."""
 SHORT_HISTORY = {"snapshots_keep": "1m", "erase_within": "17m"}
-"""Retention keeps six minutes of events, so the log is as level in the second half as it is after
-a day with the defaults. While a new log grows, so do the audit's bounded buffers."""
+"""Retention keeps six minutes of events, so the log stops growing before the second half. With the
+defaults, that takes a day. While a new log grows, so do the audit's bounded buffers."""
 
 
 @dataclass

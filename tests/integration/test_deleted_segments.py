@@ -1,6 +1,6 @@
-"""Searches by time while a segment lies below a partition's first offset.
+"""Searches by time while deleted records are still in a partition's segments.
 
-The broker finds nothing for the times in such a segment, and before it, until it removes the file.
+The broker may find nothing for the times of those records, and before, until it removes the file.
 """
 
 import time
@@ -8,6 +8,7 @@ from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
+from confluent_kafka.admin import NewTopic
 
 import headwater
 from consumers.retention import Retention
@@ -17,6 +18,7 @@ from headwater.fleet.audit import audit, read_audit
 from headwater.fleet.feed import Sender
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
+from headwater.kafka.reader import Reader
 from headwater.kafka.topics import connect_fleet
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
@@ -92,3 +94,31 @@ def test_the_audit_is_read_from_an_old_time(config, broker, began_ms):
         write_and_delete(broker, config, "audit", write_one)
     assert [each.message for each in read_audit(config, began_ms)] == ["new"]
     assert list(read_audit(config, wall_ms())) == []
+
+
+@pytest.mark.parametrize("aborted", [0, 10])
+def test_the_first_kept_record_is_found_if_timestamps_are_out_of_order(config, aborted):
+    """A segment ends before a record that is more than SEGMENT_MS later than its first."""
+    segments = [0, 90, 10, 20], [200, 30, 290, 15], [400, 60, 15, 5, 15, 15, 15]
+    base_ms = wall_ms() + 600_000  # later than the markers of transactions
+    times = [base_ms + each for segment in segments for each in segment]
+    topic, admin = config.topic("tickets"), clients.admin(config)
+    new = NewTopic(topic, 1, config={"segment.ms": str(SEGMENT_MS)})
+    admin.create_topics([new])[topic].result()
+    producer = clients.producer(config, transactional_id=topic)
+    producer.init_transactions(60)
+    for written, finish in (
+        (times, producer.commit_transaction),
+        ([base_ms - 1] * aborted, producer.abort_transaction),
+    ):
+        producer.begin_transaction()
+        for time_ms in written:
+            producer.produce(topic, b"", timestamp=time_ms)
+            assert producer.flush(60) == 0
+        finish(60)
+    with closing(Reader(config, clients.POINT_READS)) as reader:
+        for first in range(len(times) + 1):
+            delete_before(admin, topic, {0: first}, 30)
+            for time_ms in sorted(set(times)):
+                later = (at for at in range(first, len(times)) if times[at] > time_ms)
+                assert reader.first_kept_after(topic, 0, time_ms) == next(later, None), first

@@ -8,7 +8,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from itertools import count, groupby
+from itertools import chain, count, groupby
 from typing import Literal, TypeVar, cast
 
 from confluent_kafka import (
@@ -271,7 +271,7 @@ class Scanner:
         """Offset of the earliest record with a timestamp after ``time_ms`` (ms since 1970), or
         None if there is none. If records are deleted by request, use :meth:`first_kept_after`.
         """
-        asked = TopicPartition(topic, partition, time_ms + 1)
+        asked = TopicPartition(topic, partition, _search_time(time_ms))
         (found,) = self._ask_leader(
             f"looking for a time in {topic}[{partition}]",
             asked,
@@ -282,21 +282,34 @@ class Scanner:
     def first_kept_after(self, topic: str, partition: int, time_ms: int) -> int | None:
         """:meth:`first_after` for a topic whose oldest records may have been deleted by request.
 
-        A broker searches only the first segment that has a later record. If that segment lies
-        below the first offset, it finds nothing until it removes the file, which takes minutes.
+        A broker searches only the first segment that has a later record. If the later records of
+        that segment are all deleted, it finds nothing, whatever other segments hold (KAFKA-6662).
+        An offset that it does find is right. So this searches for the time of a record near the
+        end, and reads on from there: few records, unless timestamps are far out of order.
         """
         if (found := self.first_after(topic, partition, time_ms)) is not None:
             return found
-        if self.first_after(topic, partition, 0) is not None:
-            # There is no such segment now, but there may have been one during the first search.
-            return self.first_after(topic, partition, time_ms)
         first, end = self.range(topic, partition)
-        with closing(self.scan(topic, partition, first, end)) as batches:
-            oldest: list[Message] = next(filter(None, batches), [])
-        later = next((each for each in oldest if each.timestamp()[1] > time_ms), None)
-        if later is None:
+        recent_ms = self._recent_time(topic, partition, first, end) if first else None
+        if recent_ms is None:
             return None
-        return first if later is oldest[0] else offset_of(later)
+        start = self.first_after(topic, partition, min(recent_ms - 1, time_ms)) or first
+        with closing(self.scan(topic, partition, start, end)) as batches:
+            for index, record in enumerate(chain.from_iterable(batches)):
+                if record.timestamp()[1] > time_ms:
+                    return offset_of(record) if index else start
+        return None
+
+    def _recent_time(self, topic: str, partition: int, first: int, end: int) -> int | None:
+        """The timestamp of a record near ``end``, or None if there is no record from ``first``."""
+        start, width = end, NEAR
+        while start > first:
+            start = max(first, end - width)
+            with closing(self.scan(topic, partition, start, end)) as batches:
+                if batch := next(filter(None, batches), None):
+                    return max(each.timestamp()[1] for each in batch)
+            width *= 16  # there were only markers, or aborted or compacted records
+        return None
 
     def get_many(
         self, topic: str, partition: int, offsets: Iterable[int], gap: int = NEAR
@@ -415,11 +428,10 @@ class Scanner:
         if start == "beginning":
             told = self.told_firsts(topic, partitions)
             return {p: (told[p] if p in told else self.range(topic, p)[0], ends[p]) for p in ends}
-        time_ms, spans = max(start, -1), {}  # the client has other meanings for negative times
-        told = {} if is_pruned else self._told(topic, partitions, time_ms + 1)
-        search = self.first_kept_after if is_pruned else self.first_after
+        told = {} if is_pruned else self._told(topic, partitions, _search_time(start))
+        search, spans = self.first_kept_after if is_pruned else self.first_after, {}
         for p, end in ends.items():
-            first = told[p] if p in told else search(topic, p, time_ms)
+            first = told[p] if p in told else search(topic, p, start)
             spans[p] = end if first is None or first == OFFSET_END else first, end
         return spans
 
@@ -591,6 +603,11 @@ def read_batch(
             return []
         # consume(n, t) waits for n records or the whole of t, so it only drains.
         return [first, *consumer.consume(most - 1, 0)] if most > 1 else [first]
+
+
+def _search_time(after_ms: int) -> int:
+    """A broker's search includes the time that is asked, and negative times have other meanings."""
+    return max(after_ms + 1, 0)
 
 
 def _drop_below(offsets: deque[int], end: int) -> None:

@@ -49,7 +49,7 @@ class OffsetSurvey:
         ends = self.upper_ends(name, partitions)
         found = self._ask(name, ends, OffsetSpec.for_timestamp(max(at_ms, 0)))
         for p in [p for p, offset in found.items() if offset < 0]:
-            kept = pruned.first_kept_after(p, max(at_ms, 0) - 1) if pruned and ends[p] else None
+            kept = pruned.first_kept_after(p, at_ms - 1) if pruned and ends[p] else None
             found[p] = ends[p] if kept is None else kept
         return found
 
