@@ -36,8 +36,9 @@ from tests.support.receiver import Receiver, get, receiving
 pytestmark = [pytest.mark.kafka, pytest.mark.faust, pytest.mark.soak]
 
 OLD_RELEASE = "d83d815b"
-LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 30)
-"""The console collects 15 minutes of metrics, so its memory is level only after that."""
+LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 40)
+"""Before the second half, the console must have collected its 15 minutes of metrics, and the
+restarted processes need about ten minutes to reach their working size."""
 INTERVAL_S = 15
 """For each of five kinds of work. The brokers and their relays take most of the two cores."""
 DOWN_S, CALM_S = 60, 30
@@ -267,4 +268,5 @@ def test_a_day_in_the_life(day):
     check_alerts(day)
     assert not outlasting
     assert is_pruned
+    assert "may stay for longer" not in day.site.processes["retention"].log.read_text()
     assert not usage.growing()
