@@ -52,7 +52,6 @@ _BATCH_S, _BATCHED_LEASE_MS = 0.5, 3000
 """A shorter lease leaves no time to end the batches before a failure is reported."""
 _OVERDUE_LEASES = 0.6
 _CALM_AFTER_S, _LOOK_S = 10.0, 0.1
-_LOST_LEASES = 5
 _SILENT_LEASES = 3
 _NODES = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
 
@@ -230,7 +229,7 @@ class FleetView:
             key=lambda process: process.read_s,
             default=None,
         )
-        if last is None or now_s - last.read_s < _LOST_LEASES * last.lease_s:
+        if last is None or now_s - last.read_s < _SILENT_LEASES * last.lease_s:
             return None
         # Without any new heartbeat, the brokers or this process may be the cause.
         read_s = max(process.read_s for process in (*others, *self.processes().values()))

@@ -10,6 +10,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
@@ -20,11 +21,13 @@ from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.alerts import RULES, firing
 from headwater.fleet.commands import new_command
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
+from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
     CommandKind,
     Escalation,
     FailureEvent,
     FailureType,
+    Heartbeat,
     ProcessRole,
     RecoveryResult,
     Severity,
@@ -41,7 +44,6 @@ from headwater.loops import LoopThreads, Restart
 from headwater.process.endpoint import MetricFamily, gauge, loop_problem
 from headwater.text import Content
 
-from ..detectors.detector import Finding
 from ..detectors.failure_log import FailureLog
 from ..detectors.node_failure import process_failure
 from .admission import RecoveryAdmission, RecoveryLimits
@@ -61,7 +63,8 @@ _BATCH = 100
 _POLL_S, _IDLE_POLL_S = 0.05, STALL_S / 3
 _COMMIT_S = 1.0
 _END_S = 3.0
-_WATCH_S = 1.0
+_WATCH_S, _READ_S = 1.0, 2.0
+_GRACE_LEASES = 2
 _AGAIN_S = 0.5
 _UNKNOWN = sys.maxsize
 
@@ -82,7 +85,8 @@ class DetectorWatch:
         self._config = config
         self._fleet = fleet
         self._due_s = 0.0
-        self._reported = b""
+        self._suspected: Heartbeat | None = None
+        """The last heartbeat before the silence that is being checked, or was reported."""
 
     def tend(self) -> None:
         """Report it in the background, once."""
@@ -91,12 +95,15 @@ class DetectorWatch:
             return
         self._due_s = now_s + _WATCH_S
         lost = self._fleet.lost(ProcessRole.DETECTOR)
-        if lost is not None and lost.incarnation != self._reported:
-            self._reported = lost.incarnation
-            finding = process_failure(lost.beat, now_s - lost.read_s)
-            threading.Thread(target=self._report, args=(finding,), daemon=True).start()
+        if lost is not None and lost.beat is not self._suspected:
+            self._suspected = lost.beat
+            threading.Thread(target=self._report, args=(lost,), daemon=True).start()
 
-    def _report(self, finding: Finding) -> None:
+    def _report(self, lost: NodeProcess) -> None:
+        if not self._stays_silent(lost):
+            self._suspected = None
+            return
+        finding = process_failure(lost.beat, suspended_clock() - lost.read_s)
         try:
             with closing(FailureLog(self._config)) as failures:
                 failures.wait()
@@ -104,7 +111,17 @@ class DetectorWatch:
                 failures.settle()
         except HeadwaterError as error:
             log.warning("not reported yet: %s: %s", Content(finding.description), error)
-            self._reported = b""
+            self._suspected = None
+
+    def _stays_silent(self, lost: NodeProcess) -> bool:
+        """Its silence may have been an outage of the brokers, or of its partition alone. So once
+        all leaders answer, it gets time to find them.
+        """
+        fleet, beat, grace_s = self._fleet, lost.beat, _GRACE_LEASES * lost.lease_s
+        read_all = partial(fleet.read_to_ends, ["heartbeats"], _READ_S + grace_s)
+        if not read_all() or fleet.wait_for(lambda: lost.beat is not beat, grace_s):
+            return False
+        return read_all() and fleet.lost(ProcessRole.DETECTOR) is lost and lost.beat is beat
 
 
 class RecoveryService:
