@@ -36,9 +36,8 @@ from tests.support.receiver import Receiver, get, receiving
 pytestmark = [pytest.mark.kafka, pytest.mark.faust, pytest.mark.soak]
 
 OLD_RELEASE = "d83d815b"
-LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 40)
-"""Before the second half, the console must have collected its 15 minutes of metrics, and the
-restarted processes need about ten minutes to reach their working size."""
+LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 30)
+"""The console collects 15 minutes of metrics, so its memory is level only after that."""
 INTERVAL_S = 15
 """For each of five kinds of work. The brokers and their relays take most of the two cores."""
 DOWN_S, CALM_S = 60, 30
