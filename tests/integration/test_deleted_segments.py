@@ -22,6 +22,7 @@ from headwater.kafka.reader import Reader
 from headwater.kafka.topics import connect_fleet
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
+from tests.support.processes import eventually
 
 pytestmark = pytest.mark.kafka
 
@@ -117,6 +118,8 @@ def test_the_first_kept_record_is_found_if_timestamps_are_out_of_order(config, a
             assert producer.flush(60) == 0
         finish(60)
     with closing(Reader(config, clients.POINT_READS)) as reader:
+        last = len(times) + aborted
+        eventually(lambda: reader.end(topic, 0) > last, 60, "the transactions have ended")
         for first in range(len(times) + 1):
             delete_before(admin, topic, {0: first}, 30)
             for time_ms in sorted(set(times)):
