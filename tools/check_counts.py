@@ -1,7 +1,9 @@
-"""Counts the hand-made threads, polling loops, bridges to asyncio and assignable callbacks.
+"""Counts the source's decisions and hand-made mechanisms, and compares them with `counts.txt`.
 
-Each of them is a place where a failure, a cancellation or a missing assignment needs its own
-handling. `counts.txt` lists the ones that exist, so that a new one is a decision with a reason.
+A decision is a branch that a reader must follow. Unlike a limit on lines, a limit on decisions
+does not reward terse code. The mechanisms are threads, polling loops, bridges to asyncio and
+assignable callbacks. In each of them, a failure, a cancellation or a missing assignment needs its
+own handling.
 """
 
 from __future__ import annotations
@@ -16,7 +18,14 @@ ROOT = Path(__file__).resolve().parent.parent
 ALLOWED = ROOT / "tools" / "counts.txt"
 FOLDERS = ("src", "streams", "consumers")
 
+BRANCHES = (ast.If, ast.IfExp, ast.While, ast.For, ast.AsyncFor, ast.ExceptHandler, ast.match_case)
+CROWDED = 20
+"""A function with so many decisions must be listed."""
+IN_PACKAGE, IN_FUNCTION = "decisions", "decisions in one function"
+
 REMEDIES = {
+    IN_PACKAGE: "handle fewer cases",
+    IN_FUNCTION: "split the function",
     "threads": "use LoopThreads, or ElasticThreads for a single call",
     "polling loops": "use wait_until or pause of threads.py",
     "bridges": "use WakeUp of threads.py",
@@ -24,7 +33,37 @@ REMEDIES = {
 }
 
 Counts = Counter[tuple[str, str]]
-"""By mechanism and path."""
+"""By section of `counts.txt`, and by the path of a module, a package or a function."""
+
+
+def decisions(tree: ast.AST) -> int:
+    """The number of branches, loops, clauses of comprehensions, `and` and `or` in some code."""
+    count = 0
+    for node in ast.walk(tree):
+        if isinstance(node, BRANCHES):
+            count += 1
+        elif isinstance(node, ast.comprehension):
+            count += 1 + len(node.ifs)
+        elif isinstance(node, ast.BoolOp):
+            count += len(node.values) - 1
+    return count
+
+
+def functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.AST]]:
+    """Each function with its dotted name, including methods and nested functions."""
+    for node in ast.iter_child_nodes(tree):
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            yield prefix + node.name, node
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
+            yield from functions(node, f"{prefix}{node.name}.")
+        else:
+            yield from functions(node, prefix)
+
+
+def package_of(path: str) -> str:
+    """`streams`, `consumers`, a folder of `src/headwater`, or that itself for a single module."""
+    folders = path.split("/")[:-1]
+    return "/".join(folders[:3]) if folders[0] == "src" else folders[0]
 
 
 def mechanisms(tree: ast.Module) -> Iterator[str]:
@@ -55,13 +94,19 @@ def _is_assignable_callback(node: ast.AST) -> bool:
 
 def counted(sources: dict[str, str]) -> Counts:
     """The counts of modules, which are given by their paths."""
-    return Counter(
-        (name, path) for path, text in sources.items() for name in mechanisms(ast.parse(text))
-    )
+    counts = Counts()
+    for path, text in sources.items():
+        tree = ast.parse(text)
+        counts.update((name, path) for name in mechanisms(tree))
+        counts[IN_PACKAGE, package_of(path)] += decisions(tree)
+        for name, function in functions(tree):
+            if (count := decisions(function)) >= CROWDED:
+                counts[IN_FUNCTION, f"{path}::{name}"] += count
+    return counts
 
 
 def allowed(text: str) -> Counts:
-    """Parse `counts.txt`: a `[mechanism]`, and then lines of a count, a path and a reason."""
+    """Parse `counts.txt`: a `[section]`, and then lines of a count, a path and a reason."""
     counts, name = Counts(), ""
     for line in text.splitlines():
         if line.startswith("["):
@@ -75,11 +120,15 @@ def allowed(text: str) -> Counts:
 def problems(found: Counts, listed: Counts) -> Iterator[str]:
     """A complaint for each count that has risen, or has fallen and would leave room for a rise."""
     for name, path in sorted(listed - found):
-        yield f"{path}: has only {found[name, path]} {name} now: update tools/counts.txt"
+        if name == IN_FUNCTION and not found[name, path]:
+            yield f"{path}: no longer has {CROWDED} decisions: remove it from tools/counts.txt"
+        else:
+            yield f"{path}: has only {found[name, path]} {name} now: update tools/counts.txt"
     for name, path in sorted(found - listed):
+        limit = listed.get((name, path), CROWDED - 1 if name == IN_FUNCTION else 0)
         yield (
-            f"{path}: has {found[name, path]} {name}, and tools/counts.txt allows "
-            f"{listed[name, path]}: {REMEDIES[name]}, or add it there with the reason"
+            f"{path}: has {found[name, path]} {name}, and tools/counts.txt allows {limit}: "
+            f"{REMEDIES[name]}, or list the new count there under [{name}]"
         )
 
 

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 ROOT = Path(__file__).resolve().parent.parent
 README_LINES = 120
-MANUAL_PAGES = 28
+MANUAL_PAGES = 34
 WORDS = {"docs": 36_000, "docs/decisions": 15_000}
 """For all pages of a folder together, counted as `wc -w` does: with code and tables."""
 GENERATED = ("docs/api.md", "docs/cli.md", "docs/configuration.md")

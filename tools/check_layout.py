@@ -1,4 +1,4 @@
-"""Checks the shape of the code: nothing is too long, and imports follow the arrows.
+"""Checks the shape of the code: no function is too long, and imports follow the arrows.
 
 The arrows are those of the layout: `streams` and `consumers` may use `headwater`, never the other
 way round, and the pure core does no I/O and reads no clock.
@@ -13,7 +13,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("src", "streams", "consumers", "compose", "benchmarks", "tests", "tools")
-MODULE_LINES = 700
 FUNCTION_LINES = 70
 
 IMPURE = (
@@ -31,9 +30,6 @@ FORBIDDEN = {
     "consumers": ("benchmarks", "tests"),
 }
 """For each folder, the packages that nothing in it may import."""
-
-CLIENT = "src/headwater/client/sync.py"
-"""May be longer: one class, whose methods document the API and delegate."""
 
 APPS = "src/headwater/cli/apps.py"
 """Imports the apps for the type checker only."""
@@ -282,8 +278,6 @@ def private_members(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
 
 def problems(path: str, source: str) -> Iterator[str]:
     """Everything that is wrong with the shape of one module; `path` is relative to the checkout."""
-    if (count := source.count("\n")) > MODULE_LINES and path != CLIENT:
-        yield f"{path}: has {count} lines, more than {MODULE_LINES}: split it"
     tree = ast.parse(source, path)
     for line, problem in (
         *long_functions(tree),

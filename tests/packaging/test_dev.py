@@ -76,12 +76,12 @@ def test_docs_check_finds_unlisted_pages(tmp_path: Path) -> None:
 
 
 def test_docs_check_limits_the_pages_and_the_written_words(tmp_path):
-    pages = {f"{n}.md": "word " * 1440 for n in range(25)}
+    pages = {f"{n}.md": "word " * 1200 for n in range(30)} | {"empty.md": ""}
     generated = dict.fromkeys(("api.md", "cli.md", "configuration.md"), "word")
     assert manual(tmp_path, pages | generated | {"decisions/a.md": "word " * 15_000}) == []
     found = manual(tmp_path, {"more.md": "word", "decisions/b.md": "word"})
     assert [each.partition(",")[0] for each in found] == [
-        "docs: has 29 pages",
+        "docs: has 35 pages",
         "docs: has 36001 written words",
         "docs/decisions: has 15001 written words",
     ]
@@ -122,7 +122,6 @@ def test_docs_check_finds_commits_outside_of_the_table_of_versions(tmp_path: Pat
             "imports headwater.kafka.y",
         ),
         ("src/headwater/x.py", "def f():\n    from streams import z\n", "imports streams.z"),
-        ("streams/x.py", "x = 1\n" * 701, "has 701 lines"),
         ("consumers/x.py", "def f():\n" + "    x = 1\n" * 70, "f has 71 lines"),
         ("src/headwater/client/x.py", "log = AgentLog(recovery)\n", "use FollowedAgent"),
         ("consumers/x.py", "from headwater.fleet.records import Command\nCommand()", "new_command"),
@@ -135,9 +134,13 @@ def test_docs_check_finds_commits_outside_of_the_table_of_versions(tmp_path: Pat
     ],
 )
 def test_layout_check_finds(path: str, source: str, problem: str) -> None:
-    """Imports against the arrows, long modules and long functions are reported."""
+    """Imports against the arrows and long functions are reported."""
     (only,) = check_layout.problems(path, source)
     assert problem in only
+
+
+def test_layout_check_allows_a_long_module():
+    assert not list(check_layout.problems("streams/x.py", "x = 1\n" * 1000))
 
 
 def test_layout_check_allows_the_arrows() -> None:
