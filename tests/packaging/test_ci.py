@@ -5,7 +5,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tomllib
 
 import pytest
 import yaml
@@ -13,6 +12,7 @@ import yaml
 from benchmarks.checker import recorded_histories
 from benchmarks.storage import data_path
 from tests.support.processes import ROOT
+from tests.support.pythons import NEWEST, OLDEST
 from tests.support.runs import FILE, find_runs
 
 SKIPS = """
@@ -64,15 +64,13 @@ def test_each_module_is_in_exactly_one_shard(tmp_path):
 
 def test_the_workflow_has_the_oldest_and_newest_python_and_every_shard():
     jobs = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    oldest, *_, newest = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
     tested = {each["python"] for each in jobs["test"]["strategy"]["matrix"]["include"]}
-    assert {oldest, newest} <= tested
+    assert {OLDEST, NEWEST} <= tested
     shards = jobs["all"]["strategy"]["matrix"]["shard"]
     assert shards == list(range(1, len(shards) + 1))
 
 
-def run_ci(folder, system, **variables):
+def run_ci(folder, system, others=(), **variables):
     """The output of `.ci/run --all` on a bare machine, whose programs only print their calls."""
     shutil.copytree(ROOT / ".ci", folder / "clone/.ci")
     (folder / "bin").mkdir()
@@ -85,7 +83,7 @@ def run_ci(folder, system, **variables):
         "bin/uv": "",
         "clone/dev": 'echo "$* CI=$CI data=$HEADWATER_DATA histories=$HEADWATER_HISTORIES"',
     }
-    for name, line in programs.items():
+    for name, line in (programs | dict(others)).items():
         (folder / name).write_text(f"#!/bin/sh\n{line}\n")
         (folder / name).chmod(0o755)
     command, env = [folder / "clone/.ci/run", "--all"], {"PATH": str(folder / "bin"), **variables}
@@ -109,6 +107,32 @@ def test_the_script_names_data_beside_the_clone_unless_it_is_named(tmp_path, own
     histories.mkdir()
     output = run_ci(tmp_path, "Linux", HEADWATER_DATA=own, HEADWATER_HISTORIES=own)
     assert output.endswith(f"data={own or data} histories={own or histories}\n")
+
+
+SHOWS_NEWEST = {"clone/dev": 'echo "$HEADWATER_TEST_NEWEST_PYTHON"'}
+UV = """case $2 in
+install) echo uv "$@" && : > installed ;;
+find) [ -e installed ] && echo "/uv/python$4" ;;
+esac"""
+
+
+def test_the_script_gets_the_newest_python_from_uv(tmp_path):
+    lines = run_ci(tmp_path, "Linux", SHOWS_NEWEST | {"bin/uv": UV}).splitlines()
+    assert lines[-2:] == [f"uv python install --no-bin {NEWEST}", f"/uv/python{NEWEST}"]
+
+
+def test_the_script_gets_the_newest_python_from_conda_forge_if_it_can(tmp_path):
+    output = run_ci(tmp_path, "Linux", SHOWS_NEWEST | {"bin/micromamba": 'echo "$@"'})
+    prefix = tmp_path / f"clone/.envs/python{NEWEST}"
+    assert output.endswith(f"conda-forge --prefix {prefix} python={NEWEST}\n{prefix}/bin/python\n")
+
+
+def test_the_script_fails_without_the_newest_python_unless_it_is_named(tmp_path):
+    programs = SHOWS_NEWEST | {"bin/uv": "exit 1"}
+    with pytest.raises(subprocess.CalledProcessError):
+        run_ci(tmp_path / "a", "Linux", programs)
+    output = run_ci(tmp_path / "b", "Linux", programs, HEADWATER_TEST_NEWEST_PYTHON="/own")
+    assert output.endswith("\n/own\n")
 
 
 def test_outside_data_is_found_by_its_variables_alone(tmp_path, monkeypatch):

@@ -20,7 +20,7 @@ only-include = ["tests"]
 
 [tool.pytest.ini_options]
 addopts = "-p xdist.plugin -p pytest_timeout -p _hypothesis_pytestplugin --import-mode=importlib"
-markers = ["alone", "long"]
+markers = ["alone", "long", "slow"]
 """
 CONFTEST = """
 import os, pytest
@@ -121,6 +121,12 @@ def dev_test(project, *words):
     return done
 
 
+def levels_of(nodeid, marks):
+    markers = [SimpleNamespace(name=name) for name in marks.split()]
+    test = SimpleNamespace(nodeid=nodeid, iter_markers=lambda: markers)
+    return " ".join(level for level in Level if includes(level, test))
+
+
 @pytest.mark.parametrize(
     ("marks", "levels"),
     [
@@ -128,14 +134,41 @@ def dev_test(project, *words):
         ("kafka quick", "quick ci all"),
         ("kafka", "ci all"),
         ("simulated_fleet", "ci all"),
+        ("slow", "ci all"),
         ("long", "all"),
+        ("slow long", "all"),
         ("kafka quick long", "all"),
         ("kafka long soak", "soak"),
     ],
 )
 def test_the_levels_of_a_test_follow_from_its_markers(marks, levels):
-    test = SimpleNamespace(iter_markers=lambda: [SimpleNamespace(name=m) for m in marks.split()])
-    assert [level for level in Level if includes(level, test)] == levels.split()
+    assert levels_of("tests/test_a.py::test_a", marks) == levels
+
+
+@pytest.mark.parametrize("folder", ["programs", "simulation"])
+def test_the_first_level_has_no_generated_programs_and_no_simulator(folder):
+    assert levels_of(f"tests/{folder}/test_a.py::test_a", "") == "ci all"
+    assert levels_of(f"tests/{folder}/test_a.py::test_a", "long") == "all"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "check", "ran"),
+    [([], "check --quick", "a"), (["--ci"], "check", "abcd")],
+    ids=["quick", "ci"],
+)
+def test_slow_checks_and_tests_begin_at_the_second_level(project, words, check, ran):
+    (project / "dev").write_text('#!/bin/sh\necho "$@" > checked\n')
+    (project / "tests/simulation").mkdir()
+    for name, source in {
+        "test_a.py": "def test_a(): ...\n@pytest.mark.slow\ndef test_b(): ...",
+        "test_c.py": "pytestmark = pytest.mark.slow\ndef test_c(): ...",
+        "simulation/test_d.py": "def test_d(): ...",
+    }.items():
+        (project / "tests" / name).write_text(f"import pytest\n{source}")
+    done = dev_test(project, *words)
+    assert sorted(each[0] for each in done.ran) == [f"test_{name}" for name in ran]
+    assert (project / "checked").read_text().strip() == check
 
 
 def test_all_has_three_stages_and_one_summary_with_the_checks(project):

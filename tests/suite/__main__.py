@@ -40,13 +40,14 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./dev test",
         allow_abbrev=False,
-        description="Run the checks, the tests without a broker, and the pipeline on a real one.",
+        description="Run the quick checks, the quick tests without a broker, and the pipeline on a "
+        "real one.",
         epilog="Other arguments go to pytest, with paths relative to the checkout. The checks are "
         "then left out, and so are long tests unless you add --all.",
     )
     levels = parser.add_mutually_exclusive_group()
     for level, text in {
-        Level.CI: "add each feature on a real broker, as .ci/run does",
+        Level.CI: "add all checks, slow tests, the simulator, and each feature on a real broker",
         Level.ALL: "add those and the long tests: faults, mutations, Compose, other versions",
         Level.SOAK: "run only the tests that take ten minutes or more each, or need a fast machine",
     }.items():
@@ -164,6 +165,8 @@ class SuiteRun:
         say("the checks run beside the tests, and are shown if they fail")
         with tempfile.TemporaryFile("w+") as output, ThreadPoolExecutor(1) as thread:
             command = ["nice", "-n", "5", "./dev", "check"]
+            if self._given.level is Level.QUICK:
+                command.append("--quick")
             checks = subprocess.Popen(command, stdout=output, stderr=output, process_group=0)
             self._children.append(checks)
             report = thread.submit(self._record_checks, checks, output)

@@ -36,6 +36,9 @@ ALONE = Stage(name="alone")
 KAFKA_3 = Stage(name="Kafka 3.9", environment={"HEADWATER_LOCAL_KAFKA_VERSION": "3.9"})
 STAGES = (MAIN, ALONE, KAFKA_3)
 
+SLOW_FOLDERS = ("tests/programs/", "tests/simulation/")
+"""The generated programs and the simulator. Their tests need no marker `slow`."""
+
 
 def includes(level: Level, test: pytest.Item) -> bool:
     """Whether a level runs a test."""
@@ -44,12 +47,17 @@ def includes(level: Level, test: pytest.Item) -> bool:
         return level is Level.SOAK and "soak" in marks
     if "long" in marks:
         return level is Level.ALL
+    if "slow" in marks or test.nodeid.startswith(SLOW_FOLDERS):
+        return level is not Level.QUICK
     needs_kafka = not marks.isdisjoint({"kafka", "simulated_fleet"})
     return level is not Level.QUICK or not needs_kafka or "quick" in marks
 
 
-def lacks_quick_tests(source: str) -> bool:
-    """Whether a module's text shows that the first level need not import it."""
+def lacks_quick_tests(path: str, source: str) -> bool:
+    """Whether a module's path or text shows that the first level need not import it."""
+    is_slow = re.search(r"^pytestmark = .*\bpytest\.mark\.slow\b", source, re.MULTILINE)
+    if is_slow or path.startswith(SLOW_FOLDERS):
+        return True
     needs_kafka = re.search(r"^pytestmark = .*\bpytest\.mark\.kafka\b", source, re.MULTILINE)
     return bool(needs_kafka) and "mark.quick" not in source
 

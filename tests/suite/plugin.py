@@ -32,7 +32,8 @@ def _stage(config: pytest.Config) -> str:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Saves each worker of the first level the import of modules that it does not run."""
     if config.option.level is Level.QUICK and collection_path.match("test_*.py"):
-        return lacks_quick_tests(collection_path.read_text(encoding="utf-8")) or None
+        path = collection_path.relative_to(config.rootpath).as_posix()
+        return lacks_quick_tests(path, collection_path.read_text(encoding="utf-8")) or None
     return None
 
 
