@@ -19,6 +19,7 @@ from headwater.kafka import clients
 from headwater.local import kafka_or_existing
 from headwater.local.settings import running_properties
 from headwater.process import startup
+from tests.support.clusters import delete_fresh_topics
 
 pytest_plugins = [
     "tests.suite.plugin",
@@ -80,13 +81,20 @@ def pytest_runtest_setup(item):
 
 
 @pytest.fixture(scope="session")
-def headwater_kafka():
+def shared_broker():
     """The broker, at a higher priority than the tests and the processes that they start. With an
     equal share of a busy machine, it can stall for longer than a lease.
     """
     with kafka_or_existing(properties=QUIET_BROKER) as kafka:
         os.nice(5)
         yield kafka
+
+
+@pytest.fixture(scope="module")
+def headwater_kafka(shared_broker):
+    """The shared broker, on which a module's topics are deleted after its last test."""
+    yield shared_broker
+    delete_fresh_topics(shared_broker)
 
 
 def _restored_levels() -> Iterator[None]:

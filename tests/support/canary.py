@@ -1,5 +1,6 @@
 """Searches files for a text, also inside the compressed parts of their formats."""
 
+import glob
 import gzip
 import struct
 from contextlib import suppress
@@ -18,7 +19,9 @@ _CODECS = {0: bytes, 1: gzip.decompress, 3: lambda data: bytes(cramjam.lz4.decom
 def topics_with(data_dir, text):
     """The topics of which a broker's file has the text, even one that is about to be deleted."""
     found = set()
-    for path in data_dir.rglob("*.log*"):
+    # Unlike Path.rglob, glob passes over the folder of a topic that is deleted meanwhile.
+    for name in glob.glob("**/*.log*", root_dir=data_dir, recursive=True):  # noqa: PTH207
+        path = data_dir / name
         with suppress(FileNotFoundError):
             if path.name[0].isdigit() and any(text in each for each in _batches(path.read_bytes())):
                 found.add(path.parent.name.rpartition("-")[0].partition(".")[2])

@@ -3,18 +3,36 @@
 from __future__ import annotations
 
 import secrets
+from concurrent.futures import wait
 from typing import Any
 
 import pytest
 
 from headwater import Config
+from headwater.kafka import clients
 from headwater.local import ExistingKafka, LocalKafka
 
 Kafka = LocalKafka | ExistingKafka
 
+_prefixes: list[str] = []
+"""Those whose topics may still exist."""
+
 
 def fresh_prefix() -> str:
-    return f"test-{secrets.token_hex(4)}."
+    _prefixes.append(prefix := f"test-{secrets.token_hex(4)}.")
+    return prefix
+
+
+def delete_fresh_topics(kafka):
+    """Delete the topics of this process's prefixes, since even idle ones keep a broker busy.
+
+    A topic that cannot be deleted is left: it may be gone already, or the cluster may forbid it.
+    """
+    admin = clients.admin(Config(bootstrap_servers=kafka.bootstrap_servers))
+    topics = admin.list_topics(timeout=60).topics
+    if names := [name for name in topics if any(each in name for each in _prefixes)]:
+        wait(admin.delete_topics(names).values())
+    _prefixes.clear()
 
 
 def fresh_config(kafka: Kafka, node_id: str = "here", **settings: Any) -> Config:
