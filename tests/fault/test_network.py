@@ -91,6 +91,7 @@ def asker(net: Network, ends: list[End], name: str, address: str) -> End:
     return ends[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", [("a", "b"), ("b", "a")])
 def test_a_link_is_cut_one_way(net: Network, ends: list[End], cut: tuple[str, str]) -> None:
     """Nothing comes back over a connection that is cut one way, whichever; others go on."""
@@ -104,6 +105,7 @@ def test_a_link_is_cut_one_way(net: Network, ends: list[End], cut: tuple[str, st
     assert other.exchange()
 
 
+@pytest.mark.slow
 def test_a_cut_link_takes_no_new_connection(net: Network, ends: list[End]) -> None:
     """Both ways cut, nobody gets an answer; mended, everybody does."""
     address = listener(net, ends, "b")

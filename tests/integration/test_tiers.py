@@ -328,6 +328,7 @@ def test_reading_creates_no_table(postgres_url):
         open_tier(url, must_exist=True)
 
 
+@pytest.mark.slow
 def test_a_locked_table_times_out_and_a_dropped_one_is_not_empty(postgres_url):
     url = f"{postgres_url}?table=locked&call_timeout=3s"
     with open_tier(url) as tier, psycopg.connect(postgres_url) as other:

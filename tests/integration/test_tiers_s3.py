@@ -12,6 +12,8 @@ from headwater.tiers import open_tier
 from tests.support.s3 import s3_at, s3_server
 from tests.support.tiers import CALLS
 
+pytestmark = pytest.mark.slow  # the server's start alone takes over 3 s
+
 
 @pytest.fixture(scope="module")
 def s3():

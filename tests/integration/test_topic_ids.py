@@ -5,6 +5,7 @@ import sys
 from concurrent.futures import Future, wait
 from types import SimpleNamespace
 
+import pytest
 from confluent_kafka import Uuid
 
 from headwater.kafka import clients, identity
@@ -16,6 +17,7 @@ def _kept_ids():
     return sum(type(each) is Uuid for each in gc.get_objects())
 
 
+@pytest.mark.slow
 def test_no_id_is_kept_even_if_its_answer_is_never_read(hw):
     admin, topics = clients.admin(hw.config), [hw.config.topic(n) for n in ("events", "index")]
     before = _kept_ids()

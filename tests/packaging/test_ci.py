@@ -43,6 +43,7 @@ def run_pytest(folder, *options):
     return subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.slow
 def test_unexpected_skips_fail_only_on_request(tmp_path):
     (tmp_path / "test_a.py").write_text(SKIPS)
     (tmp_path / "test_b.py").write_text("import pytest\npytest.importorskip('absent')")
@@ -54,6 +55,7 @@ def test_unexpected_skips_fail_only_on_request(tmp_path):
         assert f"unexpected skip: {reason}" in strict.stdout
 
 
+@pytest.mark.slow
 def test_each_module_is_in_exactly_one_shard(tmp_path):
     for name in "abc":
         (tmp_path / f"test_{name}.py").write_text("def test_1(): ...\ndef test_2(): ...")

@@ -12,6 +12,7 @@ from tests.support.pythons import NEWEST
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 VARIABLE = "HEADWATER_TEST_NEWEST_PYTHON"
+PROGRAMS = "tests/programs/test_programs.py"
 
 
 @pytest.fixture(scope="module")
@@ -29,9 +30,10 @@ def python():
     "tests",
     [
         pytest.param("tests/unit/functions", id="functions with their sagas"),
+        pytest.param(f"{PROGRAMS}::test_a_function_keeps_its_accounts[800000]", id="50 programs"),
         pytest.param(
-            "tests/programs/test_programs.py::test_a_function_keeps_its_accounts[800000]",
-            id="50 generated programs",
+            f"{PROGRAMS}::test_a_function_that_was_once_wrong_keeps_its_accounts",
+            id="programs that were once wrong",
         ),
     ],
 )

@@ -171,6 +171,7 @@ def test_slow_checks_and_tests_begin_at_the_second_level(project, words, check, 
     assert (project / "checked").read_text().strip() == check
 
 
+@pytest.mark.slow
 def test_all_has_three_stages_and_one_summary_with_the_checks(project):
     (project / "tests/fault/test_a.py").write_text(
         "import pytest\npytestmark = pytest.mark.long\n"
@@ -189,6 +190,7 @@ def test_all_has_three_stages_and_one_summary_with_the_checks(project):
     assert done.returncode == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ctrl-c", pytest.param("kill", marks=pytest.mark.long)])
 def test_a_run_resumes_with_its_seed_and_keeps_its_failures(project, how):
     (project / "tests/test_a.py").write_text(INTERRUPTED)
@@ -290,6 +292,7 @@ def test_shards_are_divided_by_recorded_durations(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_a_test_fails_only_without_progress_and_shows_its_processes(project):
     (project / "tests/test_a.py").write_text(STALLING)
     done = dev_test(project, "tests")

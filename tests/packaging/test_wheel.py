@@ -17,6 +17,8 @@ import pytest
 
 import headwater
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 PLUGIN = ROOT / "examples/plugin"
 SHORT_DEMO = ["--agents", "4", "--steps", "20"]

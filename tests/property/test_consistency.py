@@ -255,6 +255,7 @@ def optional(ops: Ops) -> Ops:
     return tuple(replace(op, outcome=Outcome.UNKNOWN) for op in ops)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", [level for level in Consistency if level != "eventual"])
 @settings(max_examples=examples(300))
 @given(data=st.data())

@@ -30,6 +30,7 @@ from tests.property import strategies as own
 from tests.property.programs import STEPS, Plain, at, containers, run, shape
 
 
+@pytest.mark.slow
 @own.patient
 @given(own.values)
 def test_round_trip(value: Any) -> None:
@@ -266,6 +267,7 @@ def scramble(node: Any) -> None:
         node.clear()
 
 
+@pytest.mark.slow
 @settings(parent=own.patient, max_examples=own.examples(300))
 @given(own.comparable.documents, st.integers(1, 8), st.data())
 def test_draft_equals_plain_containers(base: Document, steps: int, data: st.DataObject) -> None:

@@ -255,6 +255,7 @@ class Insistent(HostedAgent):
         return Wait()
 
 
+@pytest.mark.slow
 def test_a_failed_child_runs_again_with_one_message_for_each_run_through_any_crash():
     def scenario(harness):
         harness.start("r", kind=Insistent, task=True)

@@ -43,6 +43,7 @@ def _kept_errors():
     return sum(type(each) is KafkaError for each in gc.get_objects())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Consumer, Producer])
 def test_checking_a_client_keeps_no_errors(kind):
     client, check = kind({"group.id": "g", "log_level": 0}), StrandedCheck(Mock(), "t")

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from benchmarks.child import checkout_environment
 
 LIVES = """
@@ -24,6 +26,7 @@ print(most)
 """
 
 
+@pytest.mark.slow
 def test_finished_lives_do_not_pile_up_in_reference_cycles():
     most = subprocess.check_output([sys.executable, "-c", LIVES], env=checkout_environment())
     assert int(most) < 500

@@ -30,6 +30,7 @@ from tests.support.releases import (
 )
 
 
+@pytest.mark.slow
 def test_old_states_are_upgraded_once_and_new_ones_never():
     def scenario(harness):
         harness.start("waiting", kind=Repayment, task=49)

@@ -352,6 +352,7 @@ def test_an_async_hook_needs_an_async_step():
         Harness(booker([], on_failure=on_failure))
 
 
+@pytest.mark.slow
 def test_the_example_refunds_two_bookings_and_books_all_three_anew(monkeypatch):
     def scenario(harness):
         monkeypatch.setattr(trip.Trip, "supplier", supplier := trip.Supplier(sold_out=("car",)))

@@ -43,6 +43,7 @@ def add_squares(harness):
     assert (harness.result("sum"), harness.inbox("sum")) == ([4, 9], [])
 
 
+@pytest.mark.slow
 def test_messages_children_and_waits_survive_a_crash_at_every_point():
     assert crash_at_every_point(add_squares, Sum, Square) > 40
 

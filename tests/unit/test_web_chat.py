@@ -398,6 +398,7 @@ def test_a_function_may_append_bare_texts_at_its_end(page):
         assert list(chat.messages.items()) == before
 
 
+@pytest.mark.slow
 def test_a_loop_shows_its_messages_as_they_are_at_each_wait(page):
     chat = page(looping)
     for text in "abc":

@@ -34,6 +34,7 @@ def texts(messages):
     return [each["content"] for each in messages]
 
 
+@pytest.mark.slow
 def test_a_conversation_survives_a_crash_at_every_point(monkeypatch):
     def open_question(harness):
         return harness.state("chat").data["interrupts"][0]["id"]

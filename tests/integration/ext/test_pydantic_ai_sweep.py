@@ -98,6 +98,7 @@ def hosted(ai, prompt=lambda: "Settle the order."):
     return Clerk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "how",
     [

@@ -211,12 +211,14 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
     assert number > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", first_by_default(OWNERS))
 def test_an_owner_interrupted_at_any_statement(process: MemoryProcess, way: str) -> None:
     """Each way to write, with a claim."""
     interrupt_each_statement(process, OWNERS[way], claim=True)
 
 
+@pytest.mark.slow
 def test_an_interrupted_flush_is_done_by_the_next_one(process: MemoryProcess) -> None:
     """Changes that are not in the log are reported, by whichever call gets that far."""
     number, where = 0, "begin"
@@ -268,6 +270,7 @@ def test_a_session_without_claim_interrupted_at_any_statement(process: MemoryPro
     interrupt_each_statement(process, change(EVENTUAL), claim=False)
 
 
+@pytest.mark.slow
 def test_an_effect_interrupted_at_any_statement_is_made_once(process: MemoryProcess) -> None:
     """Its session, or the next one, decides it if necessary."""
     calls: list[int] = []

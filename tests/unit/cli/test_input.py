@@ -128,6 +128,7 @@ def test_a_shell_reads_an_id_in_a_printed_command_as_one_argument(name):
     assert words == ["repair", *rest]
 
 
+@pytest.mark.slow
 def test_no_message_puts_a_value_into_a_command_unquoted():
     unquoted = re.compile(r"`headwater [a-z][^`]*(\{(?!shell_word|number|position)|%s)")
     found = [

@@ -41,6 +41,7 @@ def harness():
         yield harness
 
 
+@pytest.mark.slow
 def test_turns_and_answers_get_their_replies_wherever_the_node_dies():
     def scenario(harness):
         harness.start("chat", kind=Chat)

@@ -48,6 +48,7 @@ def refunds(order, decided):
     return StateGraph(MessagesState).add_node(tools).add_edge(START, "tools").compile()
 
 
+@pytest.mark.slow
 def test_tools_that_ask_in_another_order_get_their_own_answers():
     order, decided = [], set()
     kind = hosting(refunds(order, decided))

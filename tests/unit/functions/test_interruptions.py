@@ -9,6 +9,7 @@ import headwater
 from headwater import AgentNotFound, Cancelled, RetryAfter
 from headwater.functions.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.pythons import misreads_sagas
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_saga_accounts import decide
 from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
@@ -463,7 +464,7 @@ def test_a_replay_that_ends_before_a_task_does_not_undo_its_completed_saga(shop)
         assert (h.status("t"), shop.log) == ("done", ["book a"])
 
 
-@pytest.mark.parametrize("fails_inside", [False, True])
+@pytest.mark.parametrize("fails_inside", [pytest.param(False, marks=misreads_sagas), True])
 def test_only_a_return_that_has_run_undoes_its_saga(shop, fails_inside):
     @headwater.function
     def plain(ctx):
@@ -494,6 +495,7 @@ def test_only_a_return_that_has_run_undoes_its_saga(shop, fails_inside):
     assert shop.log == ["book a", *["refund a"] * fails_inside] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause_s", "wait", "more"), [(0.1, "30s", ["book b"]), (600, "10ms", [])])
 def test_a_sleeping_task_runs_its_finally_block_before_the_turn_ends(shop, pause_s, wait, more):
     @headwater.function
@@ -539,8 +541,17 @@ async def returns_early(ctx, shop, is_done):
             return
 
 
-@pytest.mark.parametrize("returns", [False, True])
-@pytest.mark.parametrize("helper", [returns_false, returns_none_or_a_receipt, returns_early])
+@pytest.mark.parametrize(
+    ("helper", "returns"),
+    [
+        pytest.param(returns_false, False, marks=misreads_sagas),
+        (returns_false, True),
+        (returns_none_or_a_receipt, False),
+        (returns_none_or_a_receipt, True),
+        pytest.param(returns_early, False, marks=misreads_sagas),
+        pytest.param(returns_early, True, marks=misreads_sagas),
+    ],
+)
 def test_only_a_helper_that_has_returned_a_failure_undoes_its_saga(function, shop, helper, returns):
     @function
     async def trip(ctx, task):

@@ -36,6 +36,7 @@ def test_a_task_finishes_after_short_sleeps_however_slow_its_calls_are(shop, cal
         assert (h.status("t"), shop.log) == ("failed", ["book a", "book b", "book c"])
 
 
+@pytest.mark.slow
 def test_a_task_that_sleeps_with_the_only_permit_lets_the_turn_end(shop):
     async def hold(ctx):
         async with Limit("shop", concurrency=1), ctx.saga() as saga:

@@ -7,6 +7,7 @@ import headwater
 from headwater import AgentCancelled, AgentFailed, Cancelled, Failed, RetryAfter
 from headwater.state.life import outcome_of
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.pythons import misreads_sagas
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_saga_accounts import decide
 
@@ -40,6 +41,7 @@ def parent_of(kind):
     return parent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("last", "status"), [("sold out", "failed"), ("fail", "failed"), ("wait", "cancelled")]
 )
@@ -491,6 +493,39 @@ def test_a_failure_directly_after_a_completed_saga_leaves_its_calls(function, sh
     assert shop.log == ["book a", "book b", "book c", "refund c"]
 
 
+@misreads_sagas
+def test_a_failure_after_a_helpers_completed_saga_leaves_its_calls(function, shop):
+    async def fulfil(ctx):
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "a")
+
+    @function
+    async def order(ctx, task):
+        await fulfil(ctx)
+        return Failed("no address for the invoice")
+
+    with Harness(order) as h:
+        h.start("o", kind=order)
+        assert (h.status("o"), shop.log) == ("failed", ["book a"])
+
+
+@misreads_sagas
+def test_a_failure_after_a_question_with_a_literal_text_is_undone(function, shop):
+    @function
+    async def order(ctx, task):
+        async with ctx.saga() as saga:
+            await shop.reserve(ctx, saga, "a")
+            if not await ctx.ask("approval", "Ship it?", timeout="3d", default=False):
+                return Failed("not approved")
+        return "ordered"
+
+    with Harness(order) as h:
+        h.start("o", kind=order)
+        h.send("o", False, topic="approval")
+        assert (h.status("o"), shop.log) == ("failed", ["book a", "refund a"])
+
+
+@pytest.mark.slow
 def test_a_handler_of_the_cancellation_can_wait(function, shop):
     trip = trip_of(function, shop)
 

@@ -126,6 +126,7 @@ def test_a_payment_that_streams_its_progress_finishes(shop, options):
     assert shop.log == ["book room"]
 
 
+@pytest.mark.slow
 def test_only_the_open_saga_is_undone_at_any_crash(function, shop):
     harnesses = []
 

@@ -163,6 +163,7 @@ def research_of(function, runs=None, **options):
     return research
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cancel_rest", [False, True])
 def test_gather_returns_what_has_arrived_by_its_deadline(function, cancel_rest):
     research = research_of(function, timeout="3h", cancel_rest=cancel_rest)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from headwater import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, NodeMode
@@ -143,6 +145,7 @@ def process_after(reporter: HeartbeatReporter, beats: int, now: list[float]) -> 
     return process
 
 
+@pytest.mark.slow
 def test_ten_thousand_agents_are_listed_in_several_heartbeats() -> None:
     """With ids of 250 characters and long errors, each heartbeat fits into a message."""
     host, now = FakeHost(0), [10.0]

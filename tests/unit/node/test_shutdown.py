@@ -69,6 +69,7 @@ with program.stop_on_signal() as stop:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("drain", "fault", "status"),
     [

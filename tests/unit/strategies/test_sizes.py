@@ -169,6 +169,7 @@ def death() -> FailureEvent:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusing", [0, 1, 2], ids=["all move", "half move", "none moves"])
 def test_every_agent_of_a_large_node_moves(refusing: int) -> None:
     """With ids of 250 characters, also if targets refuse many of them repeatedly."""
