@@ -8,6 +8,8 @@ import pytest
 import headwater
 from tools import api_reference
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def page(tmp_path):
@@ -23,7 +25,6 @@ def test_a_stale_page_fails_the_check_and_is_left_alone(page):
     assert page.read_text() == "stale"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("package", api_reference.PACKAGES)
 def test_every_exported_name_has_an_entry(page, package):
     entry = r"(?m)`(?:with )?headwater[\w.]*\.(\w+)[`(]|(?:── |^    )(\w+)\s"

@@ -37,6 +37,7 @@ def history(rng):
         yield now, unfinished(before) - unfinished(now) if is_skip else set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_newest_proved", [True, False])
 def test_it_returns_to_the_backup_without_the_skips(is_newest_proved):
     for seed in range(40):
