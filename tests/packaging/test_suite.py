@@ -246,8 +246,11 @@ def test_a_run_that_breaks_off_fails(project, source, said):
 def test_what_a_selection_leaves_out_is_no_failure(project):
     (project / "tests/test_a.py").write_text(
         "import os, pytest\ndef test_a(): ...\ndef test_b(): assert os.path.exists('mended')\n"
-        "@pytest.mark.long\ndef test_c(): ..."
+        "@pytest.mark.long\ndef test_c(): ...\n@pytest.mark.slow\ndef test_d(): ..."
     )
+    listed = dev_test(project, "tests", "--level=quick", "--collect-only").stdout
+    assert "left out: 1 of level --ci" in listed
+    assert "left out: 1 of level --all" in listed
     assert "left out: 1 of level --all" in dev_test(project, "tests").stdout
     (project / "mended").touch()
     again = dev_test(project, "tests/test_a.py", "--lf")

@@ -69,8 +69,9 @@ def _plan(config: pytest.Config, items: list[pytest.Item]) -> list[StagedTest]:
 def _name_other_levels(config: pytest.Config, level: Level, items: list[pytest.Item]) -> None:
     """For a run of named tests, which would otherwise leave some out in silence."""
     others = [item for item in items if not includes(level, item)]
-    for other in (Level.ALL, Level.SOAK):
-        if count := sum(includes(other, item) for item in others):
+    firsts = [next(each for each in Level if includes(each, item)) for item in others]
+    for other in Level:
+        if count := firsts.count(other):
             config.get_terminal_writer().line(f"\nleft out: {count} of level --{other}")
 
 
