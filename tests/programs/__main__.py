@@ -15,6 +15,7 @@ from headwater.functions.sites import suspended_frames
 from tests.programs import drawing, language
 from tests.programs.drawing import shrink
 from tests.programs.functions.drawing import draw_crowd, draw_function
+from tests.programs.functions.spellings import SPELLINGS
 from tests.programs.on_harness import run
 
 MOST_S = 240
@@ -53,6 +54,9 @@ def main():
     parser.add_argument("--count", type=int, default=1000)
     parser.add_argument("--functions", action="store_true", help="draw functions, not classes")
     parser.add_argument("--crowds", action="store_true", help="draw functions with parallel sagas")
+    parser.add_argument(
+        "--spelling", choices=SPELLINGS, help="of functions; by default each in turn"
+    )
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
     parser.add_argument("--case", help="run this one, as a failure prints it")
@@ -63,7 +67,9 @@ def main():
         return int(error is not None)
     first = random.randrange(10**9) if given.seed is None else given.seed
     seeds, failed, number = range(first, first + given.count), 0, 0
-    draw = draw_crowd if given.crowds else draw_function if given.functions else drawing.draw
+    draw = drawing.draw
+    if given.crowds or given.functions or given.spelling:
+        draw = partial(draw_crowd if given.crowds else draw_function, spelling=given.spelling)
     run(draw(0))  # imports
     gc.freeze()
     gc.set_threshold(50_000)  # a sixth faster

@@ -173,12 +173,15 @@ class Function(Part):
     """What needs a permit: "calls" outside of handlers, "all calls", or whole "tasks"."""
     limits_sagas: bool = False
     """Whether each saga is within another limit, which has permits for all."""
+    spelling: str = "inline"
+    """How it is written; a key of `SPELLINGS`."""
 
 
 @part
 class Call(Part):
     """It gets the model's last answer. In a saga, a call of the kind `undo` refunds a payment.
     `change` is what the deploy does to it, and `ticks` how long it takes; with 0 it is not async.
+    The changes "idempotent" and "key" add that option, and are not drawn.
     """
 
     name: str
@@ -230,6 +233,16 @@ class Try(Part):
 
 
 @part
+class Notice(Part):
+    """A helper runs `body`. Its caller makes `call`, and then returns the helper's `Failed`, if
+    there is one. It is not drawn.
+    """
+
+    body: tuple
+    call: Call
+
+
+@part
 class Parallel(Part):
     branches: tuple
     by: str = "gather"
@@ -242,6 +255,8 @@ class Await(Part):
     name: str
     how: str = "sleep"
     days: float = 1
+    question: str = ""
+    """With a question, an "ask" is written with literal arguments. It is not drawn."""
 
 
 @part

@@ -69,6 +69,12 @@ class HarnessStage(ExitStack):
 
 def run(case):
     """What went wrong, or None; and the story."""
+    error, bank = play(case)
+    return error, bank.story
+
+
+def play(case):
+    """What went wrong, or None; and the bank."""
     with HarnessStage(case) as stage:
         judge = (FunctionJudge if isinstance(case.program, Function) else Judge)(case, stage)
         stage.callback(logging.disable, logging.root.manager.disable)
@@ -80,4 +86,4 @@ def run(case):
             # Shrinking may remove the handler of a rejection, which makes another failure.
             unexpected = [*(e for e in stage.harness.errors if isinstance(e, Rejected)), error]
             judge.story += [f"a step raised {e!r}" for e in stage.harness.errors[-3:]]
-    return next(iter(unexpected), None), judge.story
+    return next(iter(unexpected), None), judge.bank

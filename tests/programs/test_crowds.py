@@ -91,4 +91,5 @@ def test_a_case_that_was_once_wrong_keeps_its_accounts(case):
 
 def test_drawn_cases_keep_their_accounts():
     for seed in range(30):
-        assert run(case := draw_crowd(seed))[0] is None, f"Seed {seed}, shrunk: {report(case)}"
+        case = draw_crowd(seed, "inline")
+        assert run(case)[0] is None, f"Seed {seed}, shrunk: {report(case)}"

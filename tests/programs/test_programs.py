@@ -29,7 +29,8 @@ def test_the_accounts_stay_right(first):
 @pytest.mark.parametrize("first", [FUNCTIONS, FUNCTIONS + BATCH])
 def test_a_function_keeps_its_accounts(first):
     for seed in range(first, first + BATCH):
-        assert run(case := draw_function(seed))[0] is None, f"Seed {seed}, shrunk: {report(case)}"
+        case = draw_function(seed, "inline")
+        assert run(case)[0] is None, f"Seed {seed}, shrunk: {report(case)}"
 
 
 @pytest.mark.parametrize(
@@ -53,7 +54,7 @@ def test_a_function_keeps_its_accounts(first):
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
-    case = draw_function(seed)
+    case = draw_function(seed, "inline")
     errors = tuple(each for each in case.errors if each.times < OUTAGE)
     case = replace(case, program=replace(case.program, permits=0), errors=errors)
     assert run(case)[0] is None, report(case)
@@ -93,7 +94,7 @@ def test_a_case_shrinks_to_what_its_failure_needs_and_prints_as_python():
 )
 def test_a_defect_that_is_put_back_is_found(mutation):
     command = [sys.executable, "-m", "tests.support.mutated", mutation.name, "tests.programs"]
-    command += ["--functions"] * (is_function := mutation in OF_FUNCTIONS)
+    command += ["--functions", "--spelling=inline"] * (is_function := mutation in OF_FUNCTIONS)
     for seed, count in ((mutation.found_by, 1), (FUNCTIONS if is_function else 1, mutation.seeds)):
         if (search := run_while_it_prints([*command, str(seed), "--count", str(count)])).returncode:
             break

@@ -4,15 +4,18 @@ import asyncio
 import linecache
 import re
 from collections import Counter
+from contextlib import asynccontextmanager, contextmanager
+from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise
+from types import SimpleNamespace
 
 import headwater
 from headwater.agent.effect_blocks import running_call
 from tests.programs.bank import Account, Answer, Refused, Request
-from tests.programs.functions.source import source_of
+from tests.programs.functions.spellings import source_of
 from tests.programs.language import (
     IDEMPOTENT,
     QUERY,
@@ -113,6 +116,15 @@ async def group(*branches):
             tasks.create_task(each)
 
 
+IMPORTS = (
+    Refused, Rejected, group, asyncio.gather, asyncio.create_task, asynccontextmanager,
+    contextmanager, copy, partial, SimpleNamespace,
+)  # fmt: skip
+GLOBALS = {each.__name__: each for each in IMPORTS} | {
+    name: getattr(headwater, name) for name in ("AGAIN", "Cancelled", "Failed", "Limit")
+}
+
+
 class Functions:
     """The kinds of one case. `on_moment` is called wherever a strike can come."""
 
@@ -130,11 +142,7 @@ class Functions:
             text = source_of(function, is_new=is_new)
             file = f"generated{hash(text)}.py"
             linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
-            names = {
-                name: getattr(headwater, name) for name in ("AGAIN", "Cancelled", "Failed", "Limit")
-            }
-            names |= {each.__name__: each for each in (Refused, Rejected, group, asyncio.gather)}
-            names["DAY"] = timedelta(seconds=self.stage.day_s)
+            names = GLOBALS | {"DAY": timedelta(seconds=self.stage.day_s)}
             exec(compile(text, file, "exec"), names)
             return names["body"]
 
@@ -154,7 +162,7 @@ class Functions:
         """A call without `check=` needs a person, and its function is named after it. An
         idempotent one does only if a restore has given it a new UUID.
         """
-        if re.match("post2?~", effect.name) and effect.step in account.redone:
+        if re.match(r"\w+~", effect.name) and effect.step in account.redone:
             account.allowed.add(effect.key)
             agent.effect.withdraw(effect.key)
         if not (name := re.search(r"\w+(?=_unchecked)", effect.name)):

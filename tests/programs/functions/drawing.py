@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from tests.programs.drawing import Author
+from tests.programs.functions.spellings import SPELLINGS, spelled
 from tests.programs.language import (
     CHECKED,
     IDEMPOTENT,
@@ -43,12 +44,19 @@ BARRED = {
 """What is not drawn in each kind of place."""
 
 
-def draw_function(seed):
-    return FunctionAuthor(random.Random(f"function {seed}")).case()
+def draw_function(seed, spelling=None):
+    case = FunctionAuthor(random.Random(f"function {seed}")).case()
+    return spelled(case, spelling or spelling_of(seed))
 
 
-def draw_crowd(seed):
-    return CrowdAuthor(random.Random(f"crowd {seed}")).case()
+def draw_crowd(seed, spelling=None):
+    case = CrowdAuthor(random.Random(f"crowd {seed}")).case()
+    return spelled(case, spelling or spelling_of(seed))
+
+
+def spelling_of(seed):
+    """It is not drawn, so a seed has the same program in each spelling."""
+    return list(SPELLINGS)[seed % len(SPELLINGS)]
 
 
 class FunctionAuthor(Author):

@@ -14,6 +14,7 @@ from tests.programs.language import (
     Call,
     Fail,
     Gather,
+    Notice,
     Parallel,
     Reordered,
     Saga,
@@ -128,6 +129,7 @@ class Course:
             Reordered: self.reordered,
             Saga: self.saga,
             Try: self.attempt,
+            Notice: self.notice,
             Parallel: self.parallel,
         }
         return methods[type(statement)](statement, task)
@@ -233,6 +235,10 @@ class Course:
         own = self.block(attempt.handler, task)
         task.clause = outer
         return raised if attempt.reraises and not own else own | (raised - {attempt.catches})
+
+    def notice(self, notice, task):
+        raised = self.block(notice.body, task)
+        return raised if raised - {RETURNED} else self.call(notice.call, task) or raised
 
     def parallel(self, parallel, task):
         """After one task has raised, `gather` leaves the others running."""

@@ -1,13 +1,19 @@
 """Writes a `Function` as Python, before its deploy or after it. `shop` is a `Shop`."""
 
+from dataclasses import dataclass, field, replace
+from itertools import count
+
 from tests.programs.language import (
     CHECKED,
     IDEMPOTENT,
     QUERY,
+    UNCHECKED,
     Await,
     Call,
     Fail,
+    Function,
     Gather,
+    Notice,
     Parallel,
     Reordered,
     Saga,
@@ -16,40 +22,113 @@ from tests.programs.language import (
     parts_of,
 )
 
-
-def source_of(function, *, is_new):
-    writer = _Writer(is_new, function.limits_sagas, function.permits, function.limits)
-    lines = [
-        "plan = None",
-        "ctx.messages.append(shop.turn)",
-        "ctx.data['turn'] = shop.turn + 1",
-        *writer.block(function.body, 0),
-        f"return AGAIN if shop.turn < {function.turns - 1} else [shop.name, ctx.messages]",
-    ]
-    text = "\n".join(_suite("async def body(ctx, shop):", lines)) + "\n"
-    return text if function.is_async else text.replace("async ", "").replace("await ", "")
+PLAIN_FORMS = {
+    "async ": "",
+    "await ": "",
+    "asynccontextmanager": "contextmanager",
+    "__aenter__": "__enter__",
+    "__aexit__": "__exit__",
+}
 
 
-def _suite(head, lines):
+def suite(head, lines):
     return [head, *(f"    {each}" for each in lines or ["pass"])]
 
 
-class _Writer:
-    """`saga` is the number of sagas around a statement."""
+@dataclass(frozen=True)
+class Invocation:
+    """The operands of one `ctx.run` or `saga.undo`: a call of the bank, or its refund."""
 
-    def __init__(self, is_new, limits_sagas, permits=0, limits="calls"):
-        self.is_new, self.permits, self.limits = is_new, permits, limits
-        self.limits_sagas = limits_sagas
+    name: str
+    how: str
+    arguments: str
+    """Those after the name."""
+    is_async: bool
+    change: str | None = None
+    """What the deploy has done to a call. None for a refund."""
+
+    @property
+    def api(self):
+        change = "" if self.change is None else f", {self.change!r}"
+        return f"shop.api({self.name!r}{change})"
+
+    def function_name(self, usual):
+        """The operator finds an unchecked call by its function's name."""
+        name = f"{self.name}_unchecked" if self.how == UNCHECKED else usual
+        return f"{name}2" if self.change == "rename" else name
+
+
+@dataclass
+class InlineWriter:
+    """Writes one function with all its statements. `saga` is the number of sagas around one."""
+
+    function: Function
+    is_new: bool
+    permits: int
+    definitions: list = field(default_factory=list)
+    """What precedes the function in its module, as one list of lines for each definition."""
+    numbers: count = field(default_factory=count)
+    """For the names of the functions around sagas, which no deploy changes."""
+
+    plan = "plan"
+    """The variable with the model's last answer."""
+    plan_of_task = "plan=plan"
+    """The parameter by which a parallel task gets its own copy of it."""
+
+    def source(self):
+        lines = [
+            f"{self.plan} = None",
+            "ctx.messages.append(shop.turn)",
+            "ctx.data['turn'] = shop.turn + 1",
+            *self.block(self.function.body, 0),
+            f"return AGAIN if shop.turn < {self.function.turns - 1} else [shop.name, ctx.messages]",
+        ]
+        text = "\n".join(self.module(lines)) + "\n"
+        if not self.function.is_async:
+            for awaited, plain in PLAIN_FORMS.items():
+                text = text.replace(awaited, plain)
+        return text
+
+    # What the other spellings override.
+
+    def module(self, body):
+        definitions = [line for each in self.definitions for line in each]
+        return [*definitions, *suite("async def body(ctx, shop):", body)]
+
+    def define(self, name, lines, variables, *, is_async=True):
+        """Moves lines into a function. Returns what must precede its call, and that call."""
+        head = f"{'async ' if is_async else ''}def {name}():"
+        return suite(head, ["nonlocal plan", *lines]), f"{name}()"
+
+    def operands(self, invocation):
+        """Returns what must precede a call, its function and arguments, and its check."""
+        given = f"{invocation.api}, {invocation.name!r}, {invocation.arguments}"
+        return [], given, "shop.check"
+
+    def run(self, name, lines, expression):
+        return [*lines, f"got = await {expression}"]
+
+    def undo(self, name, lines, saga):
+        return lines
+
+    def saga(self, body, saga, opening="ctx.saga()"):
+        limit = f"Limit(shop.name + '{saga}', concurrency=99), " * self.function.limits_sagas
+        return suite(f"async with {limit}{opening} as saga{saga + 1}:", self.block(body, saga + 1))
+
+    def try_finally(self, body, clean_up):
+        return [*suite("try:", body), *suite("finally:", clean_up)]
+
+    # Statements.
 
     def unlimited(self):
-        return _Writer(self.is_new, self.limits_sagas)
+        return replace(self, permits=0)
 
     def limited(self, lines):
         limit = f"async with Limit(shop.name, concurrency={self.permits}):"
-        return _suite(limit, lines) if self.permits else lines
+        return suite(limit, lines) if self.permits else lines
 
     def task(self, statements, saga):
-        if self.limits != "tasks":
+        if self.function.limits != "tasks":
             return self.block(statements, saga)
         return self.limited(self.unlimited().block(statements, saga))
 
@@ -61,25 +140,16 @@ class _Writer:
             case Call() | Reordered():
                 yield from self.calls(list(parts_of(statement, Call)), saga)
             case Saga(body):
-                limit = f"Limit(shop.name + '{saga}', concurrency=99), " * self.limits_sagas
-                head = f"async with {limit}ctx.saga() as saga{saga + 1}:"
-                yield from _suite(head, self.block(body, saga + 1))
-            case Try(body, handler, catches, reraises):
-                star = "*" * any(each.by == "group" for each in parts_of(body, Parallel))
-                yield from _suite("try:", self.block(body, saga))
-                writer = self if self.limits == "all calls" else self.unlimited()
-                if catches == "finally":  # the same calls on each way that leads there
-                    yield from _suite("finally:", ["plan = None", *writer.block(handler, 0)])
-                else:
-                    yield from _suite(
-                        f"except{star} {catches}:",
-                        writer.block(handler, saga) + ["raise"] * reraises,
-                    )
+                yield from self.saga(body, saga)
+            case Try():
+                yield from self.attempt(statement, saga)
+            case Notice():
+                yield from self.notice(statement, saga)
             case Parallel(branches, by):
                 # A task may outlive the statement, so it binds its variables now.
-                given = "plan=plan" + f", saga{saga}=saga{saga}" * bool(saga)
+                given = self.plan_of_task + f", saga{saga}=saga{saga}" * bool(saga)
                 for n, each in enumerate(branches):
-                    yield from _suite(f"async def branch{n}({given}):", self.task(each, saga))
+                    yield from suite(f"async def branch{n}({given}):", self.task(each, saga))
                 yield f"await {by}({', '.join(f'branch{n}()' for n in range(len(branches)))})"
             case Await() | Gather():
                 yield from self.wait(statement)
@@ -92,6 +162,24 @@ class _Writer:
                     "raises": "raise OSError('a bug')",
                 }[how]
 
+    def attempt(self, attempt, saga):
+        body = self.block(attempt.body, saga)
+        writer = self if self.function.limits == "all calls" else self.unlimited()
+        if attempt.catches == "finally":  # the same calls on each way that leads there
+            clean_up = [f"{self.plan} = None", *writer.block(attempt.handler, 0)]
+            return self.try_finally(body, clean_up)
+        star = "*" * any(each.by == "group" for each in parts_of(attempt.body, Parallel))
+        handler = writer.block(attempt.handler, saga) + ["raise"] * attempt.reraises
+        return [*suite("try:", body), *suite(f"except{star} {attempt.catches}:", handler)]
+
+    def notice(self, notice, saga):
+        name, variables = notice.call.name, [f"saga{saga}"] if saga else []
+        lines, call = self.define(f"before_{name}", self.block(notice.body, saga), variables)
+        yield from lines
+        yield f"failure = await {call}"
+        yield from self.calls([notice.call], saga)
+        yield from suite("if failure is not None:", ["return failure"])
+
     def wait(self, wait):
         """The comment tells the judge where an agent waits."""
         name, timeout = wait.name, f"{wait.days} * DAY" if wait.days else None
@@ -103,6 +191,8 @@ class _Writer:
             yield f"shop.gathered({name!r}, ids, got)"
             return
         given = timeout if wait.how == "sleep" else f"shop.site({name!r}), timeout={timeout}"
+        if wait.question:
+            given = f"{name!r}, {wait.question!r}, timeout={timeout or repr('300d')}"
         yield "began = ctx.now()"
         yield f"got = await ctx.{wait.how}({given})  # {name}"
         yield f"shop.waited({name!r}, getattr(got, 'payload', got), (ctx.now() - began) / DAY)"
@@ -116,24 +206,26 @@ class _Writer:
             yield "shop.comes_to_change()"
         for each in reversed(calls) if self.is_new else calls:
             if each.change == "since" and self.is_new:
-                yield from _suite("if ctx.since('deploy'):", list(self.call(each, saga)))
+                yield from suite("if ctx.since('deploy'):", list(self.call(each, saga)))
             elif each.exists(is_new=self.is_new):
                 yield from self.call(each, saga)
 
     def call(self, call, saga):
         name, change = call.name, call.change * self.is_new
-        given = f"{name!r}, plan, {name}" + ", 'more'" * (change == "arguments")
-        key = f", key={name!r}" * call.has_key
-        options = f"raises=Refused{_options(call.how)}{key}"
-        run = [f"got = await ctx.run(shop.api({name!r}, {change!r}), {given}, {options})"]
-        yield from self.limited(run)
-        yield "plan = " * call.feeds + f"shop.got({name!r}, got)"
+        is_async = self.function.is_async and call.ticks > 0
+        arguments = f"{self.plan}, {name}" + ", 'more'" * (change == "arguments")
+        lines, given, check = self.operands(Invocation(name, call.how, arguments, is_async, change))
+        how = IDEMPOTENT if change == "idempotent" else call.how
+        options = _options(how, check, name if call.has_key or change == "key" else None)
+        yield from self.limited(self.run(name, lines, f"ctx.run({given}, raises=Refused{options})"))
+        yield f"{self.plan} = " * call.feeds + f"shop.got({name!r}, got)"
         if saga and call.how != QUERY:
-            refund = repr(f"refund_{name}")
-            yield f"saga{saga}.undo(shop.api({refund}), {refund}, got{_options(call.undo)}{key})"
+            refund = Invocation(f"refund_{name}", call.undo, "got", is_async)
+            lines, given, check = self.operands(refund)
+            options = _options(call.undo, check, name if call.has_key else None)
+            yield from self.undo(name, [*lines, f"saga{saga}.undo({given}{options})"], saga)
 
 
-def _options(how):
-    return ", idempotent=True" * (how in (IDEMPOTENT, QUERY)) + ", check=shop.check" * (
-        how == CHECKED
-    )
+def _options(how, check, key):
+    option = {CHECKED: f", check={check}", UNCHECKED: ""}.get(how, ", idempotent=True")
+    return f"{option}, key={key!r}" if key else option
