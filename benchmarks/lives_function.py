@@ -24,7 +24,7 @@ async def five_slow_calls(ctx: headwater.AsyncFunctionContext, task: dict[str, A
 
 async def _life(ctx: headwater.AsyncFunctionContext, task: dict[str, Any]) -> str:
     for turn in range(task["turns"]):
-        ctx.messages.append(await ctx.run(call_model, ctx.agent_id, turn, idempotent=True))
+        ctx.messages.append(await ctx.model(call_model, ctx.agent_id, turn))
     message = await ctx.receive("user")
     return digest(task["text"], ctx.messages, message.payload)
 

@@ -20,7 +20,7 @@ async def chat(ctx: AsyncFunctionContext) -> headwater.Again:
     verb, _, subject = message.payload.partition(" ")
     notes = await research(ctx, subject) if verb == "Research" else []
     prompt = [*ctx.messages, *({"role": "system", "content": note} for note in notes)]
-    answer = await ctx.run(ask_model, ctx, prompt, idempotent=True)
+    answer = await ctx.model(ask_model, ctx, prompt)
     ctx.messages.append({"role": "assistant", "content": answer})
     ctx.reply(message, answer)
     return headwater.AGAIN
@@ -39,7 +39,7 @@ async def research(ctx: AsyncFunctionContext, subject: str) -> list[str]:
 @headwater.function(max_attempts=5)
 async def researcher(ctx: AsyncFunctionContext, task: str) -> str:
     """A sub-agent, which any worker can run."""
-    return await ctx.run(ask_model, ctx, [{"role": "user", "content": task}], idempotent=True)
+    return await ctx.model(ask_model, ctx, [{"role": "user", "content": task}])
 
 
 async def ask_model(ctx: AsyncFunctionContext, prompt: list) -> str:

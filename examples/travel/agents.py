@@ -16,9 +16,9 @@ async def chat(ctx: AsyncFunctionContext) -> headwater.Again:
     """One turn for each message of the user."""
     message = await ctx.receive("user")
     ctx.messages.append({"role": "user", "content": message.payload})
-    wish = await ctx.run(model.read_wish, ctx.messages, idempotent=True)
+    wish = await ctx.model(model.read_wish, ctx.messages)
     outcome = await arrange(ctx, wish.city) if wish.city else "A trip needs a destination."
-    answer = await ctx.run(model.answer, ctx, ctx.messages, outcome, idempotent=True)
+    answer = await ctx.model(model.answer, ctx, ctx.messages, outcome)
     ctx.messages.append({"role": "assistant", "content": answer})
     ctx.reply(message, answer)
     return headwater.AGAIN
@@ -51,4 +51,4 @@ async def arrange(ctx: AsyncFunctionContext, city: str) -> str:
 @headwater.function(max_attempts=3)
 async def search(ctx: AsyncFunctionContext, query: Query) -> Offer:
     """Each search is a child, so that the chat can continue without a late one."""
-    return await ctx.run(suppliers.find_offer, query, idempotent=True)
+    return await ctx.read(suppliers.find_offer, query)
