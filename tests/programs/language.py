@@ -141,6 +141,11 @@ class Act(Part):
     amount: float = 0
     is_on_older: bool = False
 
+    @property
+    def goes_back(self):
+        """Whether it chooses an earlier version."""
+        return self.what.startswith(("restore", "fork"))
+
 
 @part
 class Case(Part):
@@ -175,6 +180,14 @@ class Function(Part):
     """Whether each saga is within another limit, which has permits for all."""
     spelling: str = "inline"
     """How it is written; a key of `SPELLINGS`."""
+    asks_model: bool = False
+    """Whether its queries use `ctx.model`, and not `ctx.read`."""
+
+    def method_for(self, call):
+        """A model's calls are identified by their order, so the deploy changes none of them."""
+        if call.how != QUERY:
+            return "run"
+        return "model" if self.asks_model and not call.change else "read"
 
 
 @part
@@ -202,7 +215,7 @@ class Call(Part):
 
     @property
     def diverges(self):
-        """Whether the deploy pauses a waiting turn that has passed it, by the guide's table."""
+        """Whether the deploy pauses a waiting turn that has passed it, in a saga or outside."""
         return {
             "remove": self.how not in (IDEMPOTENT, QUERY),
             "arguments": not self.has_key,

@@ -13,7 +13,6 @@ from tests.programs.language import Call, Case, Error, Function, Parallel, Pay, 
 from tests.programs.mutations import OF_FUNCTIONS, OF_PROGRAMS
 from tests.programs.on_harness import run
 from tests.support.processes import run_while_it_prints
-from tests.support.pythons import misreads_sagas
 
 BATCH = 50
 FUNCTIONS = 800_000
@@ -46,9 +45,7 @@ def test_a_function_keeps_its_accounts(first):
         pytest.param(1_312_495, id="a handler comes to the number of a skipped wait"),
         pytest.param(1_402_433, id="a parent cancels its child during the child's back-off"),
         pytest.param(1_714_291, id="a handler draws a value after a restore"),
-        pytest.param(
-            2_100_890, id="a completed saga has a raise that did not run", marks=misreads_sagas
-        ),
+        pytest.param(2_100_890, id="a completed saga has a raise that did not run"),
         pytest.param(2_200_645, id="a deploy inserts a saga before a restored turn's later call"),
         pytest.param(2_423_263, id="a crash takes a turn back to the wait before a new call"),
     ],

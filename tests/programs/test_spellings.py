@@ -8,7 +8,6 @@ import pytest
 from tests.programs.functions.drawing import draw_function
 from tests.programs.functions.examples import EXAMPLES
 from tests.programs.functions.spellings import SPELLINGS, spelled
-from tests.programs.known_failures import expect_failure
 from tests.programs.language import Call, Parallel, parts_of
 from tests.programs.on_harness import play
 
@@ -31,7 +30,7 @@ def comparable(case):
     """
     if any(parts_of(case, Parallel)):
         return replace(case, kills=(), script=(), strikes=())
-    script = (each for each in case.script if not each.what.startswith(("restore", "fork")))
+    script = (each for each in case.script if not each.goes_back)
     return replace(case, kills=(), script=tuple(script))
 
 
@@ -45,8 +44,7 @@ def defined_books(case):
 
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
-def test_drawn_cases_leave_the_books_of_their_inline_spelling(request, spelling):
-    expect_failure(request, "drawn cases", spelling)
+def test_drawn_cases_leave_the_books_of_their_inline_spelling(spelling):
     for seed in SEEDS:
         case = draw_function(seed, spelling)
         if (calm := comparable(case)) != case:
@@ -56,8 +54,7 @@ def test_drawn_cases_leave_the_books_of_their_inline_spelling(request, spelling)
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_an_example_leaves_its_books(request, name, spelling):
-    expect_failure(request, name, spelling)
+def test_an_example_leaves_its_books(name, spelling):
     example = EXAMPLES[name]
     books = books_of(spelled(example.case, spelling))
     assert books == {"trip": [f"0/{each}" for each in example.postings]}

@@ -5,6 +5,8 @@ import functools
 import headwater
 from headwater.functions.replay import at_once
 
+_AWAITED = "run", "read", "model", "sleep", "receive", "ask", "spawn", "gather", "stream"
+
 
 class SoldOut(Exception):
     pass
@@ -48,7 +50,7 @@ class _Awaitable:
 
     def __getattr__(self, name):
         found = getattr(self._ctx, name)
-        if name not in ("run", "sleep", "receive", "ask", "spawn", "gather", "stream"):
+        if name not in _AWAITED:
             return found
 
         async def call(*args, **options):

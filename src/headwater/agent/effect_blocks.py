@@ -15,7 +15,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 from headwater.agent.call_errors import causes_of, dump_error, load_error
 from headwater.agent.call_inputs import CallInputs, without_inputs
 from headwater.agent.failed_calls import CallFailure
-from headwater.agent.ledger_writer import CallOutcome, LedgerWriter
+from headwater.agent.ledger_writer import CallOutcome, LedgerEdit, LedgerWriter
 from headwater.agent.waits import stop_points
 from headwater.clock import suspended_clock
 from headwater.config.convert import as_switch
@@ -111,6 +111,8 @@ class EffectBlock:
         self._error: Exception | None = None
         """To be raised once the change that goes with it is sent."""
         self._open = self._called = self._replaying = False
+        self._with_outcome: LedgerEdit | None = None
+        """Shares the change that records the outcome."""
 
     def _scoped(self, name: str, has_key: bool) -> str:
         """In a function, an effect belongs to one ``ctx.run``: a replay skips both or neither."""
@@ -567,7 +569,7 @@ class Effect(EffectBlock):
             with self._calling():
                 result: T = bound()
             self._end_call(result)
-        self._writer.write(expires=self._expires_late)
+        self._writer.write(self._with_outcome, expires=self._expires_late)
         self._after_recording()
         return result
 
@@ -635,7 +637,7 @@ class AsyncEffect(EffectBlock):
                     result = await result
             if not ends_itself:
                 self._end_call(result)
-        await self._writer.write_async(expires=self._expires_late)
+        await self._writer.write_async(self._with_outcome, expires=self._expires_late)
         self._after_recording()
         return cast("T", result)
 

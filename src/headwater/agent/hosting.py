@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+from headwater.agent.async_session import AsyncSession
+from headwater.agent.ledger_writer import LedgerWriter
 from headwater.agent.notes import new_note
 from headwater.agent.owning import releasing_in_wave
+from headwater.agent.receiving import SessionInbox
 from headwater.agent.session import Session
 from headwater.agent.steps import DeletedBySession
 from headwater.clock import wall_ms
@@ -15,10 +18,12 @@ from headwater.errors import HeadwaterError
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.notes import CheckpointType
 from headwater.log.steps import StepMarks
+from headwater.recovery.recover import Recovery
 from headwater.state.inbox import StoredMessage, unread_stops
 from headwater.state.life import BLOCKS, STRICT, outcome_of
 from headwater.state.model import Document, state_hash
 from headwater.state.runtime import set_runtime
+from headwater.state.types import Types
 from headwater.state.values import copy_value
 from headwater.waves import Staged
 
@@ -30,6 +35,12 @@ class SessionControl:
 
     def __init__(self, session: Session) -> None:
         self._session = session
+
+    @staticmethod
+    def session_of(agent: AsyncSession) -> Session:
+        """The session behind a hosted agent's async one."""
+        assert isinstance(agent._session, Session)
+        return agent._session
 
     @property
     def document(self) -> Document:
@@ -91,6 +102,10 @@ class SessionControl:
         """Give the session's changes this state version."""
         self._session._use_code_version(version)
 
+    def expect_version(self, version: int) -> None:
+        """Let the next change store this state version."""
+        self._session._expect_version(version)
+
     def mark_strict(self, first_version: int | None) -> None:
         """Store that no kind may ignore the state version. A new state gets ``first_version``."""
         with self._session.change(level=EVENTUAL) as state:
@@ -112,13 +127,69 @@ class SessionControl:
         feed, document = self._session._inbox.feed, self.document
         return lambda: max((each.id for each in unread_stops(feed.arrived(), document)), default=0)
 
-    def on_message(self, notify: Callable[[], None]) -> None:
-        """Call ``notify`` whenever a message may have arrived."""
-        self._session._on_message(notify)
+    @property
+    def inbox(self) -> SessionInbox:
+        """The messages, whether or not the state has taken them."""
+        return self._session._inbox
+
+    def sync_inbox(self) -> None:
+        """Wait for every message that was acknowledged before this call."""
+        self._session._sync_inbox()
+
+    def on_message(self, notify: Callable[[], None]) -> Callable[[], object]:
+        """Call ``notify`` whenever a message may have arrived. Returns a function to end that."""
+        return self._session._on_message(notify)
 
     def arrived(self) -> Sequence[StoredMessage]:
         """The messages that are known without waiting. The first call begins to load the inbox."""
         return self._session._inbox.feed.arrived() or ()
+
+    # A function's turn.
+
+    @property
+    def types(self) -> Types:
+        """The classes that the state may hold."""
+        return self._session._types
+
+    @property
+    def recovery(self) -> Recovery:
+        """The reader of other versions and other agents."""
+        return self._session._context.recovery
+
+    @property
+    def max_state_bytes(self) -> int:
+        """The setting of that name."""
+        return self._session._max_state_bytes
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether the state may grow by so much."""
+        return self._session._has_room(size_bytes)
+
+    def now_ms(self) -> int:
+        """The time by the session's clock."""
+        return self._session._now_ms()
+
+    def ledger_writer(self) -> LedgerWriter:
+        """The reader and writer of the effect ledger."""
+        return self._session._ledger_writer()
+
+    def begin_turn(self, provisional: tuple[str, ...], *, cleans_up: bool) -> None:
+        """Name the path of the drafts, and say whether the effects belong to a clean-up."""
+        self._session._provisional = provisional
+        self._session._effects.cleans_up = cleans_up
+
+    def running_effects(self) -> dict[str, bool]:
+        """The keys of the effects that are being made; True for the non-idempotent ones."""
+        return self._session._effects.running()
+
+    @property
+    def is_acknowledged(self) -> bool:
+        """Whether no change is in flight."""
+        return self._session._flight.calm()
+
+    async def flush_async(self) -> None:
+        """Wait until no change is in flight, without blocking the event loop."""
+        await self._session._flush_async()
 
     # Calls that are not idempotent.
 

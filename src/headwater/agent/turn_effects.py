@@ -20,7 +20,9 @@ from headwater.state.types import Types
 
 
 class TurnBlock(EffectBlock):
-    """``edit`` shares the change before the call. ``stamp`` gives its start and its end."""
+    """``edit`` shares the change before the call if it ``is_urgent``, and otherwise the change that
+    records the outcome. ``stamp`` gives the call's start and its end.
+    """
 
     def __init__(
         self,
@@ -28,11 +30,15 @@ class TurnBlock(EffectBlock):
         name: str,
         idempotent: bool,
         types: Types,
-        edit: LedgerEdit | None,
+        edit: LedgerEdit,
+        is_urgent: bool,
         stamp: Callable[[], int],
     ) -> None:
         super().__init__(session._ledger_writer(), types, bool, name, None, idempotent)
-        self._explicit, self._edit, self._stamp = True, edit, stamp
+        self._explicit, self._stamp = True, stamp
+        self._edit: LedgerEdit | None = edit
+        if not is_urgent:
+            self._edit, self._with_outcome = None, edit
 
     @contextmanager
     def on_thread(self) -> Iterator[None]:

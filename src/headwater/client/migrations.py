@@ -21,6 +21,7 @@ from headwater.errors import (
 from headwater.recovery.recover import Failed, Recovered
 from headwater.state.draft import StateView, plain
 from headwater.state.journal import (
+    BEFORE_UPGRADE,
     DATA_BEFORE,
     JOURNAL,
     LATER,
@@ -41,9 +42,6 @@ log = logging.getLogger("headwater.migrations")
 
 Upgrade = Callable[[AgentState], AgentState | None]
 """Changes a state of one version into one of the next, in place or by returning another one."""
-
-BEFORE_UPGRADE = "before upgrade"
-"""A note of a turn: the version in the log that preceded its last upgrade."""
 
 _U = TypeVar("_U", bound=Upgrade)
 _TRIES = 5

@@ -743,7 +743,7 @@ class Client:
           message was sent between the two stops.
         - Upgrade all nodes before you use it. An older node may miss a stop, take it for a message,
           or pause an agent that is cleaning up after one.
-        - ``help("headwater.functions.stopping")`` says which of a function's calls finish.
+        - ``help("headwater.functions.chat.stopping")`` says which of a function's calls finish.
         """
         return bool(self._stop_turn(agent_id, key))
 

@@ -12,14 +12,23 @@ from headwater.client import Client
 from headwater.client.hosting import lifecycle_of
 from headwater.config.levels import EVENTUAL
 from headwater.errors import AgentFailed, CodeMismatch, ConfigError
+from headwater.functions.actions import Mode
+from headwater.functions.identity import label_of
 from headwater.functions.messages import TurnWaits
 from headwater.functions.replay import Replay, Suspension
-from headwater.functions.signatures import label_of
 from headwater.functions.sites import CallSite
 from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.recovery.bulk import look_many
 from headwater.state.ids import prefixed_id
-from headwater.state.journal import RECORDS, REPORTS, WAITS_AT
+from headwater.state.journal import (
+    LATE_IN,
+    OPENING,
+    OUTCOME_OF,
+    POLLS_IN,
+    RECORDS,
+    REPORTS,
+    WAITS_AT,
+)
 from headwater.state.life import (
     CHILDREN,
     Failed,
@@ -33,7 +42,6 @@ from headwater.state.life import (
 from headwater.state.reports import AWAITED, USUAL_TOPIC
 from headwater.state.runtime import runtime_of
 from headwater.state.spawns import report_key
-from headwater.state.stopping import OPENING
 from headwater.state.types import Stored
 from headwater.state.values import unpack
 
@@ -54,32 +62,33 @@ class TurnChildren:
     """A child's outcome is a note of the turn that took its report: its value and its error."""
 
     def __init__(self, replay: Replay, waits: TurnWaits, client: Client) -> None:
-        self._replay, self._journal, self._session = replay, replay.journal, replay.session
+        self._replay, self._journal, self._control = replay, replay.journal, replay.control
         self._waits, self._client = waits, client
-        self._types = replay.session._types
+        self._types = replay.control.types
         self._kinds: set[KindLike] = set()
         self._unstarted: set[str] = set()
         self._counts: Counter[str] = Counter()
 
     def next_stem(self, kind: KindLike, digest: str, key: str | None) -> str:
-        """The stem for `TurnCalls.name`. A child keeps the name that its kind had at the spawn."""
+        """The stem for `CallNames.plain`. A child keeps the name that its kind had at the spawn."""
         hosted = lifecycle_of(self._client).lives.kinds
         cls = hosted.get(kind, kind) if isinstance(kind, str) else kind
         stems = [f"{label_of(kind_name(each))}-" for each in (kind, cls, *former_names(cls))]
         names = {s + (key or f"{digest}.{self._counts[s + digest] + 1}"): s for s in stems}
         # A restore rewinds the records, and a fork has only the records.
         records = self._journal.stored.get(RECORDS, ())
-        spawned = runtime_of(self._session._document).get(CHILDREN, ())
+        spawned = runtime_of(self._control.document).get(CHILDREN, ())
         found = {name: stem for name, stem in names.items() if name in records}
         found |= {id_: s for name, s in names.items() if (id_ := self._id_of(name)) in spawned}
         # Equal tasks under several names are matched in the order of their spawns.
         order = chain(records, spawned) if not key and len({*found.values()}) > 1 else found
         stem = next((found[each] for each in order if each in found), stems[0])
-        self._counts[stem + digest] += key is None
+        if key is None:
+            self._counts[stem + digest] += 1
         return stem
 
     def _id_of(self, name: str) -> str:
-        return prefixed_id("", f"{self._session.agent_id}/{self._journal.turn}/{name}")
+        return prefixed_id("", f"{self._replay.session.agent_id}/{self._journal.turn}/{name}")
 
     async def spawn(self, site: CallSite, name: str, kind: KindLike, task: Any, labels: Any) -> str:
         """See ``ctx.spawn``. A restored turn gets the same id, and so no second child."""
@@ -89,9 +98,10 @@ class TurnChildren:
             self._kinds.add(kind)
             named = GenericAlias(tuple, tuple(getattr(kind, "types", ())))
             self._types = self._types.including(named)
-        if (recorded := journal.reach(name)) is not None:
+        replay.unused.reach(name)
+        if (recorded := journal.record(name)) is not None:
             return str(recorded)
-        if replay.is_cleaning:
+        if replay.mode is not Mode.RUNNING:
             if replay.is_clean_up(site._replace(catches_cancelled=False)):
                 advice = (
                     "a clean-up spawns no children; use ctx.run(), if need be with ctx.hw.start"
@@ -106,7 +116,7 @@ class TurnChildren:
         def start(_: object, state: Any) -> None:
             state.spawn(child, kind=kind, task=stored, labels=labels)
 
-        journal.put(name, child, RECORDS)
+        journal.put_record(name, child)
         journal.edit(start)
         self._unstarted.add(child)
         return child
@@ -116,7 +126,7 @@ class TurnChildren:
     ) -> list[Any]:
         """See ``ctx.gather``."""
         if "over" not in (record := await self._waits.open(name, site, timeout)):
-            late = self._journal.get(f"late in {name}")
+            late = self._journal.get(LATE_IN.of(name))
             late = late or await self._collect(site, name, children, record)
             if late and cancel_rest:
                 late = await self._cancel(name, late)
@@ -132,7 +142,7 @@ class TurnChildren:
             self._replay.stop(CodeMismatch(f"{site.where}: {problem}; name it in types="))
 
     def _outcome(self, child: str) -> Any:
-        return self._journal.get(f"outcome of {child}")
+        return self._journal.get(OUTCOME_OF.of(child))
 
     async def _collect(
         self, site: CallSite, name: str, children: list[str], record: dict[str, Any]
@@ -140,9 +150,9 @@ class TurnChildren:
         """Wait for the outcomes. Returns the children that are too late."""
         replay, is_due = self._replay, self._waits.is_due(record)
         if is_due:
-            await replay.blocking(self._session._sync_inbox)
+            await replay.blocking(self._control.sync_inbox)
         self.take_reports()
-        runtime = runtime_of(self._session._document)
+        runtime = runtime_of(self._control.document)
         coming = {*runtime.get(AWAITED, ()), *(self._unstarted - runtime.get(CHILDREN, {}).keys())}
         missing = [each for each in dict.fromkeys(children) if self._outcome(each) is None]
         own = [each for each in missing if each in coming]
@@ -157,16 +167,16 @@ class TurnChildren:
         """The original's children do not report to a fork. It polls them after a tenth of the time
         that it has waited, so that it can sleep during a long wait.
         """
-        now_ms, note = self._session._now_ms(), f"polls in {name}"
+        now_ms, note = self._control.now_ms(), POLLS_IN.of(name)
         self._journal.put(note, began := self._journal.get(note) or [now_ms])
         return now_ms + min(max(_SHORTEST_POLL_MS, int(now_ms - began[0]) // 10), _LONGEST_POLL_MS)
 
     async def _cancel(self, name: str, late: list[str]) -> list[str]:
         """Returns the children that are still late: one may finish before its cancellation."""
         replay = self._replay
-        self._journal.put(f"late in {name}", late)  # its change also starts the new children
+        self._journal.put(LATE_IN.of(name), late)  # its change also starts the new children
         await replay.blocking(partial(replay.writer.write, self._journal.write, EVENTUAL))
-        spawned = runtime_of(self._session._document).get(CHILDREN, ())
+        spawned = runtime_of(self._control.document).get(CHILDREN, ())
         if own := [each for each in late if each in spawned]:  # a fork's are the original's
             cancel = partial(self._client._cancel, own, _LATE, True, CLAIM_TIMEOUT, True)
             cancelled = set(await replay.blocking(cancel))
@@ -175,9 +185,9 @@ class TurnChildren:
 
     async def cancel_for_stop(self) -> None:
         """Cancel the unfinished children that were spawned since the turn's last input."""
-        records, opening = self._journal.stored[RECORDS], self._journal.get(OPENING)
+        records, opening = self._journal.stored[RECORDS], str(self._journal.get(OPENING))
         names = takewhile(lambda name: not name.startswith(opening), reversed(records))
-        awaited = runtime_of(self._session._document).get(AWAITED, ())
+        awaited = runtime_of(self._control.document).get(AWAITED, ())
         if own := [c for c in map(records.get, names) if isinstance(c, str) and c in awaited]:
             reason = "its parent's turn was stopped"
             await self._replay.blocking(
@@ -188,31 +198,29 @@ class TurnChildren:
         """Read the outcomes of agents whose reports will not come. Returns the unfinished ones."""
         if not children:
             return []
-        recovery = self._session._context.recovery
+        recovery = self._control.recovery
         for found in await self._replay.blocking(lambda: list(look_many(recovery, children))):
             if isinstance(found, Failed):
                 self._replay.stop(found.error)
             ended = outcome_of(found.agent.document)
             if outcome := ended if found.head.exists else (None, "it was deleted"):
-                self._journal.put(f"outcome of {found.agent_id}", list(outcome[:2]))
+                self._journal.put(OUTCOME_OF.of(found.agent_id), list(outcome[:2]))
         return [each for each in children if self._outcome(each) is None]
 
     def take_reports(self, *, keep: bool = True) -> int:
         """Take all reports, so that none stays in the inbox. Returns their number."""
-        if not runtime_of(self._session._document).get(AWAITED):
+        if not runtime_of(self._control.document).get(AWAITED):
             return 0
         for message in (reports := list(self._journal.unread([USUAL_TOPIC]))):
             self._journal.take(message)
             if keep and (message.key or "").startswith(report_key(message.sender)):
                 report = unpack(message.payload)
-                self._journal.put(
-                    f"outcome of {message.sender}", [report["value"], report["error"]]
-                )
+                self._journal.put(OUTCOME_OF.of(message.sender), [report["value"], report["error"]])
         return len(reports)
 
     def keep_waiting(self) -> Suspension | None:
         """The stored wait, if new reports cannot end it. A replay for each would be quadratic."""
-        stored, wait = self._journal.stored, wait_of(self._session._document)
+        stored, wait = self._journal.stored, wait_of(self._control.document)
         if wait is None or REPORTS not in stored or self._waits.is_due({"until": wait.due_at}):
             return None
         if not 0 < (left := stored[REPORTS] - self.take_reports()) < stored[REPORTS]:

@@ -21,29 +21,34 @@ class TurnCopies:
     """The copies of one run."""
 
     def __init__(self, replay: Replay) -> None:
-        self._journal, self._session = replay.journal, replay.session
+        self._journal, self._control, self._unused = replay.journal, replay.control, replay.unused
         self._published: dict[str, Any] = {}
         """For the next change, so that a replay does not show its earlier values again."""
 
     @cached_property
     def messages(self) -> Any:
         """The copy of ``state.messages``."""
-        return self._session._types.load(self._session._document["messages"])
+        return self._control.types.load(self._control.document["messages"])
+
+    @property
+    def used_messages(self) -> Any:
+        """:attr:`messages` if the function has read them, and otherwise none."""
+        return vars(self).get("messages", ())
 
     @cached_property
     def data(self) -> Any:
         """The copy of ``state.data``."""
-        data = data_at_start(self._session._document["data"], self._journal.stored.get(NOTES, {}))
-        return self._session._types.load({k: data[k] for k in data if k not in (QUESTIONS, STREAM)})
+        data = data_at_start(self._control.document["data"], self._journal.stored.get(NOTES, {}))
+        return self._control.types.load({k: data[k] for k in data if k not in (QUESTIONS, STREAM)})
 
     def task(self, annotation: Any) -> Any:
         """JSON is converted once, since a field's default may be a new UUID or the time."""
-        types = self._session._types
-        task = types.load(self._session._document["task"])
+        types = self._control.types
+        task = types.load(self._control.document["task"])
         if annotation is None or task is None or not is_json(task):
             return task
         digest, stored = self._journal.stored.get(TASK, (None, None))
-        if digest is None and (self._journal.unreached or self._journal.spare):
+        if digest is None and (self._unused.required or self._unused.spare):
             return task  # the turn began without a conversion
         if digest == digest_of(task):
             with suppress(CodeMismatch):
@@ -60,11 +65,11 @@ class TurnCopies:
 
     def publish(self, values: dict[str, Any]) -> None:
         """See ``ctx.publish``."""
-        stored, data = self._stored_data(values), self._session._document["data"]
+        stored, data = self._stored_data(values), self._control.document["data"]
         self.data.update(values)
         for key in stored:
-            if self._journal.get(DATA_BEFORE + key) is None:
-                self._journal.put(DATA_BEFORE + key, [data[key]] if key in data else [])
+            if self._journal.get(DATA_BEFORE.of(key)) is None:
+                self._journal.put(DATA_BEFORE.of(key), [data[key]] if key in data else [])
         self._published |= stored
         self._journal.edit(self._put_published)
 
@@ -80,7 +85,7 @@ class TurnCopies:
     def store(self) -> None:
         """Add the copies to the turn's last change."""
         if "messages" in vars(self):
-            messages = self._session._types.store(list(self.messages), ("messages",))[0]
+            messages = self._control.types.store(list(self.messages), ("messages",))[0]
             self._journal.edit(partial(_put_messages, messages))
         if "data" in vars(self):
             self._published = {}
@@ -89,7 +94,7 @@ class TurnCopies:
     def _stored_data(self, data: dict[Any, Any]) -> Any:
         if reserved := {QUESTIONS, STREAM} & data.keys():
             raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
-        return self._session._types.store(data, ("data",))[0]
+        return self._control.types.store(data, ("data",))[0]
 
 
 def _put_messages(new: list[Any], _: object, state: StateView) -> None:

@@ -8,9 +8,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, ClassVar, overload
 
+from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.errors import CodeMismatch, ConfigError, describe
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
+from headwater.functions.legacy import read_source
 from headwater.functions.replay import Replay, at_once
 from headwater.functions.reverting import revert_upgrade
 from headwater.functions.signatures import annotated_classes, task_annotation
@@ -74,10 +76,11 @@ class _PlainFunction(_FunctionAgent):
 
 class _AsyncFunction(_FunctionAgent):
     async def step(self, agent: Any) -> Any:
+        session = SessionControl.session_of(agent)
         try:
-            return await self.run_turn(agent._session, is_async=True)
+            return await self.run_turn(session, is_async=True)
         except CodeMismatch:
-            await in_thread(revert_upgrade, agent._session)
+            await in_thread(revert_upgrade, session)
             raise
 
     on_cancel = on_failure = step
@@ -102,14 +105,12 @@ def function(body: Any = None, /, **options: Any) -> Any:
     Notes:
     - Once the function has ended, its turn waits at most ``effects_wait`` for a task that still
       sleeps. A rerun takes no permit of a ``Limit`` for its recorded calls.
-    - If a restored turn skips a later payment or undo after a deploy, the agent is paused before
-      the changed code makes a new one.
     - A fork in the middle of a turn makes its own further calls, and gathers the original's
       children. A fork of a function that has returned finishes with the same outcome, unless you
       start it with another task.
     - A retry after a return or a refusal begins a new turn. A retry after a clean-up continues the
       turn, but first stops for a decision if the clean-up made calls.
-    - The rules for a stopped turn are in :mod:`headwater.functions.stopping`.
+    - The rules for a stopped turn are in :mod:`headwater.functions.chat.stopping`.
     """
     if unknown := sorted(options.keys() - _OPTIONS):
         raise ConfigError(f"a function has no option {unknown[0]}=; it has {sorted(_OPTIONS)}")
@@ -118,7 +119,8 @@ def function(body: Any = None, /, **options: Any) -> Any:
     is_generator = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
     if is_generator or not hasattr(inspect.unwrap(body), "__code__"):
         raise ConfigError(f"expected a function without `yield`, not {describe(body)}")
-    clauses_of(inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces the file
+    for read in (clauses_of, read_source):  # before a deploy replaces the file
+        read(inspect.unwrap(body).__code__.co_filename)
     members = {name: getattr(body, name) for name in ("__module__", "__qualname__", "__doc__")}
     members |= options | {"body": staticmethod(body), "takes_task": _takes_task(body)}
     members["types"] = _AnnotatedTypes(options.get("types", ()))

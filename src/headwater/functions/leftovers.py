@@ -7,18 +7,17 @@ import time
 
 from headwater.functions.limits import TurnLimits
 from headwater.functions.replay import Replay
-from headwater.functions.sites import OWES_FINALLY, awaits_in
+from headwater.functions.sites import Clause, awaits_in
+from headwater.state.journal import LEFTOVERS_CANCELLED
 
 _SAMPLE_S = 0.05
-_CANCELLED_AFTER = "leftovers cancelled after"
-"""A note with the seconds from a run's start to the first cancellation of these tasks."""
 
 
 def expect_leftovers(replay: Replay) -> None:
     """A replay comes to the records of their clean-ups only after it has cancelled them again.
     Until then, other tasks must not report these records as skipped.
     """
-    if seconds := replay.journal.get(_CANCELLED_AFTER):
+    if seconds := replay.journal.get(LEFTOVERS_CANCELLED):
         replay.branches.patience_s += 2 * max(seconds, 1.0)
 
 
@@ -30,19 +29,19 @@ async def await_leftovers(replay: Replay, limits: TurnLimits, *, after_refusal: 
     """
     tasks = [each for each in replay.tasks if not each.done()]
     if not (after_refusal or limits.queued()):  # a progress ticker must not delay each turn
-        tasks = [each for each in tasks if awaits_in(each, OWES_FINALLY, if_unknown=False)]
+        tasks = [each for each in tasks if awaits_in(each, Clause.TRY_WITH_FINALLY)]
     if not tasks:
         return False
-    idle_s, unreached = 0.0, len(replay.journal.unreached)
+    idle_s, unreached = 0.0, len(replay.unused.required)
     while idle_s <= replay.writer.wait_s:
         ended, _ = await asyncio.wait(tasks, timeout=_SAMPLE_S)
-        if ended or replay.halt is not None or len(replay.journal.unreached) < unreached:
+        if ended or replay.halt is not None or len(replay.unused.required) < unreached:
             return True
         if not (replay.branches.running or limits.waits_for_others()):
             idle_s += _SAMPLE_S
-    if replay.journal.get(_CANCELLED_AFTER) is None:
-        replay.journal.put(_CANCELLED_AFTER, time.monotonic() - replay.began_s)
+    if replay.journal.get(LEFTOVERS_CANCELLED) is None:
+        replay.journal.put(LEFTOVERS_CANCELLED, time.monotonic() - replay.began_s)
     for task in tasks:
-        if not awaits_in(task, "finally", if_unknown=False):
+        if not awaits_in(task, Clause.FINALLY):
             task.cancel()
     return True

@@ -12,8 +12,10 @@ from headwater.agent.current import current_agent
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.limit import Limit
 from headwater.agent.tickets import Ticket
+from headwater.functions.actions import Mode
 from headwater.functions.branches import BusyTask, note_ticket, put_off_cancellation, uninterrupted
-from headwater.functions.replay import GRANTED, PARALLEL, Replay, at_once
+from headwater.functions.replay import Replay, at_once
+from headwater.state.journal import GRANTED, PARALLEL
 from headwater.threads import current_caller
 
 _blocks: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
@@ -154,10 +156,10 @@ class LimitBlock:
         return self._entered
 
     def _is_replayed(self) -> bool:
-        replay, journal = self._replay, self._replay.journal
-        if current_caller() is replay.main and (journal.unreached or journal.spare):
+        replay, unused = self._replay, self._replay.unused
+        if current_caller() is replay.main and (unused.required or unused.spare):
             return True
-        awaits_cancelled = replay.is_cleaning and not replay.was_cancelled
+        awaits_cancelled = replay.mode is not Mode.RUNNING and not replay.was_cancelled
         is_noted = replay.has_noted_order(self._name, GRANTED)
         return awaits_cancelled or is_noted or replay.catching_up > 0
 

@@ -1,41 +1,122 @@
-"""A call that a function has asked for, by ``ctx.run`` or ``saga.undo``."""
+"""A call that a function has asked for, by ``ctx.run``, ``ctx.read``, ``ctx.model`` or an undo."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypedDict
 
 from headwater.agent.effect_blocks import check_arguments
-from headwater.functions.journal import UNDO
-from headwater.functions.signatures import name_of
+from headwater.config.convert import as_switch
+from headwater.errors import ConfigError, describe
+from headwater.functions.actions import CallKind
+from headwater.functions.identity import name_of
+from headwater.functions.signatures import check_options
 from headwater.functions.sites import CallSite
+from headwater.node.hosted import HostedAgent
+from headwater.state.ids import IdLike
+from headwater.state.journal import EFFECT, UNDO, CallNote
 from headwater.state.types import Types
-from headwater.threads import current_caller
 
-MOST_REPETITIONS = 5
-"""How often a clean-up repeats an interrupted idempotent call, before it undoes the others."""
+
+class ReadOptions(TypedDict, total=False):
+    """See :meth:`FunctionContext.read`."""
+
+    key: IdLike | int | None
+    raises: type[Exception] | tuple[type[Exception], ...]
+    result_type: Any
+
+
+class CallOptions(ReadOptions, total=False):
+    """See :meth:`FunctionContext.run`."""
+
+    idempotent: bool
+    check: Callable[..., object] | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatedCall:
+    """A call as the program has written it. ``method`` is `EFFECT`, `READ` or `MODEL`."""
+
+    method: str
+    bound: partial[Any]
+    key: object
+    idempotent: bool
+    """Also for a read."""
+    raises: tuple[type[Exception], ...]
+    check: Callable[..., Any] | None
+    result_type: Any
+
+
+def state_call(
+    method: str, function: Any, args: Any, keywords: dict[str, Any], *, is_async: bool
+) -> StatedCall:
+    """Separate a call from its options. Raises :class:`ConfigError` for wrong ones."""
+    known = (CallOptions if method == EFFECT else ReadOptions).__annotations__
+    options = {name: keywords.pop(name) for name in known if name in keywords}
+    raises, check = options.get("raises") or (), options.get("check")
+    for each in (function, check or function):
+        _check_callable(each, is_async)
+    bound = partial(function, *args, **keywords)
+    check_options(bound, list(options))
+    classes = tuple(raises) if isinstance(raises, tuple | list | set) else (raises,)
+    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+        raise ConfigError(f"raises must be exception classes, not {describe(raises)}")
+    return StatedCall(
+        method=method,
+        bound=bound,
+        key=options.get("key"),
+        idempotent=as_switch(options.get("idempotent", method != EFFECT), "idempotent"),
+        raises=classes,
+        check=check,
+        result_type=options.get("result_type"),
+    )
+
+
+def _check_callable(function: Any, is_async: bool) -> None:
+    if not callable(function):
+        raise ConfigError(
+            f"expected a function, not {describe(function)}; write ctx.run(book, offer), and "
+            "not ctx.run(book(offer))"
+        )
+    if isinstance(function, type) and issubclass(function, HostedAgent):
+        raise ConfigError(f"{function.__name__} is a kind of agent; start it with ctx.spawn()")
+    if not is_async and inspect.iscoroutinefunction(function):
+        raise ConfigError(f"{name_of(partial(function))} is async, so its agent must be too")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PlannedCall:
-    """A call with its name in the turn, and the options of ``ctx.run``."""
+    """A call with its name in the turn."""
 
     name: str
     site: CallSite
+    note: CallNote
+    """What identifies it in this run. Its stored note may differ, if it has a key."""
     bound: partial[Any]
     idempotent: bool
     raises: tuple[type[Exception], ...]
     check: Callable[..., Any] | None
     returns: Any
     types: Types
-    undoes_inherited: bool = False
-    """In a fork: whether it undoes a call of the original, and could take effect twice."""
-    task: Any = field(default_factory=current_caller)
-    """Whose code has the call. With ``gather``, another task runs it."""
+    in_saga: bool
+    may_be_model: bool
+    """For a ``ctx.run`` of a program of 0.11.0: a stop interrupts it once it has streamed."""
+    is_inherited: bool = False
+    """In a fork: whether it undoes a saga that the original may undo too."""
     errors: list[Exception] = field(default_factory=list)
     """What its own code has raised in this run, as ``ctx.hw.call`` may."""
+
+    @property
+    def kind(self) -> CallKind:
+        """For `next_action`."""
+        if self.note.kind != EFFECT:
+            return CallKind.READ
+        if self.check is not None:
+            return CallKind.CHECKED
+        return CallKind.IDEMPOTENT if self.idempotent else CallKind.UNCHECKED
 
     @property
     def is_undo(self) -> bool:
@@ -44,9 +125,8 @@ class PlannedCall:
 
     @property
     def may_be_dropped(self) -> bool:
-        """Whether no clean-up needs it, so that a stop may interrupt it if it is a model's."""
-        site = self.site
-        return self.idempotent and not (self.check or site.precedes_undo or site.cleans_up)
+        """Whether a clean-up can do without it, if it is a read or has recorded effects inside."""
+        return self.kind in (CallKind.READ, CallKind.IDEMPOTENT) and not self.site.cleans_up
 
     def check_arguments(self) -> None:
         """Raise a TypeError while it is certain that nothing was done."""

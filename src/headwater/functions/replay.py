@@ -9,41 +9,38 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Coroutine
-from contextvars import ContextVar, copy_context
-from datetime import timedelta
+from collections.abc import Awaitable, Callable, Collection, Coroutine
+from contextvars import copy_context
+from dataclasses import replace
+from enum import Enum, auto
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 from headwater.agent.call_errors import causes_of
+from headwater.agent.hosting import SessionControl
 from headwater.agent.ledger_writer import LedgerEdit
 from headwater.agent.session import Session
 from headwater.config.levels import EVENTUAL
 from headwater.errors import CodeMismatch, ConfigError
+from headwater.functions.actions import Mode
 from headwater.functions.branches import Branches
-from headwater.functions.journal import TurnJournal, stem_of
+from headwater.functions.identity import function_in
+from headwater.functions.journal import TurnJournal
+from headwater.functions.records import UnusedRecords
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
-from headwater.state.journal import LATER, RECORDS, UNDONE
-from headwater.state.ledger import RecordedEffect
+from headwater.state.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, UNDONE, Note
+from headwater.state.ledger import LedgerEntries, RecordedEffect
+from headwater.state.ledger_notes import StepCall
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
-from headwater.state.stopping import STOP
 from headwater.threads import current_caller, in_thread
 
 T = TypeVar("T")
+_Order = Note[list[int]]
 
 MOST_RECORDS = 10_000
-CANCELLED, BARRED, GRANTED, LEFT = "cancelled", "barred", "granted", "left"
-"""What continues a task besides a result: `Cancelled`, a sibling's failure, a limit's permit, or
-the end of its saga's undo calls."""
-PARALLEL = "parallel"
-"""The note of a turn in which other tasks than the function's own have used the context. It is
-`GRANTED` if their permits have a noted order, and True in a turn that began without one."""
 _MOST_NAMED = 5
-
-cancelled_in: ContextVar[object] = ContextVar("headwater_cancelled_in", default=None)
-"""The task that has got `Cancelled`. The tasks that it starts afterwards may be its handler's."""
 
 
 class Cancelled(BaseException):
@@ -71,22 +68,35 @@ class Suspension(NamedTuple):
     reports: int = 0
 
 
+class Halt(Enum):
+    """Why a run ends early although nothing has failed. Another step follows at once."""
+
+    GIVES_WAY = auto()
+    """The node needs the step to end, or the agent was claimed again."""
+    ON_TRIAL = auto()
+    """An exception passes its ``finally`` blocks without their calls, to see if it is caught."""
+    STOP_NOTICED = auto()
+    """A stop has arrived, which the step has to record."""
+
+
 class Replay:
     """The state that the operations of one run share."""
 
     def __init__(self, session: Session, slot: AgentSlot | None, *, is_async: bool) -> None:
         self.session, self.is_async = session, is_async
-        self.writer = session._ledger_writer()
-        self.journal = TurnJournal(session)
+        self.control = SessionControl(session)
+        self.writer = self.control.ledger_writer()
+        self.journal = TurnJournal(self.control)
+        self.mode = Mode.STOPPING if self.journal.stopped_at else Mode.RUNNING
+        if is_cleaning(self.control.document):  # also during the clean-up of a stop
+            self.mode = Mode.ENDING
+        self.unused = UnusedRecords(self.journal, is_cleaning=self.mode is not Mode.RUNNING)
         self.branches = Branches(self.writer.wait_s, is_async=is_async)
         self.tasks = TaskNumbers(self.journal)
-        self.stopped_at: int = self.journal.get(STOP, RECORDS) or 0
-        self.ends_agent = is_cleaning(session._document)
-        self.is_cleaning = self.ends_agent or bool(self.stopped_at)
         self.was_cancelled = False
         """Whether the function has got `Cancelled`."""
-        self.halt: BaseException | Suspension | timedelta | None = None
-        """The step's error, a wait, or the pause after which another step continues."""
+        self.halt: BaseException | Suspension | Halt | None = None
+        """Why the function unwinds: the step's error, a wait, or another reason."""
         self.context = copy_context()
         self.main = current_caller()
         """The function's own task or thread, which runs in ``context``."""
@@ -97,12 +107,12 @@ class Replay:
         """The number of tasks in `_catch_up_past_limits`. Meanwhile, no block queues."""
         self._slot, self._epoch = slot, session.epoch
 
-    def stop(self, reason: BaseException | Suspension | timedelta) -> NoReturn:
+    def stop(self, reason: BaseException | Suspension | Halt) -> NoReturn:
         """Unwind the function. The first reason counts, and an error outranks a wait."""
         self.note_halt(reason)
         raise Unwinding
 
-    def note_halt(self, reason: BaseException | Suspension | timedelta) -> None:
+    def note_halt(self, reason: BaseException | Suspension | Halt) -> None:
         """:meth:`stop` at the function's next operation."""
         if self.halt is None and self.branches.is_parallel:
             self._end_main_later()
@@ -119,7 +129,7 @@ class Replay:
     def check(self) -> None:
         """Raise if the function has to unwind. A new claim may have dropped changes."""
         if self.halt is not None or self.is_outdated:
-            self.stop(timedelta(0))
+            self.stop(Halt.GIVES_WAY)
 
     @property
     def is_outdated(self) -> bool:
@@ -129,24 +139,24 @@ class Replay:
     def give_way(self) -> None:
         """End the step here if the node waits for that, as in a drain or a cancellation."""
         if self._slot is not None and self._slot.awaits_step_end(self.session):
-            self.stop(timedelta(0))
+            self.stop(Halt.GIVES_WAY)
 
     def note_caller(self) -> None:
         """The turn is parallel from the first operation of another task on."""
         if current_caller() is not self.main:
             self.branches.is_parallel = True
-            self.journal.put(PARALLEL, self.journal.get(PARALLEL) or GRANTED)
+            self.journal.put(PARALLEL, self.journal.get(PARALLEL) or str(GRANTED))
 
     def note_progress(self) -> None:
         """A call is recorded. One that replaces an unused call may do so in every attempt."""
         self.writer.mine.progress_s = time.monotonic()
         if self._slot is not None:
-            self._slot.note_progress(self.session, ends_streak=not self.journal.spare)
+            self._slot.note_progress(self.session, ends_streak=not self.unused.spare)
 
     def check_attempts(self) -> None:
         """A child's last attempt counts once `check` has found that its call was not made."""
-        slot, is_child = self._slot, parent_of(self.session._document) is not None
-        most = slot and is_child and not self.is_cleaning and slot.kind.max_attempts
+        slot, is_child = self._slot, parent_of(self.control.document) is not None
+        most = slot and is_child and self.mode is Mode.RUNNING and slot.kind.max_attempts
         if slot and most and slot.streak.failed >= most:
             self.stop(NoAttemptsLeft(slot.last_error))
 
@@ -158,39 +168,39 @@ class Replay:
         )
         return journal.last_ms
 
-    async def admit(
-        self,
-        what: str,
-        site: CallSite,
-        *,
-        is_call: bool = False,
-        is_barred: Callable[[], bool] = bool,
-    ) -> None:
-        """The gate before anything that has no record. A call that ``is_barred`` will not begin."""
-        journal = self.journal
-        more = (journal.optional, journal.undone) if is_call and not self.is_cleaning else ()
+    def intent_of(self, name: str) -> RecordedEffect:
+        """The record of a call that begins with the next change."""
+        (epoch, version), journal = self.writer.token, self.journal
+        place: dict[str, Any] = {"key": journal.key(name), "step": journal.turn, "name": name}
+        return RecordedEffect(**place, epoch=epoch, version=version, began_at=self.stamp())
 
-        def repeated() -> set[str]:
-            code = site.code
-            return journal.may_repeat(what, code, is_cleaning=self.is_cleaning) if code else set()
+    def recording(self, name: str, result: Any, intent: RecordedEffect | None = None) -> LedgerEdit:
+        """The edit that records a value, or a result that a check has found."""
 
-        def missing() -> int:
-            is_moot = self.halt is not None or is_barred()
-            return 0 if is_moot else sum(map(len, (journal.unreached, repeated(), *more)))
+        def record(entries: LedgerEntries, _: object) -> None:
+            begun = self.intent_of(name)
+            made = replace(intent or begun, ended_at=begun.began_at, result=result)
+            entries.put(made, None if intent else StepCall(entries.rounds.current, True))
+            self.writer.schedule_expiry(entries, made)
 
-        await self.branches.catch_up(missing)
-        if missing():
-            await self._catch_up_past_limits(missing)
-        if not is_barred():
-            self.check_reached(what, site, *more)
-            if keys := sorted(map(journal.key, repeated())):
-                command = "cancel --no-clean-up" if self.is_cleaning else "effects withdraw"
-                text = (
-                    f"the function has diverged at {site.where}: {what} may repeat "
-                    f"{_listed(keys)}, which followed its restored version. Roll back any deploy "
-                    f"since then, or use `headwater {command}`"
-                )
-                self.stop(CodeMismatch(text))
+        return record
+
+    # Rule 2: nothing new happens behind the records.
+
+    async def admit(self, what: str, site: CallSite) -> None:
+        """The gate before a new wait or child, the end of a wait, and the end of the turn."""
+        await self.catch_up(lambda: len(self.unused.required))
+        self.check_reached(what, site)
+
+    async def catch_up(self, missing: Callable[[], int]) -> None:
+        """Let the other tasks come to the ``missing`` records, as far as they can."""
+
+        def awaited() -> int:
+            return missing() if self.halt is None else 0
+
+        await self.branches.catch_up(awaited)
+        if awaited():
+            await self._catch_up_past_limits(awaited)
 
     async def _catch_up_past_limits(self, missing: Callable[[], int]) -> None:
         """A restore drops the order of later permits, so a task may queue before a recorded call.
@@ -203,19 +213,25 @@ class Replay:
         finally:
             self.catching_up -= 1
 
-    def check_reached(self, what: str, site: CallSite, *more: set[str]) -> None:
-        """Stop a function that has skipped a record, or any of ``more``."""
+    def check_reached(self, what: str, site: CallSite, *more: Collection[str]) -> None:
+        """Stop a function that has skipped a required record, or any of ``more``."""
         self.check()
-        if skipped := sorted(set(self.journal.unreached).union(*more)):
-            names = _listed(skipped)
-            if stem_of(what) != what and stem_of(what) in map(stem_of, skipped):
-                names += " (the arguments differ, or the fields of their classes)"
-            text = (
-                f"the function has diverged at {site.where}: it came to {what}, and skipped the "
-                f"recorded {names}. Roll back the deploy, and use ctx.since() or key=. Without a "
-                "deploy, it depends on a value that is not recorded, such as the time"
-            )
-            self.stop(CodeMismatch(text + self._advice_after_restore()))
+        if skipped := sorted(set(self.unused.required).union(*more)):
+            names = ", ".join(skipped[:_MOST_NAMED])
+            if len(skipped) > _MOST_NAMED:
+                names += ", ..."
+            if function_in(what) != what and function_in(what) in map(function_in, skipped):
+                names += " (only the arguments differ)"
+            self.diverge(site, f"it came to {what}, and skipped the recorded {names}")
+
+    def diverge(self, site: CallSite, how: str) -> NoReturn:
+        """Have the agent paused."""
+        text = (
+            f"the function has diverged at {site.where}: {how}. Roll back the deploy, and use "
+            "ctx.since() or key=. Without a deploy, it depends on a value that is not recorded, "
+            "such as the time or the order of a set"
+        )
+        self.stop(CodeMismatch(text + self._advice_after_restore()))
 
     def _advice_after_restore(self) -> str:
         journal = self.journal
@@ -224,7 +240,7 @@ class Replay:
                 ". This turn was restored without its calls, since a saga may have undone them: "
                 "restore a version from between two turns"
             )
-        if LATER in journal.stored and not (journal.unreached or self.is_cleaning):
+        if LATER in journal.stored and self.mode is Mode.RUNNING and not self.unused.required:
             return (
                 ". If a clean-up made these calls before a restore, the work may be undone: "
                 "stop its turn and resume it, or cancel the agent"
@@ -240,37 +256,43 @@ class Replay:
         """Waits and values are identified by their order. If `Cancelled` came at a changed call,
         its handler must not take the record of a line that it has skipped.
         """
-        if name in self.journal.unreached and self.handles_cancelled():
+        if name in self.unused.required and self.handles_cancelled():
             value = self.journal.call(name)
             if value is None or self._precedes_clean_up(value):
                 self.check_reached("its clean-up", site)
 
     def _precedes_clean_up(self, call: RecordedEffect) -> bool:
         """The clean-up of a stop has no round of its own, since further turns follow it."""
-        if self.stopped_at:
-            return call.began_at < self.stopped_at
+        if self.journal.stopped_at:
+            return call.began_at < self.journal.stopped_at
         entries = self.writer.entries()
         return entries.call_of(call).round < entries.rounds.current
 
     def check_limit(self, site: CallSite) -> None:
         """Refuse a record beyond the limit of a turn."""
-        if self.records > MOST_RECORDS and not self.is_cleaning:
+        if self.records > MOST_RECORDS and self.mode is Mode.RUNNING:
             text = (
                 f"{site.where}: a turn has at most {MOST_RECORDS:,} calls, waits and children; "
                 "keep the progress in ctx.data, and return headwater.AGAIN to begin the next turn"
             )
             self.stop(ConfigError(text))
 
-    def is_clean_up(self, site: CallSite) -> bool:
-        """Whether a wait, child or saga belongs to the clean-up, and so gets no `Cancelled`."""
-        is_handlers = site.in_handler and (self.was_cancelled or site.catches_cancelled)
-        return site.in_main and (site.in_finally or is_handlers)
+    # Rule 5: cancellations.
 
-    def has_noted_order(self, name: str, how: str) -> bool:
+    def is_clean_up(self, site: CallSite) -> bool:
+        """Whether a wait, child or saga belongs to the clean-up, and so gets no `Cancelled`.
+        Another task may have got that exception without this one.
+        """
+        has_caught = site.catches_cancelled or (site.in_main and self.was_cancelled)
+        return site.in_finally or (site.in_handler and has_caught)
+
+    def has_noted_order(self, name: str, how: _Order) -> bool:
         """Whether an earlier run has noted this with :meth:`in_noted_order`."""
         return self.branches.is_parallel and bool(self.journal.get(self._note_of(name, how)))
 
-    async def in_noted_order(self, name: str, how: str, missing: Callable[[], int] = int) -> None:
+    async def in_noted_order(
+        self, name: str, how: _Order, missing: Callable[[], int] = int
+    ) -> None:
         """Before a task continues without a result. Its place among the results of parallel tasks
         is noted, since that decides which handlers run, and in which order.
         """
@@ -279,28 +301,29 @@ class Replay:
                 await self.branches.drain()
                 self.check()
                 self.journal.put(note, order := list(self.branches.next_order()))
-            await self.branches.in_order(tuple(order), missing)
+            await self.branches.in_order((order[0], order[1]), missing)
         self.check()
 
-    def _note_of(self, name: str, how: str) -> str:
+    def _note_of(self, name: str, how: _Order) -> _Order:
         """A retried or forked agent may be cancelled again, at another point."""
-        number = how == CANCELLED and (self.stopped_at or self.writer.entries().rounds.current)
-        return f"{how} {name} {number:d}"
+        if how != CANCELLED:
+            return how.of(f" {name} 0")
+        return how.of(f" {name} {self.journal.stopped_at or self.writer.entries().rounds.current}")
 
     async def cancel(self, name: str, is_barred: Callable[[], bool] = bool) -> NoReturn:
         """Raise `Cancelled`, once parallel tasks have come to the records that preceded it. If a
         sibling's failure ends the task meanwhile, the cancellation belongs to a later line.
         """
-        unreached = self.journal.unreached
+        required = self.unused.required
         is_new = not self.has_noted_order(name, CANCELLED)
 
         def missing() -> int:
             if self.was_cancelled or self.halt is not None:
                 return 0
             if is_new:
-                return 0 if is_barred() else len(unreached)
-            calls = filter(None, unreached.values())
-            return sum(map(self._precedes_clean_up, calls)) + len(self.journal.unanswered)
+                return 0 if is_barred() else len(required) + len(self.unused.open_starts())
+            calls = filter(None, required.values())
+            return sum(map(self._precedes_clean_up, calls)) + len(self.unused.open_starts())
 
         if is_new:
             await self.branches.catch_up(missing)
@@ -309,12 +332,12 @@ class Replay:
                 raise asyncio.CancelledError
         await self.in_noted_order(name, CANCELLED, int if is_new else missing)
         self.was_cancelled = True
-        cancelled_in.set(caller := current_caller())
-        if caller is not self.main:
-            self.context.run(cancelled_in.set, self.main)
-        if self.stopped_at:  # also after a cancellation, since a handler may have used the text
+        self.unused.void_later()
+        if (
+            self.journal.stopped_at
+        ):  # also after a cancellation, since a handler may have used the text
             raise Cancelled("the turn was stopped")
-        document = self.session._document
+        document = self.control.document
         raise Cancelled(cancel_reason(document) or runtime_of(document).get(FAILING, ""))
 
     async def write(self, edit: LedgerEdit, *, expires: bool = False) -> None:
@@ -330,10 +353,6 @@ class Replay:
             return await in_thread(call) if self.is_async else call()
         except Exception as error:  # noqa: BLE001 - the step raises it
             self.stop(error)
-
-
-def _listed(names: list[str]) -> str:
-    return ", ".join(names[:_MOST_NAMED]) + ", ..." * (len(names) > _MOST_NAMED)
 
 
 def at_once(work: Coroutine[Any, Any, T]) -> T:

@@ -9,13 +9,13 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
-from headwater.client.migrations import BEFORE_UPGRADE
 from headwater.config.levels import EVENTUAL
 from headwater.errors import HeadwaterError
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.recovery.travel import travel
-from headwater.state.journal import DATA_BEFORE, JOURNAL, NOTES, journal_of
+from headwater.state.journal import BEFORE_UPGRADE, DATA_BEFORE, JOURNAL, NOTES, journal_of
 from headwater.state.ledger import LEDGER
 from headwater.state.model import AgentState, Document
 from headwater.state.runtime import RUNTIME
@@ -31,19 +31,20 @@ _REVERTED_NOTES = DATA_BEFORE, BEFORE_UPGRADE
 
 def revert_upgrade(session: Session) -> None:
     """Revert the turn's last upgrade, if any. The session must end afterwards."""
-    if (version := _notes(session._document).get(BEFORE_UPGRADE)) is None:
+    control = SessionControl(session)
+    if (version := _notes(control.document).get(BEFORE_UPGRADE)) is None:
         return
     agent_id, refusal = session.agent_id, "agent %s: its upgrade cannot be reverted: %s"
     try:
         before, upgraded = (
-            travel(session._context.recovery, agent_id, each).recovered.agent.document
+            travel(control.recovery, agent_id, each).recovered.agent.document
             for each in (version, version + 1)
         )
-        if not same(_upgradable(upgraded), _upgradable(session._document)):
+        if not same(_upgradable(upgraded), _upgradable(control.document)):
             log.warning(refusal, agent_id, "its state has changed since")
             return
-        session._expect_version(before["metadata"].get(STATE_VERSION, 1))
-        session.replace(_reverted(agent_id, before, session._document), level=EVENTUAL)
+        control.expect_version(before["metadata"].get(STATE_VERSION, 1))
+        session.replace(_reverted(agent_id, before, control.document), level=EVENTUAL)
         log.info("agent %s: its upgrade is reverted, since its turn has diverged", agent_id)
     except HeadwaterError as error:  # the step reports the divergence
         log.warning(refusal, agent_id, Content(str(error)))

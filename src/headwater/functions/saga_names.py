@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from headwater.functions.journal import TurnJournal, stem_of
+import re
+
+from headwater.functions.journal import TurnJournal
+from headwater.state.journal import SAGAS_OF
+
+_HAS_LATER_COUNT = re.compile(r"[0-9a-f]{8}\.(?!1$)\d+$")
 
 
 class SagaNames:
@@ -22,12 +27,12 @@ class SagaNames:
 
     def identify(self, places: list[str], undo: str, *, is_parallel: bool) -> None:
         """For a saga that registers its first undo call, and the sagas around it."""
-        if undo in self._seen or not (undo.endswith(".1") or stem_of(undo) == undo):
+        if undo in self._seen or _HAS_LATER_COUNT.search(undo):
             return  # an earlier saga has the same call
         self._seen.add(undo)
         if not is_parallel:
             return
-        names = self._journal.get(note := f"sagas of {undo}")
+        names = self._journal.get(note := SAGAS_OF.of(undo))
         if names is None or len(names) != len(places):
             self._journal.put(note, [*map(self.at, places)], is_urgent=False)
             return

@@ -1,52 +1,18 @@
-"""What identifies a call, and which classes its result may have."""
+"""What a function's signature says: its parameters, and the classes that its result may have."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
-from types import CodeType, FunctionType, GenericAlias, SimpleNamespace
+from types import FunctionType, GenericAlias, SimpleNamespace
 from typing import Any, get_type_hints
-from urllib.parse import quote
 
-from headwater.agent.call_inputs import captured_by, digest_of
+from headwater.agent.call_inputs import captured_by
 from headwater.errors import ConfigError
-from headwater.state.ids import as_id
+from headwater.functions.identity import name_of
 from headwater.state.objects import classes_in
-
-
-def label_of(value: object, what: str = "key") -> str:
-    """A user's text as part of a name, without the characters that separate its parts."""
-    return quote(as_id(str(value) if type(value) is int else value, what), safe="")
-
-
-def name_of(call: partial[Any]) -> str:
-    """The name of a call's function."""
-    return (
-        str(getattr(call.func, "__name__", type(call.func).__name__)).strip("<>").replace("/", "-")
-    )
-
-
-def digest_of_call(
-    call: partial[Any], body: CodeType, mask: Callable[[bytes], bytes] = bytes
-) -> str:
-    """Of its arguments. The class of a method counts too, since many are named ``create``."""
-    function, owner = call.func, getattr(call.func, "__self__", None)
-    parts = [*call.args, *(part for item in sorted(call.keywords.items()) for part in item)]
-    if inspect.ismethod(function):
-        parts.append((owner if isinstance(owner, type) else type(owner)).__name__)
-    elif isinstance(function, FunctionType) and function.__name__ == "<lambda>":
-        parts += _parts_of_lambda(function, body)
-    return digest_of(*parts, mask=mask)
-
-
-def _parts_of_lambda(function: FunctionType, body: CodeType) -> Iterator[Any]:
-    """What it calls, and the variables that it takes from the agent's function."""
-    code = function.__code__
-    yield from (code.co_names, code.co_freevars, *(function.__defaults__ or ()))
-    yield from (each for each in code.co_consts if isinstance(each, str))
-    yield from (value for name, value in captured_by(function) if name in body.co_cellvars)
 
 
 def check_options(call: partial[Any], options: list[str]) -> None:

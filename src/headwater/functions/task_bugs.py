@@ -6,8 +6,8 @@ asyncio has no API for that, so this reads private attributes. Where one is miss
 from __future__ import annotations
 
 import asyncio
-import gc
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
 from headwater.functions.replay import Replay
@@ -59,6 +59,9 @@ def _waiters(task: object, main: object) -> Iterator[object]:
 
 
 def _bound_values(callback: object) -> list[Any]:
-    """Of a method, a partial or a closure. Unlike ``cell_contents``, `gc` accepts an empty cell."""
-    enclosed = gc.get_referents(*getattr(callback, "__closure__", None) or ())
-    return [getattr(callback, "__self__", None), *getattr(callback, "args", ()), *enclosed]
+    """Of a method, a partial or a closure."""
+    found = [getattr(callback, "__self__", None), *getattr(callback, "args", ())]
+    for cell in getattr(callback, "__closure__", None) or ():
+        with suppress(ValueError):  # it is empty
+            found.append(cell.cell_contents)
+    return found

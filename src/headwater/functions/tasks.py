@@ -8,7 +8,7 @@ from itertools import count
 from typing import Any
 
 from headwater.functions.journal import TurnJournal
-from headwater.state.journal import BRANCH_OF, NOTES
+from headwater.state.journal import BRANCH_OF, notes_like
 from headwater.threads import current_caller
 
 
@@ -37,7 +37,7 @@ class TaskNumbers:
 
     def _note_end(self, task: Any) -> None:
         """A bug stays unretrieved, so that asyncio logs it if the task is never awaited."""
-        if isinstance(error := error_of(task), Exception):
+        if isinstance(error := _error_of(task), Exception):
             self.errors.append(error)
         elif not task.cancelled():
             task.exception()
@@ -45,22 +45,21 @@ class TaskNumbers:
     def branch(self) -> int:
         """The running task's number, from 1."""
         if (task := current_caller()) not in self._branches:
-            noted = self._journal.get(f"{BRANCH_OF}{self.arrival()}")
+            noted = self._journal.get(BRANCH_OF.of(self.arrival()))
             self._branches[task] = noted[0] if noted else next(self._free)
         return self._branches[task]
 
     def note_branch(self) -> None:
         """Before the running task draws a value."""
         if branch := self._branches.get(current_caller()):
-            self._journal.put(f"{BRANCH_OF}{self.arrival()}", [branch])
+            self._journal.put(BRANCH_OF.of(self.arrival()), [branch])
 
     @cached_property
     def _free(self) -> Iterator[int]:
-        notes = self._journal.stored.get(NOTES, {})
-        taken = {note[0] for name, note in notes.items() if name.startswith(BRANCH_OF)}
+        taken = {note[0] for note in notes_like(self._journal.stored, BRANCH_OF).values()}
         return (each for each in count(1) if each not in taken)
 
 
-def error_of(task: object) -> BaseException | None:
+def _error_of(task: object) -> BaseException | None:
     """What a task has raised. Unlike ``exception()``, this leaves it unretrieved."""
     return getattr(task, "_exception", None)

@@ -14,13 +14,12 @@ from headwater.recovery import Recovered
 from headwater.state.belongings import ATTACHED, THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.inbox import InboxCursor, StoredMessage, has_taken, unread_stops
-from headwater.state.journal import RECORDS, is_function, journal_of
+from headwater.state.journal import RECORDS, STOP, is_function, journal_of
 from headwater.state.life import is_cleaning, outcome_of, wait_of
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 from headwater.state.stopping import (
     FOR_INPUT,
-    STOP,
     STOP_TOPIC,
     TURN_INPUT,
     TurnPlace,

@@ -18,7 +18,7 @@ def note_inherited(document: Document) -> None:
         return
     entries, turn = LedgerEntries(document["tool_contexts"]), document["step"]
     notes = {k: v for k, v in journal.pop(NOTES, {}).items() if not k.startswith(MAY_UNDO)}
-    names = defaultdict(set, {turn: begun_calls({NOTES: notes}).union(journal.get(RECORDS, ()))})
+    names = defaultdict(set, {turn: {*begun_calls({NOTES: notes}), *journal.get(RECORDS, ())}})
     for call in entries.keyless():
         names[call.step or 0].add(call.name)
         if call.step == turn and not call.finished:

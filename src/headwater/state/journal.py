@@ -1,70 +1,192 @@
 """The journal of a function's turn: a map in ``tool_contexts``. Its calls are in the effect ledger.
 
-========= ============================================================================
-records   by name: the turn's waits and children. Missing between turns
-notes     by name: what else a replay needs, and changed code may leave unused
-waits_at  file and line of the present wait
-reports   how many children that wait lacks
-errors    key, start, end and text of each call that raised in the last failed attempt
-closed    the ids of the last questions, to which a late answer is refused
-undone    the last turn that made an undo call
-later     the keys of the calls that were made after the version that was restored
-detour    True once the restored function has passed a wait, and so may skip those calls
-ended     the number of a chat's last turn, and the notes that a restore into it needs
-reached   after a restore to before a freed ``ctx.uuid()``: the highest turn until then
-redrawn   up to that turn: the first 32 bits of each UUID that may replace a freed one
-outcome   in a fork of a function that had returned: its task and its outcome
-inherited in a fork, by turn: the names of the original's calls and children; True if unknown
-task      the digest of a task that came as JSON, and the object that it was converted to
-ids       by the id that a browser has given a message, the digest of its text
-========= ============================================================================
+This module alone spells the stored keys. Release 0.11.0 continues the same turns, so a key keeps
+its meaning, and no further note may have an integer as its value; see `ATTEMPTS`.
 
-`headwater.state.stopping` adds the entries of a stopped turn.
-
-A restore rewinds the journal, but not the ledger; see also `keep_for_calls`.
+A run of the function writes each field, unless its docstring names another writer. A restore
+rewinds the journal, but not the ledger, and a fork copies both. A field that is *kept* also
+survives a restore to an earlier version; see `keep_for_calls`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from headwater.state.model import Document
 from headwater.state.runtime import NEXT, runtime_of
 from headwater.state.values import copy_value
 
-JOURNAL = "headwater.function"
-RECORDS, NOTES, WAITS_AT, REPORTS, ERRORS = "records", "notes", "waits_at", "reports", "errors"
-CLOSED, UNDONE, LATER, DETOUR, OUTCOME = "closed", "undone", "later", "detour", "outcome"
-TASK, MESSAGE_IDS, ENDED = "task", "ids", "ended"
-REACHED, REDRAWN = "reached", "redrawn"
-UUID_VALUE = "ctx.uuid~"
-"""Begins the name of a ``ctx.uuid()`` in the ledger."""
-APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
-"""Notes for browsers: the turn's new messages, each packed, the drafts that preceded them, and a
-list with the id of the last input that did."""
-LINE_OF, HAS_LINES = "line of ", "has lines"
-"""Notes: the line of a value that a ``finally`` block drew, and that a restore has kept these."""
-BLOCK_OF = "block of "
-"""Begins the note with that ``finally`` block, which a deploy may move to other lines."""
-CODE, IN_FINALLY = "code digests", "in finally "
-"""Notes: the digests of the code that made the calls, and that a ``finally`` block or a clean-up's
-handler made a call."""
-UUIDS_OF = "uuids of "
-"""Begins the note of an idempotent call that has got a ``ctx.uuid()``."""
-BRANCH_OF = "branch of "
-"""Begins the note with the number under which a parallel task draws its values."""
-ORIGINS = "origins"
-"""A note of a turn that had ended. For each clean-up call, it has the call or saga that this undid,
-or its handler; an empty text if that is unknown."""
-IDENTIFYING = LINE_OF, BLOCK_OF, CODE, IN_FINALLY, BRANCH_OF, ORIGINS
-"""Begin the notes that identify a turn's calls and values after a restore."""
-DATA_BEFORE = "data before "
-"""Begins the note of a published key: a list with its value at the turn's start, if it had one."""
+T_co = TypeVar("T_co", covariant=True)
 
-INHERITED, MAY_UNDO = "inherited", "may undo "
-"""The latter begins a fork's note on the undo of an inherited call: False once that undo is an
-unknown effect, and True once it was withdrawn."""
+JOURNAL = "headwater.function"
+
+# The entries that end with their turn.
+
+RECORDS = "records"
+"""By name, what a rerun must come to: waits, children, and True for a call that has an undo."""
+NOTES = "notes"
+"""By name, each `Note`. Changed code may leave one unused."""
+WAITS_AT = "waits_at"
+"""File and line of the present wait."""
+REPORTS = "reports"
+"""How many children that wait lacks. An upgrade of the state removes it."""
+ERRORS = "errors"
+"""Key, start, end and text of each call that raised in the last failed attempt."""
+OUTCOME = "outcome"
+"""The task and outcome of a function that had returned. A fork writes it."""
+
+# The entries that outlast their turn.
+
+CLOSED = "closed"
+"""The ids of the last questions, to which a late answer is refused."""
+UNDONE = "undone"
+"""The last turn that made an undo call. It is kept."""
+LATER = "later"
+"""The keys of the calls that followed the restored version. A restore writes it, and it ends with
+the last turn that has such a call."""
+DETOUR = "detour"
+"""True once the restored function has passed a wait. It ends with `LATER`, or at a restore."""
+ENDED = "ended"
+"""The number of a chat's last turn, and its `IDENTIFYING` notes for a restore into that turn."""
+REACHED = "reached"
+"""The highest turn before a restore that preceded a freed ``ctx.uuid()``. That restore writes it.
+It is kept, and ends with that turn."""
+REDRAWN = "redrawn"
+"""The first 32 bits of a UUID that may replace a freed one, in a list. It is kept, and exists
+exactly as long as `REACHED`."""
+INHERITED = "inherited"
+"""By turn, the names of the original's records; True if they are unknown. A fork writes it."""
+TASK = "task"
+"""The digest of a task that came as JSON, and the object that it was converted to. It is kept."""
+MESSAGE_IDS = "ids"
+"""By the id that a browser has given a message, the digest of its text."""
+STOPPED = "turn_stopped"
+"""The last turn that was stopped. A hosted graph has this key in its ``data``: True from the end of
+a stopped turn to the start of the next."""
+
+STOP = "stop of the turn"
+"""A record with a time between the turn's calls and those of its clean-up. An older release never
+comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
+
+
+class Note(str, Generic[T_co]):
+    """The key of a note with the type of its value, or the beginning of such keys."""
+
+    __slots__ = ()
+
+    def of(self, name: object) -> Note[T_co]:
+        """The note on one call, wait, child or task."""
+        return Note(f"{self}{name}")
+
+
+class CallNote(NamedTuple):
+    """What identifies a call beside its name, and how it began. It is stored as a list."""
+
+    kind: str
+    """`EFFECT`, `READ` or `MODEL`."""
+    key: str | None
+    module: str
+    code: str
+    """A digest of a method's object, or of the names in a lambda."""
+    arguments: str
+    """A digest of its arguments; empty for a model."""
+    essence: str
+    """The same without classes' modules, private attributes, and fields that have their default."""
+    in_main: bool
+    """Whether the function's own task has asked for it."""
+    began_at: int = 0
+    """The time in ms at which an idempotent effect last began."""
+    began_in: str = ""
+    """`HANDLER` if that was in clean-up code, and `CLEAN_UP` after a cancellation or a stop."""
+
+
+EFFECT, READ, MODEL = "effect", "read", "model"
+HANDLER, CLEAN_UP = "handler", "clean-up"
+
+# The notes on calls. Each is written before its call's result, or in the same change.
+
+CALL = Note[list[Any]]("block of call ")
+"""A `CallNote`, also for a call that is only planned. Their order is the order of the calls. It is
+kept, by 0.11.0 too, since it begins like `BLOCK_OF`."""
+ATTEMPTS = Note[int]("")
+"""The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
+failures. It is 0 once the effect is known not to have been made. It is kept as 1."""
+BOOKS = Note[list[int]]("books ")
+"""The time at which an idempotent effect in a saga first began."""
+UNDO_BEGUN = Note[bool]("begun ")
+"""An idempotent undo call has begun. 0.11.0 reads this in place of `ATTEMPTS`."""
+DOUBTED = Note[list[int] | bool]("doubted ")
+"""The token of the unknown effect that rule 6 has made of a call. 0.11.0 wrote True."""
+MAY_UNDO = Note[bool]("may undo ")
+"""For an inherited undo call: False once it is an unknown effect, and True once that was withdrawn.
+A fork removes it."""
+WAITED = Note[list[int]]("waited at")
+"""A time after the starts of the effects that precede the last wait, and not after any other."""
+LEFT_OUT = Note[list[str]]("left out")
+"""The starts that a run had not used when it came to a new wait, or began a new effect."""
+VOID = Note[list[str]]("void replies")
+"""The `LATER` calls that were unused when the restored turn passed a wait or got `Cancelled`."""
+_OLD_STARTS = "uuids of ", "under way ", UNDO_BEGUN
+"""Begin the notes with which 0.11.0 marked a start that has no `ATTEMPTS`."""
+
+# The notes on values, waits, children and sagas.
+
+BLOCK_OF = Note[str]("block of ")
+"""The ``finally`` or ``except`` block that drew a value. It is kept."""
+SINCE = Note[bool]("since ")
+"""The answer of ``ctx.since``."""
+CLEAN_UP_WAIT = Note[dict[str, Any]]("")
+"""The record of a clean-up's wait, to which a retry or a fork does not come."""
+OPENING = Note[str]("opening")
+"""The name of the turn's first ``ctx.receive``, without the count. Empty if work preceded that,
+which a new turn would repeat."""
+OUTCOME_OF = Note[list[Any]]("outcome of ")
+"""A child's value and error."""
+LATE_IN = Note[list[str]]("late in ")
+"""The children that a ``gather`` is about to cancel."""
+POLLS_IN = Note[list[int]]("polls in ")
+"""The time at which a fork's ``gather`` first polled the original's children."""
+COMPLETED = Note[bool]("")
+"""A saga has completed."""
+SAGAS_OF = Note[list[str]]("sagas of ")
+"""For the first undo call of a parallel saga: the names of that saga and those around it."""
+UNDONE_AHEAD = Note[bool]("undone ahead")
+"""A clean-up has not waited for an overdue call."""
+CAUGHT, CAUGHT_FROM_TASK = Note[bool]("caught"), Note[bool]("caught from a task")
+"""With a count: a handler catches the exception that has come to a ``finally`` block."""
+
+# The notes on parallel tasks.
+
+PARALLEL = Note[str | bool]("parallel")
+"""Other tasks than the function's own have used the context. It is `GRANTED` if their permits have
+a noted order, and True in a turn that began without one."""
+CANCELLED, BARRED, GRANTED, LEFT = (
+    Note[list[int]](each) for each in ("cancelled", "barred", "granted", "left")
+)
+"""The place among the results at which a task has continued without one: by `Cancelled`, by a
+sibling's failure, with a limit's permit, or after its saga's undo calls."""
+BRANCH_OF = Note[list[int]]("branch of ")
+"""The number under which a task draws its values. It is kept."""
+LEFTOVERS_CANCELLED = Note[float]("leftovers cancelled after")
+"""The seconds from a run's start to the first cancellation of the tasks that outlived it."""
+
+# The notes on the rest of the state.
+
+DATA_BEFORE = Note[list[Any]]("data before ")
+"""A published key's value at the turn's start, if it had one. An upgrade of the state converts it.
+"""
+BEFORE_UPGRADE = "before upgrade"
+"""The version in the log that preceded the last upgrade of the state, which writes this note."""
+APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
+"""For browsers: the turn's new messages, each packed, the drafts that preceded them, and a list
+with the id of the last input that did."""
+
+IDENTIFYING = BLOCK_OF, BRANCH_OF
+"""Begin the notes that identify a turn's calls and values after a restore."""
+
+UNDO, VALUE, UUID_VALUE = "undo:", "ctx.", "ctx.uuid~"
+"""Begin the ledger's names of an undo call, of any recorded value, and of a ``ctx.uuid()``."""
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of
@@ -105,20 +227,29 @@ def note_rewound(document: Document, later: Iterable[str], undone: int = -1) -> 
         journal[UNDONE] = undone
 
 
-def begun_calls(journal: Mapping[str, Any]) -> set[str]:
-    """The idempotent calls whose note counts their attempts, in place of an intent."""
-    return {name for name, tries in journal.get(NOTES, {}).items() if type(tries) is int and tries}
+def call_key(name: str, turn: int) -> str:
+    """A call's key in the ledger."""
+    return f"{name}@{turn}"
 
 
-def has_all_notes(journal: Mapping[str, Any]) -> bool:
-    """False if a restore has kept calls without their `IDENTIFYING` notes."""
-    return HAS_LINES in journal.get(NOTES, ()) or LATER not in journal
+def notes_like(journal: Mapping[str, Any], start: str) -> dict[str, Any]:
+    """The notes whose keys have this beginning, by the rest of their keys."""
+    notes = journal.get(NOTES, {}).items()
+    return {key.removeprefix(start): value for key, value in notes if key.startswith(start)}
+
+
+def begun_calls(journal: Mapping[str, Any]) -> dict[str, int]:
+    """The `ATTEMPTS` of the idempotent effects that have begun, by name."""
+    attempts = {name: 1 for start in _OLD_STARTS for name in notes_like(journal, start)}
+    attempts |= journal.get(NOTES, {})
+    attempts.pop(BEFORE_UPGRADE, None)
+    return {name: count for name, count in attempts.items() if type(count) is int and count}
 
 
 def keep_for_calls(document: Document, later: Document, freed_turn: int) -> None:
     """Give a rewound function what belongs to its ``later`` calls: the converted task that was
-    their argument, the notes that they have begun, and what identifies their values.
-    ``freed_turn`` is the last turn whose UUIDs the ledger has freed.
+    their argument, their starts, and what identifies them. ``freed_turn`` is the last turn whose
+    UUIDs the ledger has freed.
     """
     journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
     if TASK in entries:
@@ -131,18 +262,22 @@ def keep_for_calls(document: Document, later: Document, freed_turn: int) -> None
         turn, entries = entries[ENDED][0], {NOTES: entries[ENDED][1]}
     journal.pop(ENDED, None)  # that turn may have been restored since, and made further calls
     if turn == document["step"]:
-        kept = *IDENTIFYING, UUIDS_OF
-        notes = {k: copy_value(v) for k, v in entries.get(NOTES, {}).items() if k.startswith(kept)}
-        notes |= dict.fromkeys(sorted(begun_calls(entries)), 1)
-        if LATER in journal and has_all_notes(entries):
-            notes[HAS_LINES] = True
-        if notes:
-            journal.setdefault(NOTES, {}).update(notes)
+        starts = dict.fromkeys(begun_calls(entries), 1)
+        later_starts = starts.keys() - begun_calls(journal)
+        note_rewound(document, [call_key(name, turn) for name in later_starts])
+        if notes := identifying_notes(entries) | starts:
+            journal.setdefault(NOTES, {}).update(copy_value(notes))
+
+
+def identifying_notes(journal: Mapping[str, Any]) -> dict[str, Any]:
+    """See `IDENTIFYING`."""
+    notes = journal.get(NOTES, {}).items()
+    return {key: value for key, value in notes if key.startswith(IDENTIFYING)}
 
 
 def published_keys(notes: Mapping[str, Any]) -> dict[str, list[Any]]:
     """The `DATA_BEFORE` notes, by their keys in ``state.data``."""
-    return {k.removeprefix(DATA_BEFORE): v for k, v in notes.items() if k.startswith(DATA_BEFORE)}
+    return notes_like({NOTES: notes}, DATA_BEFORE)
 
 
 def data_at_start(data: Mapping[Any, Any], notes: Mapping[str, Any]) -> dict[Any, Any]:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from itertools import count, takewhile
 from typing import Any, NamedTuple
 
-from headwater.state.journal import NOTES, RECORDS, journal_of
+from headwater.state.journal import NOTES, OPENING, RECORDS, STOPPED, journal_of
 from headwater.state.model import Document
 
 STOP_TOPIC = "headwater.stop-turn"
@@ -17,15 +17,6 @@ TURN_INPUT = "turn_input"
 """In a hosted graph's ``data``: the id of the message that began its last turn."""
 STOPPED_REPLY = "headwater: the turn was stopped"
 """The refusal that the callers of a stopped turn get."""
-STOPPED = "turn_stopped"
-"""In a function's journal: the last turn that was stopped. In a hosted graph's ``data``: True from
-the end of a stopped turn to the start of the next."""
-STOP = "stop of the turn"
-"""A record with a time between the turn's calls and those of its clean-up. An older release never
-comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
-OPENING = "opening"
-"""A function's note: the name of its turn's first ``ctx.receive``, without the count. Empty if work
-preceded that, which a new turn would repeat."""
 
 
 class TurnPlace(NamedTuple):

@@ -12,7 +12,7 @@ from ag_ui import core as ag
 from pydantic import BaseModel, Field
 
 from headwater.errors import AgentFailed, AgentNotFound, CallFailed, ReplyExpired, ResultTimeout
-from headwater.functions.preview import CHAT_KEY, id_in_key
+from headwater.functions.chat.preview import CHAT_KEY, id_in_key
 from headwater.log.inboxes import id_of_key, inbox_id, messages_of
 from headwater.log.waits import INTERRUPT
 from headwater.state.inbox import InboxCursor, StoredMessage

@@ -10,8 +10,8 @@ import json
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
+from headwater.functions.chat.preview import id_in_key, text_digest
 from headwater.functions.journal import STREAM
-from headwater.functions.preview import id_in_key, text_digest
 from headwater.state import chat_messages as sdk
 from headwater.state.chat_messages import call_id, field_of, kind_of, listed
 from headwater.state.inbox import StoredMessage

@@ -9,7 +9,6 @@ from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cache, partial
-from itertools import pairwise
 from types import SimpleNamespace
 
 import headwater
@@ -26,6 +25,7 @@ from tests.programs.language import (
     Gather,
     Parallel,
     Reordered,
+    Saga,
     Try,
     parts_of,
 )
@@ -55,6 +55,7 @@ class FunctionAccount(Account):
     refunds: set = field(default_factory=set)
     """The sites of the refunds that were begun."""
     is_abandoned: bool = False
+    is_copy: bool = False
     reports: dict = field(default_factory=dict)
     """What `gather` has returned for each child."""
     children: dict = field(default_factory=dict)
@@ -69,11 +70,11 @@ class FunctionAccount(Account):
     """The waits before the change. A crash can take a turn that came to it back to one of them."""
     must_pause: bool = False
     may_replan: bool = False
-    """Whether the deploy has changed a model's call, which only idempotent calls may follow."""
+    """Whether the deploy has changed a query, so that later calls may get another answer."""
     redone: set = field(default_factory=set)
     """The turns whose idempotent calls may be made anew, with other arguments."""
     allowed: set = field(default_factory=set)
-    """The keys of the calls that a person has allowed with a new UUID."""
+    """The keys of the calls that a person has allowed after a restore or a fork."""
 
     @property
     def has_diverged(self):
@@ -99,6 +100,7 @@ class FunctionAccount(Account):
             **vars(super().copy(version)), release=self.release, may_pause=self.may_pause,
             changed_turns={*self.changed_turns}, redone={*self.redone}, allowed={*self.allowed},
             passed={*self.passed}, rewound={*self.rewound}, refunds={*self.refunds},
+            errors_at=self.errors_at.copy(), is_copy=True,
         )  # fmt: skip
 
 
@@ -142,7 +144,7 @@ class Functions:
             text = source_of(function, is_new=is_new)
             file = f"generated{hash(text)}.py"
             linecache.cache[file] = len(text), None, text.splitlines(keepends=True), file
-            names = GLOBALS | {"DAY": timedelta(seconds=self.stage.day_s)}
+            names = GLOBALS | {"__name__": "generated", "DAY": timedelta(seconds=self.stage.day_s)}
             exec(compile(text, file, "exec"), names)
             return names["body"]
 
@@ -160,9 +162,9 @@ class Functions:
 
     def decide(self, agent, effect, account):
         """A call without `check=` needs a person, and its function is named after it. An
-        idempotent one does only if a restore has given it a new UUID.
+        idempotent one, or the id of an earlier child, does only after a restore or a fork.
         """
-        if re.match(r"\w+~", effect.name) and effect.step in account.redone:
+        if "~" in effect.name and (account.is_rewound or account.is_copy):
             account.allowed.add(effect.key)
             agent.effect.withdraw(effect.key)
         if not (name := re.search(r"\w+(?=_unchecked)", effect.name)):
@@ -171,6 +173,13 @@ class Functions:
             agent.effect.confirm(effect.key, receipt)
         else:
             agent.effect.withdraw(effect.key)
+
+
+def _has_undo(call, body):
+    """A call in a `finally` clause has no `undo` line."""
+    clean_ups = tuple(each.handler for each in parts_of(body, Try) if each.catches == "finally")
+    is_in_saga = call in parts_of(tuple(parts_of(body, Saga)), Call)
+    return is_in_saga and call not in parts_of(clean_ups, Call)
 
 
 def _look_up(agent, account, site):
@@ -224,16 +233,14 @@ class Shop:
                 account.last(self.site(changed.name))
                 or (changed.change == "insert" and not self._is_in_branch(changed))
             )
-        elif changed.change == "remove" and changed.how == IDEMPOTENT and changed.undo:
-            account.may_pause = True  # its refund would be removed with it
-        elif changed.change == "remove" and self._precedes_clean_up(changed):
-            account.may_pause = not is_exact  # without a result, it may be a booking
-
-    def _precedes_clean_up(self, call):
-        """All generated clean-ups name `got`, so each looks like the undo of the call before it."""
-        pairs = (pair for each in parts_of(self.account.program, tuple) for pair in pairwise(each))
-        clauses = (b.catches for a, b in pairs if a == call and isinstance(b, Try))
-        return any(each in ("finally", "Cancelled") for each in clauses)
+        elif changed.how == IDEMPOTENT and changed.change in ("remove", "arguments"):
+            # Without a recorded wait after it, it may be the newest effect, or lack its result.
+            precedes_wait = is_exact and not self._is_in_branch(changed)
+            loses_undo = changed.change == "remove" and _has_undo(changed, account.program.body)
+            account.may_pause = loses_undo or not precedes_wait
+            is_made = bool(account.posting(self.site(changed.name)))
+            has_result = is_made and not account.errors_at[self.site(changed.name)]
+            account.must_pause = loses_undo and precedes_wait and has_result
 
     def _is_in_branch(self, call):
         return call in parts_of(tuple(parts_of(self.account.program, Parallel)), Call)
@@ -252,7 +259,7 @@ class Shop:
     # Calls.
 
     def api(self, name, change=""):
-        """The function for `ctx.run`. Most have the same name, and each turn has equal calls."""
+        """The called function. Most have the same name, and each turn has equal calls."""
         call, stage = self.parts[name.removeprefix("refund_")], self.functions.stage
         how = call.how if name == call.name else call.undo
 
@@ -273,9 +280,9 @@ class Shop:
 
         original = awaited if self.account.program.is_async and call.ticks else plain
         function = edited if change == "edit" else original
-        function.__name__ = (f"{name}_unchecked" if how == UNCHECKED else "post") + "2" * (
-            change == "rename"
-        )
+        stem = "complete" if self.account.program.method_for(call) == "model" else "post"
+        stem = f"{name}_unchecked" if how == UNCHECKED else stem
+        function.__name__ = f"{stem}2" if change == "rename" else stem
         return function
 
     def _post(self, call, how, name, plan, reference=None):
@@ -286,18 +293,18 @@ class Shop:
             raise ConnectionError(f"{site} is void, since it is a late call of epoch {self.epoch}")
         self.require(not account.has_diverged, f"has diverged, and still calls {site}")
         request = Request(site, how, call.refusals, plan=plan, reference=reference)
+        is_allowed = f"{running_call.get(None)}@{self.turn}" in account.allowed
         if name != call.name:
             account.refunds.add(site)
             request = replace(request, refusals=0, undoes=self.site(call.name))
         elif self.turn in account.redone and (last := account.last(site)):
             request = replace(request, refusals=0 if last.receipt else 999)
             if how == IDEMPOTENT and last.receipt and last.request.reference != reference:
-                is_allowed = f"{running_call.get()}@{self.turn}" in account.allowed
                 self.require(is_allowed, f"made {site} again with a new UUID")
         elif how == IDEMPOTENT and _look_up(self.agent, account, site):
             is_detour = site in account.rewound and account.is_cancelled
             made = account.posting(site).request
-            is_same = made.reference == reference and (made.plan == plan or account.may_replan)
+            is_same = made.reference == reference and (made.plan == plan or is_allowed)
             self.require(is_same or is_detour, f"made {site} twice, with other arguments")
         try:
             return (

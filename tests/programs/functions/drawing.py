@@ -90,6 +90,8 @@ class FunctionAuthor(Author):
             down = rng.sample(payments, min(len(payments), rng.choice([1, 1, 2])))
             errors += tuple(Error(name, rng.random() < 0.7, OUTAGE) for name in down)
         function = replace(function, permits=rng.choice([0, 0, 0, 0, 0, 0, 1, 2]))
+        # A restored turn asks its model again, and the judge allows a payment only one plan.
+        function = replace(function, asks_model=not any(each.goes_back for each in script))
         return Case(function, errors, tuple(sorted({*kills})), script, strikes)
 
     def function(self, place):

@@ -24,6 +24,7 @@ from tests.programs.language import (
 
 CANCELLED, REFUSED, REJECTED = "Cancelled", "Refused", "Rejected"
 RETURNED, ABORTED, BUG = "returned", "aborted by a sibling", "bug"
+CLEAN_UP_ATTEMPTS = 5
 
 
 def check_course(name, account, status, *, may_be_cut, ahead):
@@ -143,7 +144,8 @@ class Course:
         late = sorted(each for each in past if self.order[each] > self.order[site])
         if site in self.account.rewound:  # made before the deploy, and so before any call it adds
             late = [each for each in late if each.replace("refund_", "") not in self.inserted]
-        is_ahead = "refund_" in site and max(self.account.errors_at.values(), default=0) >= 5
+        most_errors = max(self.account.errors_at.values(), default=0)
+        is_ahead = "refund_" in site and most_errors >= CLEAN_UP_ATTEMPTS
         require(
             not late or (self.may_be_cut and (is_ahead or site in self.account.rewound)),
             f"{site} comes after {late}",
@@ -166,8 +168,8 @@ class Course:
         answer = account.last(site)
         is_recorded = task.is_cut and site in account.rewound and self.either()
         if not is_recorded and (raised := self.interruption(task)):
-            if site in self.order.keys() - self.ahead:  # only a saga has to learn its outcome
-                require(call.how == IDEMPOTENT and task.saga is None, f"it does not make {site}")
+            if site in self.order.keys() - self.ahead:
+                require(self.may_lack_outcome(call, site, task), f"it does not make {site}")
                 self.post(site, task.past)
             return raised
         require(answer, f"it also calls {site}")
@@ -186,18 +188,25 @@ class Course:
             self.inserted.add(site)
         else:
             task.past = task.past | {site}
-        may_skip = call.how == IDEMPOTENT or site in account.rewound
-        loses_undo = is_changed == "remove" and may_skip and self.either()
+        loses_undo = is_changed == "remove" and site in account.rewound and self.either()
         if task.saga is not None and task.clause != "finally" and not loses_undo:
             task.saga.append(site)
         return set()
+
+    def may_lack_outcome(self, call, site, task):
+        """An effect that has begun gets its outcome. Only outside a saga may a clean-up give up on
+        an idempotent one, or leave out one that followed a restored version.
+        """
+        if call.how != IDEMPOTENT or task.saga is not None or not self.may_be_cut:
+            return False
+        return self.account.errors_at[site] >= CLEAN_UP_ATTEMPTS or site in self.account.rewound
 
     def reordered(self, pair, task):
         """One release may make the payments, and the other their refunds."""
         calls, past = (pair.first, pair.second), task.past
         first, second = calls[:: -1 if self.is_deployed and self.either() else 1]
         was_cut, raised = task.is_cut, self.call(first, task)
-        if not raised and self.is_deployed and second.how == IDEMPOTENT and task.saga is not None:
+        if not raised and self.is_deployed and second.how == IDEMPOTENT:
             task.is_cut = was_cut  # the clean-up repeats it, if the other release had begun it
         raised = raised or self.call(second, task)
         if self.is_deployed:

@@ -37,7 +37,7 @@ def suite(head, lines):
 
 @dataclass(frozen=True)
 class Invocation:
-    """The operands of one `ctx.run` or `saga.undo`: a call of the bank, or its refund."""
+    """The operands of a call of the bank or the model, or of a refund's `saga.undo`."""
 
     name: str
     how: str
@@ -217,7 +217,8 @@ class InlineWriter:
         lines, given, check = self.operands(Invocation(name, call.how, arguments, is_async, change))
         how = IDEMPOTENT if change == "idempotent" else call.how
         options = _options(how, check, name if call.has_key or change == "key" else None)
-        yield from self.limited(self.run(name, lines, f"ctx.run({given}, raises=Refused{options})"))
+        expression = f"ctx.{self.function.method_for(call)}({given}, raises=Refused{options})"
+        yield from self.limited(self.run(name, lines, expression))
         yield f"{self.plan} = " * call.feeds + f"shop.got({name!r}, got)"
         if saga and call.how != QUERY:
             refund = Invocation(f"refund_{name}", call.undo, "got", is_async)
@@ -227,5 +228,5 @@ class InlineWriter:
 
 
 def _options(how, check, key):
-    option = {CHECKED: f", check={check}", UNCHECKED: ""}.get(how, ", idempotent=True")
+    option = {CHECKED: f", check={check}", IDEMPOTENT: ", idempotent=True"}.get(how, "")
     return f"{option}, key={key!r}" if key else option

@@ -168,7 +168,7 @@ def test_a_reverted_upgrade_leaves_objects_with_their_former_fields():
 
         @headwater.function(types=[cart], **options)
         def order(ctx, task):
-            ctx.run(bool, task)
+            ctx.run(bool, repr(task))
             ctx.receive()
 
         return order, cart

@@ -7,7 +7,7 @@ import pytest
 import headwater
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.functions.test_stopping import chat_of
-from tests.unit.functions.test_uuids import SPELLINGS, Bank
+from tests.unit.functions.test_uuids import Bank
 
 
 def say(h, *texts, to="c"):
@@ -37,24 +37,23 @@ def decide(h, chat, result=None):
     h.start("c", kind=chat)
 
 
-def paying(function, bank, spell=str, **options):
+def paying(function, bank, **options):
     async def work(ctx):
-        await ctx.run(bank.charge, spell(ctx.uuid()), 5, **{"idempotent": True} | options)
+        await ctx.run(bank.charge, str(ctx.uuid()), 5, **{"idempotent": True} | options)
 
     return chat_of(function, work)
 
 
-@pytest.mark.parametrize("spell", [*SPELLINGS.values(), lambda uuid: [uuid]])
 @pytest.mark.parametrize(("result", "charges"), [("paid", 1), (None, 2)])
-def test_a_person_decides_the_payment(function, spell, result, charges):
-    with Harness(chat := paying(function, bank := Bank(), spell), retry=True) as h:
+def test_a_person_decides_the_payment(function, result, charges):
+    with Harness(chat := paying(function, bank := Bank()), retry=True) as h:
         run_and_restore(h, chat, "go")
         say(h, "go")
         assert bank.amounts == [5]
         assert "another ctx.uuid()" in str(h.errors[-1])
         decide(h, chat, result)
         assert (h.state("c").step, len(bank.charges)) == (1, charges)
-        say(h, "go")  # this turn had drawn no UUID
+        say(h, "hi", "hi", "go")  # past the turns that it had reached
         assert len(bank.charges) == charges + 1
 
 
@@ -151,7 +150,7 @@ def test_a_child_that_gets_the_key_is_decided_too(function, confirms):
 
 def test_a_chat_whose_messages_have_uuids_needs_no_decision(function):
     async def work(ctx):
-        await ctx.run(len, [{"id": str(ctx.uuid()), "content": "go"}], idempotent=True)
+        await ctx.run(len, [{"id": str(ctx.uuid()), "role": "user"}], idempotent=True)
 
     with Harness(chat := chat_of(function, work)) as h:
         run_and_restore(h, chat, "go")

@@ -9,7 +9,6 @@ import headwater
 from headwater import AgentNotFound, Cancelled, RetryAfter
 from headwater.functions.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
-from tests.support.pythons import misreads_sagas
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_saga_accounts import decide
 from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
@@ -69,7 +68,7 @@ def test_a_replay_interrupts_a_task_between_the_same_results(shop, by):
 
         async def interrupted():
             try:
-                await ctx.run(gate, idempotent=True)
+                await ctx.read(gate)
                 await ctx.run(shop.book, "never")
             finally:
                 ended.append("interrupted")
@@ -154,7 +153,7 @@ def test_a_failing_call_of_another_agent_does_not_hold_up_a_refund(function, sho
     async def trip(ctx, task):
         async with ctx.saga() as saga:
             await shop.reserve(ctx, saga, "a")
-            await ctx.run(ctx.hw.get, "missing", idempotent=True)
+            await ctx.read(ctx.hw.get, "missing")
 
     with Harness(trip, retry=True) as h:
         h.start("t", kind=trip)
@@ -352,20 +351,6 @@ def test_a_replayed_refusal_waits_for_a_slow_task_to_come_to_its_booking(shop):
         assert (h.status("t"), shop.log) == ("done", ["book b", "refund b"])
 
 
-def before_a_booking(ctx, shop):
-    with ctx.saga() as saga:
-        plan = ctx.run(raises, "a prompt", idempotent=True)
-        ctx.run(shop.book, plan)
-        saga.undo(shop.refund, plan)
-
-
-def before_a_helper(ctx, shop):
-    with ctx.saga() as saga:
-        plan = ctx.run(raises, "a prompt", idempotent=True)
-        before_a_booking(ctx, shop)
-        saga.undo(shop.refund, plan)
-
-
 def before_a_clean_up(ctx, shop):
     plan = ctx.run(raises, "a prompt", idempotent=True)
     try:
@@ -382,8 +367,6 @@ def before_its_undo(ctx, shop):
 @pytest.mark.parametrize(
     ("body", "within"),
     [
-        (before_a_booking, "1m"),
-        (before_a_helper, "1m"),
         (before_a_clean_up, "1m"),
         pytest.param(before_its_undo, "25h", marks=pytest.mark.long),
     ],
@@ -464,7 +447,7 @@ def test_a_replay_that_ends_before_a_task_does_not_undo_its_completed_saga(shop)
         assert (h.status("t"), shop.log) == ("done", ["book a"])
 
 
-@pytest.mark.parametrize("fails_inside", [pytest.param(False, marks=misreads_sagas), True])
+@pytest.mark.parametrize("fails_inside", [False, True])
 def test_only_a_return_that_has_run_undoes_its_saga(shop, fails_inside):
     @headwater.function
     def plain(ctx):
@@ -544,12 +527,12 @@ async def returns_early(ctx, shop, is_done):
 @pytest.mark.parametrize(
     ("helper", "returns"),
     [
-        pytest.param(returns_false, False, marks=misreads_sagas),
+        (returns_false, False),
         (returns_false, True),
         (returns_none_or_a_receipt, False),
         (returns_none_or_a_receipt, True),
-        pytest.param(returns_early, False, marks=misreads_sagas),
-        pytest.param(returns_early, True, marks=misreads_sagas),
+        (returns_early, False),
+        (returns_early, True),
     ],
 )
 def test_only_a_helper_that_has_returned_a_failure_undoes_its_saga(function, shop, helper, returns):

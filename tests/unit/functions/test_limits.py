@@ -142,7 +142,7 @@ def test_a_replay_that_waits_long_for_a_permit_has_not_diverged(shop):
 
         async def search():
             while shop.is_down:
-                await ctx.run(asyncio.sleep, 0.001, idempotent=True)
+                await ctx.read(asyncio.sleep, 0.001)
             asyncio.get_running_loop().call_later(0.3, others.close)
             await ctx.run(shop.book, "b")
 

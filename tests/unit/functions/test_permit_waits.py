@@ -24,7 +24,7 @@ def test_overdue_calls_do_not_block_a_task_that_leaves_its_saga_with_the_only_pe
 
     @headwater.function(deadline="20s")
     async def trip(ctx):
-        is_overdue, is_first = attempts.count("visa") > 5, not attempts
+        is_overdue = attempts.count("visa") > 5
         limit = Limit("shop", concurrency=1 if is_overdue else 3)
 
         async def pay(card):
@@ -34,8 +34,12 @@ def test_overdue_calls_do_not_block_a_task_that_leaves_its_saga_with_the_only_pe
 
         async def stay():
             async with limit, ctx.saga():
-                await asyncio.sleep(0 if is_first or is_overdue else 600)
-                await ctx.run(charge, "room", idempotent=True, check=shop.find_booking)
+                try:
+                    await asyncio.sleep(0 if is_overdue else 600)
+                    await ctx.run(charge, "room")
+                except headwater.Cancelled:
+                    await ctx.read(str, "this takes the permit")
+                    raise
 
         async with ctx.saga() as saga:
             await shop.reserve(ctx, saga, "flight")

@@ -463,7 +463,7 @@ def test_a_completed_saga_stays_if_a_deploy_lets_another_begin_first(shop, is_sl
     async def trip(ctx):
         async def fly():
             if not is_deployed:
-                await ctx.run(asyncio.sleep, 0.01, idempotent=True)
+                await ctx.read(asyncio.sleep, 0.01)
             async with ctx.saga() as saga:
                 await shop.reserve(ctx, saga, "flight")
                 await has_room.wait()

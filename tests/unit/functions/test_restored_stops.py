@@ -8,20 +8,20 @@ import headwater
 from headwater import Cancelled
 from headwater.state.journal import ENDED, journal_of
 from headwater.testing import Harness
+from tests.unit.functions.test_saga_accounts import decide
 from tests.unit.functions.test_stopping import begin, chat_of, check_stopped
 
 
 @contextmanager
-def restored(chat, *, days=1, times=1):
+def restored(chat, *, days=1):
     """The turn is stopped after some days, and restored to its first wait."""
     with Harness(chat, retry=True) as h:
         begin(h, chat)
         version = h.hw.get("c").version
         h.advance(f"{24 * days + 1}h")
-        for _ in range(times):
-            h.stop_turn("c")
-            h.advance("1h")  # it sleeps
-            h.hw.restore("c", version)
+        h.stop_turn("c")
+        h.advance("1h")  # it sleeps
+        h.hw.restore("c", version)
         yield h
 
 
@@ -36,16 +36,16 @@ def two_sagas(shop, items):
     return work
 
 
-@pytest.mark.parametrize("times", [1, 2])
-def test_an_earlier_saga_is_undone_by_the_same_function(function, shop, times):
-    with restored(chat_of(function, two_sagas(shop, {})), times=times) as h:
+def test_an_earlier_saga_is_undone_by_the_same_function_after_a_decision(function, shop):
+    with restored(chat := chat_of(function, two_sagas(shop, {}))) as h:
         h.stop_turn("c")
+        decide(h, chat, "withdraw", "c")
         check_stopped(h)
         assert ENDED not in journal_of(h.hw.recover("c").agent.document)
     assert shop.log == ["book room", "book car", "refund car", "refund room"]
 
 
-def test_a_handler_may_use_the_function_of_a_skipped_payment(function, shop):
+def test_a_handler_that_uses_the_function_of_a_skipped_payment_needs_a_decision(function, shop):
     async def work(ctx):
         try:
             await ctx.sleep("1d")
@@ -55,8 +55,9 @@ def test_a_handler_may_use_the_function_of_a_skipped_payment(function, shop):
         await ctx.run(shop.book, "room")
         await ctx.sleep("1d")
 
-    with restored(chat_of(function, work)) as h:
+    with restored(chat := chat_of(function, work)) as h:
         h.stop_turn("c")
+        decide(h, chat, "withdraw", "c")
         check_stopped(h)
     assert shop.log == ["book room", "book fee"]
 
@@ -94,7 +95,7 @@ def test_a_changed_setting_repeats_no_refund(function, shop):
     with restored(chat_of(function, two_sagas(shop, items := {})), days=0) as h:
         items["room"] = "ROOM"
         h.stop_turn("c")
-        assert "may repeat" in str(h.errors[-1])
+        assert h.status("c") == "stopped"
     assert shop.log == ["book room", "refund room"]
 
 
@@ -115,12 +116,12 @@ def test_a_deploy_repeats_no_call_of_a_handler(shop):
         try:
             await ctx.sleep("2d")
         except Cancelled:
-            await ctx.run(lambda: shop.book("fee"))
+            await ctx.run(shop.book, "higher fee")
 
     with restored(old) as h:
         h.deploy(chat)
         h.stop_turn("c")
-        assert "may repeat" in str(h.errors[-1])
+        assert h.status("c") == "stopped"
     assert shop.log == ["book fee"]
 
 
@@ -141,8 +142,9 @@ def test_each_handler_has_its_own_calls_and_keys(function, shop, idempotent):
         except Cancelled:
             await ctx.run(shop.refund, ctx.uuid(), idempotent=idempotent)
 
-    with restored(chat_of(function, work)) as h:
+    with restored(chat := chat_of(function, work)) as h:
         h.stop_turn("c")
+        decide(h, chat, "withdraw", "c")
         check_stopped(h)
     assert shop.log[2:] == ["book early fee"]
 
@@ -195,9 +197,7 @@ def test_a_moved_handler_does_not_pay_with_another_key(shop, has_ended):
     with restored(old) as h:
         h.deploy(chat)
         h.stop_turn("c")
-        assert len(shop.log) == 1
-        assert "may repeat" in str(h.errors[-1])
-        h.deploy(old)
+        decide(h, chat, "confirm", "c")
         h.advance("2d")
         assert (h.state("c").step, len(shop.log)) == (1, 1)
 

@@ -1,6 +1,5 @@
 """A restore and a deploy together repeat no call."""
 
-import re
 from contextlib import suppress
 
 import pytest
@@ -8,6 +7,7 @@ import pytest
 import headwater
 from headwater.testing import Harness
 from tests.support.suppliers import SoldOut
+from tests.unit.functions.test_saga_accounts import decide
 
 
 async def in_finally(ctx, shop, **options):
@@ -57,12 +57,17 @@ def restore_deploy_and_cancel(h, old, new):
     h.cancel("t")
 
 
-@pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize(
-    ("before", "after"),
-    [(in_finally, renamed), (in_finally, with_another_argument), (in_saga, with_another_undo)],
+    ("before", "after", "idempotent"),
+    [
+        (in_finally, renamed, False),
+        (in_finally, renamed, True),
+        (in_finally, with_another_argument, False),
+        (in_finally, with_another_argument, True),
+        (in_saga, with_another_undo, False),
+    ],
 )
-def test_a_changed_clean_up_pauses_until_the_rollback(shop, before, after, idempotent):
+def test_a_changed_clean_up_waits_for_a_decision(shop, before, after, idempotent):
     @headwater.function
     async def trip(ctx):
         await before(ctx, shop, idempotent=idempotent)
@@ -77,15 +82,12 @@ def test_a_changed_clean_up_pauses_until_the_rollback(shop, before, after, idemp
 
     with Harness(old, retry=True) as h:
         restore_deploy_and_cancel(h, old, trip)
-        assert len(shop.log) == 1
-        assert "diverged" in str(h.errors[-1])
-        h.deploy(old)
-        h.advance("1m")
+        decide(h, trip, "confirm", "t")
         assert (h.status("t"), len(shop.log)) == ("cancelled", 1)
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_an_inserted_finally_block_takes_no_value_of_another(shop, has_ended):
+def test_an_inserted_finally_block_repeats_no_refund(shop, has_ended):
     @headwater.function
     async def trip(ctx, task):
         try:
@@ -108,10 +110,10 @@ def test_an_inserted_finally_block_takes_no_value_of_another(shop, has_ended):
 
     with Harness(old, retry=True) as h:
         restore_deploy_and_cancel(h, old, trip)
-        assert (type(h.errors[-1]), len(shop.log)) == (headwater.CodeMismatch, 1)
+        assert (type(h.errors[-1]), len(shop.log)) == (headwater.EffectUnknown, 1)
 
 
-def test_without_a_deploy_a_clean_up_may_skip_a_later_block(function, shop):
+def test_a_clean_up_that_skips_a_later_block_asks_about_its_new_refund(function, shop):
     @function
     async def trip(ctx, task):
         try:
@@ -124,8 +126,9 @@ def test_without_a_deploy_a_clean_up_may_skip_a_later_block(function, shop):
         finally:
             await ctx.run(shop.refund, ctx.uuid())
 
-    with Harness(trip) as h:
+    with Harness(trip, retry=True) as h:
         restore_deploy_and_cancel(h, trip, trip)
+        decide(h, trip, "withdraw", "t")
         assert (h.status("t"), len(shop.log), len(set(shop.log))) == ("cancelled", 4, 4)
 
 
@@ -155,19 +158,13 @@ def test_a_payment_behind_a_restored_question_is_not_made_again_by_new_code(shop
         h.start("t", kind=trip)
         h.send("t", True, topic="approval")
         h.advance("1m")
-        assert (h.status("t"), shop.log) == ("paused", ["book a"])
-        if withdraws:
-            h.stop("t")
-            with h.hw.agent("t") as agent:
-                agent.effect.withdraw(re.search(r"may repeat (\S+),", str(h.errors[-1]))[1])
-            h.start("t", kind=trip)
-        else:
-            h.deploy(old)
+        assert (h.status("t"), shop.log) == ("stopped", ["book a"])
+        decide(h, trip, "withdraw" if withdraws else "confirm", "t")
         h.advance("2h")
         assert (h.status("t"), shop.log) == ("done", ["book a", *["book A"] * withdraws])
 
 
-def test_without_a_deploy_another_answer_leads_to_another_payment(function, shop):
+def test_another_answer_leads_to_another_payment_once_a_person_allows_it(function, shop):
     @function
     async def trip(ctx, task):
         ways = {
@@ -177,7 +174,7 @@ def test_without_a_deploy_another_answer_leads_to_another_payment(function, shop
         await ways[await ctx.ask("way")]()
         await ctx.sleep("1h")
 
-    with Harness(trip) as h:
+    with Harness(trip, retry=True) as h:
         h.start("t", kind=trip)
         asking = h.hw.get("t").version
         h.send("t", "train", topic="way")
@@ -185,4 +182,5 @@ def test_without_a_deploy_another_answer_leads_to_another_payment(function, shop
         h.hw.restore("t", asking)
         h.start("t", kind=trip)
         h.send("t", "ferry", topic="way")
+        decide(h, trip, "withdraw", "t")
         assert shop.log == ["book seat", "book cabin"]

@@ -62,35 +62,31 @@ def decide(h, kind, how, name="copy"):
 
 @pytest.mark.parametrize(("how", "refunds"), [("confirm", []), ("withdraw", ["refund a"])])
 @pytest.mark.parametrize("option", ["check", None])
-def test_a_fork_undoes_its_own_call_and_asks_about_the_originals(
-    function, shop, option, how, refunds
-):
+def test_a_fork_asks_about_each_undo_of_an_inherited_saga(function, shop, option, how, refunds):
     options = {"check": shop.find_refund} if option else {}
     with Harness(trip := trip_of(function, shop, **options), retry=True) as h:
         h.start("t", kind=trip)
         fork(h, trip)
         h.send("copy", "b")
-        h.start("copy", kind=trip)
+        assert shop.log == ["book a", "book b"]
+        decide(h, trip, "withdraw")
         assert shop.log == ["book a", "book b", "refund b"]
         decide(h, trip, how)
         assert (h.status("copy"), shop.log[3:]) == ("failed", refunds)
 
 
-@pytest.mark.parametrize(
-    ("key", "status"), [("none", "cancelled"), ("inherited", "cancelled"), ("own", "stopped")]
-)
-def test_a_forks_idempotent_undo_stops_only_for_a_uuid_of_its_own(function, shop, key, status):
+@pytest.mark.parametrize(("draws", "status"), [(False, "cancelled"), (True, "stopped")])
+def test_a_forks_idempotent_undo_stops_only_after_a_uuid_of_its_own(function, shop, draws, status):
     def refund(key):
         shop.refund("a")
 
     @function
     async def trip(ctx, task):
         async with ctx.saga() as saga:
-            keys = {"inherited": ctx.uuid()}
+            key = ctx.uuid()
             await ctx.run(shop.book, "a")
             await ctx.receive()
-            keys["own"] = ctx.uuid()
-            saga.undo(refund, keys.get(key), idempotent=True)
+            saga.undo(refund, ctx.uuid() if draws else key, idempotent=True)
             await ctx.sleep("1d")
 
     with Harness(trip, retry=True) as h:

@@ -7,7 +7,6 @@ import headwater
 from headwater import AgentCancelled, AgentFailed, Cancelled, Failed, RetryAfter
 from headwater.state.life import outcome_of
 from headwater.testing import Harness, crash_at_every_point
-from tests.support.pythons import misreads_sagas
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_saga_accounts import decide
 
@@ -167,7 +166,7 @@ def test_an_undo_that_asks_to_wait_still_counts_as_failing(function, shop):
         assert h.status("t") == "failing"
 
 
-def test_an_idempotent_call_that_stays_down_is_named_and_does_not_block_the_undo(function, shop):
+def test_an_idempotent_call_that_stays_down_does_not_block_the_undo(function, shop):
     @function(max_attempts=2)
     async def trip(ctx, task):
         async with ctx.saga() as saga:
@@ -178,7 +177,7 @@ def test_an_idempotent_call_that_stays_down_is_named_and_does_not_block_the_undo
     with Harness(parent := parent_of(trip), trip, retry=True) as h:
         h.start("p", kind=parent)
         h.advance("1m")
-        assert "it is not known whether book~" in h.result("p")
+        assert "book~" in str(h.errors[-1])
     assert shop.log == ["book a", "refund a"]
 
 
@@ -393,7 +392,9 @@ def test_a_fork_cleans_up_before_its_first_call(function, shop):
 
 
 @pytest.mark.parametrize("restores", [True, False])
-def test_a_clean_up_names_the_calls_that_a_restore_or_a_deploy_hides(function, shop, restores):
+def test_a_clean_up_names_a_call_that_a_restore_hides_and_pauses_for_a_deploy(
+    function, shop, restores
+):
     item = "a"
 
     @function
@@ -414,7 +415,10 @@ def test_a_clean_up_names_the_calls_that_a_restore_or_a_deploy_hides(function, s
         else:
             item = "b"
         h.cancel("t")
-        assert "it cannot undo book~" in outcome_of(h.hw.recover("t").agent.document)[1]
+        if restores:
+            assert "it cannot undo book~" in outcome_of(h.hw.recover("t").agent.document)[1]
+        else:
+            assert "skipped the recorded book~" in str(h.errors[-1])
 
 
 def test_a_handler_of_the_cancellation_can_make_calls_in_tasks(shop):
@@ -493,7 +497,6 @@ def test_a_failure_directly_after_a_completed_saga_leaves_its_calls(function, sh
     assert shop.log == ["book a", "book b", "book c", "refund c"]
 
 
-@misreads_sagas
 def test_a_failure_after_a_helpers_completed_saga_leaves_its_calls(function, shop):
     async def fulfil(ctx):
         async with ctx.saga() as saga:
@@ -509,7 +512,6 @@ def test_a_failure_after_a_helpers_completed_saga_leaves_its_calls(function, sho
         assert (h.status("o"), shop.log) == ("failed", ["book a"])
 
 
-@misreads_sagas
 def test_a_failure_after_a_question_with_a_literal_text_is_undone(function, shop):
     @function
     async def order(ctx, task):

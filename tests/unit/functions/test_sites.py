@@ -1,7 +1,7 @@
 import ast
 import gc
 
-from headwater.functions.sites import clauses_of
+from headwater.functions.sites import Clause, clauses_of
 
 
 def test_a_file_is_parsed_while_a_finalizer_parses_too(tmp_path):
@@ -17,7 +17,7 @@ def test_a_file_is_parsed_while_a_finalizer_parses_too(tmp_path):
         gc.set_threshold(700)
         gc.collect(0)
         pending.append("a + b")
-        assert len(clauses_of(str(path))["finally"]) == 500
+        assert len(clauses_of(str(path))[Clause.FINALLY]) == 500
     finally:
         gc.callbacks.remove(parse_once)
         gc.set_threshold(*thresholds)

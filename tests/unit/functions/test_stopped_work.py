@@ -1,11 +1,9 @@
 """What a stopped turn finishes, and what its conversation says about that."""
 
-import asyncio
-
 import pytest
 
 import headwater
-from headwater.functions.stopping import TurnStop
+from headwater.functions.chat.stopping import TurnStop
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.functions.test_stopping import (
     begin,
@@ -15,24 +13,6 @@ from tests.unit.functions.test_stopping import (
     requests_of,
     sleep,
 )
-
-
-@pytest.mark.parametrize("in_prompt", [False, True])
-def test_a_streaming_call_with_a_uuid_as_its_key_finishes(shop, in_prompt):
-    async def call(ctx, _):
-        press_stop(h)
-        await asyncio.sleep(0)
-        await ctx.stream("working")
-        shop.book("room")
-
-    async def work(ctx):
-        given = {"id": str(ctx.uuid())}
-        await ctx.run(call, ctx, [given] if in_prompt else given, idempotent=True)
-
-    with Harness(chat := chat_of(headwater.function, work)) as h:
-        begin(h, chat)
-        check_stopped(h)
-    assert len(shop.log) == (not in_prompt)
 
 
 def test_a_payment_with_its_own_key_and_a_lost_reply_is_finished(function, shop):
@@ -115,9 +95,10 @@ def test_a_turn_that_appends_at_its_end_keeps_its_message_and_names_its_payment(
 def test_the_model_learns_of_a_refund(shop, has_result):
     async def work(ctx):
         ctx.messages.extend(requests_of("completions", ["car", "room"]))
-        await ctx.run(shop.book, "car")
+        await ctx.run(shop.book, "car", key="car")
         async with ctx.saga() as saga:
-            await shop.reserve(ctx, saga, "room")
+            await ctx.run(shop.book, "room", key="room")
+            saga.undo(shop.refund, "room")
             if has_result:
                 ctx.messages.append({"role": "tool", "tool_call_id": "room", "content": "booked"})
             await sleep(ctx)
@@ -197,78 +178,6 @@ def test_a_handlers_payment_keeps_its_key_after_a_restore(function, shop):
     assert len(set(shop.log)) == 1
 
 
-async def literal(ctx, item, work):
-    await ctx.stream("Paying")
-    await work()
-    await ctx.stream(f"Paid for {item}")
-
-
-async def polling(ctx, _, work):
-    await work()
-    for _ in range(30):
-        await ctx.stream(".")
-
-
-async def report(ctx, text):
-    await ctx.stream(text)
-
-
-async def with_helper(ctx, item, work):
-    await report(ctx, f"Charging {item}")
-    await work()
-
-
-async def with_named_key(ctx, idempotency_key, work):
-    await ctx.stream(idempotency_key)
-    await work()
-
-
-async def relaying(ctx, prompt, work):
-    await ctx.stream("Thinking")
-    await work()
-    await ctx.stream(prompt)
-
-
-async def formatting(ctx, prompt, work):
-    await ctx.stream(f"> {prompt}")
-    await work()
-
-
-async def spelling(ctx, text, work):
-    for piece in text * 3:
-        await ctx.stream(piece)
-    await work()
-
-
-CONVERSATION = [{"role": "user", "content": "go"}]
-
-
-@pytest.mark.parametrize(
-    ("call", "given", "finishes"),
-    [
-        *((each, "order-7", True) for each in (literal, polling, with_helper, with_named_key)),
-        *((each, CONVERSATION, False) for each in (literal, polling, with_helper)),
-        *((each, "Answer: go", False) for each in (relaying, formatting)),
-        *((each, "order-7", True) for each in (relaying, formatting, spelling)),
-        (literal, "go", True),
-        (relaying, "cargo-7", True),
-        (spelling, "a prompt of the function's own", False),
-    ],
-)
-def test_streamed_progress_does_not_make_a_payment_a_models_call(call, given, finishes):
-    async def request():
-        press_stop(h)
-        await asyncio.sleep(0.05 if finishes else 60)  # an interruption would come now
-
-    async def work(ctx):
-        await ctx.run(call, ctx, given, request, idempotent=True)
-        ctx.messages.append("paid")
-
-    with Harness(chat := chat_of(headwater.function, work)) as h:
-        begin(h, chat)
-        check_stopped(h, *["paid"] * finishes)
-
-
 @pytest.mark.parametrize("is_first", [False, True])
 def test_a_payment_with_its_own_key_is_finished_at_any_crash(function, is_first):
     harnesses = []
@@ -323,14 +232,15 @@ def test_the_conversation_names_a_payment_with_its_own_key(shop, case):
     @headwater.function
     def chat(ctx):
         ctx.messages.append({"role": "user", "content": ctx.receive().payload})
-        ctx.run(pay, ctx.stream, "Answer: go" if case == "model" else "order-7", idempotent=True)
+        ctx.run(pay, ctx.stream, "go" if case == "model" else "order-7", idempotent=True)
         ctx.sleep("1d")
 
     shop.is_down.add("book down")
     with Harness(chat, retry=True) as h:
         begin(h, chat)
         h.stop_turn("c")
-        end = {"paid": "had finished: pay.", "model": "go"}.get(case, "may have taken effect: pay.")
+        h.advance("1m")
+        end = {"down": "may have taken effect: pay.", "model": "go"}.get(case, "had finished: pay.")
         assert h.state("c").messages[-1]["content"].endswith(end)
 
 

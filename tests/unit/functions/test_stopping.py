@@ -25,7 +25,7 @@ def chat_of(function, work):
         ctx.messages.append(message.payload)
         if message.payload == "go" and (outcome := await work(ctx)):
             return outcome
-        ctx.messages.append(await ctx.run(str.upper, message.payload, idempotent=True))
+        ctx.messages.append(await ctx.model(str.upper, message.payload))
         ctx.reply(message, ctx.messages[-1])
         return AGAIN
 
@@ -68,9 +68,9 @@ def test_a_streaming_call_is_interrupted_and_not_repeated(function, in_saga):
     async def work(ctx):
         stream = getattr(ctx, "_ctx", ctx).stream
         if not in_saga:
-            await ctx.run(model, stream, idempotent=True, key="model")
+            await ctx.model(model, stream, key="model")
         async with ctx.saga():
-            await ctx.run(model, stream, idempotent=True, key="model")
+            await ctx.model(model, stream, key="model")
 
     with Harness(chat := chat_of(function, work)) as h:
         h.start("c", kind=chat)
@@ -102,7 +102,7 @@ def test_a_hanging_model_is_cancelled_while_a_payment_finishes(shop, idempotent)
             ctx.messages.append(await ctx.run(pay, idempotent=idempotent))
             await ctx.run(shop.book, "car")
 
-        await asyncio.gather(ctx.run(model, ctx, idempotent=True), tool())
+        await asyncio.gather(ctx.model(model, ctx), tool())
 
     with Harness(chat := chat_of(headwater.function, work)) as h:
         begin(h, chat)
@@ -213,7 +213,7 @@ def test_a_back_off_is_cut_short(function, error):
 
     async def work(ctx):
         assert error, "a bug before the receive is recorded"
-        await ctx.run(model, idempotent=True)
+        await ctx.model(model)
 
     with Harness(chat := chat_of(function, work), retry=True) as h:
         begin(h, chat)
@@ -238,7 +238,7 @@ def test_the_thread_of_an_interrupted_call_ends_during_the_next_turn():
         assert has_ended.wait(20)
 
     async def work(ctx):
-        await (ctx.run(release) if ctx.messages[1:] else ctx.run(model, ctx, idempotent=True))
+        await (ctx.run(release) if ctx.messages[1:] else ctx.model(model, ctx))
 
     with Harness(chat := chat_of(headwater.function, work)) as h:
         begin(h, chat)
@@ -253,7 +253,7 @@ def test_a_failed_model_in_a_saga_is_not_repeated():
 
     async def work(ctx):
         async with ctx.saga():
-            await ctx.run(model, ctx, idempotent=True)
+            await ctx.model(model, ctx)
 
     with Harness(chat := chat_of(headwater.function, work), retry=True) as h:
         begin(h, chat)
@@ -495,7 +495,7 @@ def test_open_tool_calls_get_results_that_name_finished_work(shop, api):
 
     async def work(ctx):
         ctx.messages += requests_of(api, ["car", "room"])
-        await asyncio.gather(ctx.run(shop.book, item="room"))
+        await asyncio.gather(ctx.run(shop.book, item="room", key="room"))
         await ctx.run(password, idempotent=True)
         await ctx.run(shop.book, item="car")
 
@@ -511,21 +511,6 @@ def test_open_tool_calls_get_results_that_name_finished_work(shop, api):
     assert "no result" in str(car)
     assert "had returned: book room" in str(room)
     assert "secret" not in str(messages)
-
-
-@pytest.mark.parametrize("is_approved", [False, True])
-def test_a_tool_result_says_whether_its_call_may_have_begun(shop, is_approved):
-    async def work(ctx):
-        ctx.messages.extend(requests_of("completions", ["room"]))
-        if is_approved or await ctx.ask("approval"):
-            await ctx.run(shop.book, "room", idempotent=True)
-
-    shop.is_down.add("book room")
-    with Harness(chat := chat_of(headwater.function, work), retry=True) as h:
-        begin(h, chat)
-        h.stop_turn("c")
-        text = h.state("c").messages[-1]["content"]
-    assert ("may have taken effect" if is_approved else "was not run") in text
 
 
 def place_of(h):

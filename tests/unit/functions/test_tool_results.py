@@ -11,12 +11,12 @@ from langchain_core.tools import tool
 import headwater
 from headwater.testing import Harness
 
-PAID, UNKNOWN, NOT_RUN = "had returned: paid", "may have taken effect", "was not run"
-ROOM, CAR = {"item": "room"}, {"item": "car"}
+PAID, UNKNOWN = "had returned: paid", "may have taken effect"
+ROOM = {"item": "room"}
 
 
-def pay(item="all", *, dry_run=False, token=None):
-    return "secret" if dry_run else f"paid {item}"
+def pay(item):
+    return f"paid {item}"
 
 
 def run_tool(*_):
@@ -25,11 +25,6 @@ def run_tool(*_):
 
 def audit(*_):
     return "secret"
-
-
-@headwater.function
-async def child(ctx):
-    return "paid"
 
 
 def model(*arguments):
@@ -49,7 +44,7 @@ def stopped(*turns):
             await ctx.ask("approval")
         return headwater.AGAIN
 
-    with Harness(chat, child) as h:
+    with Harness(chat) as h:
         h.start("c", kind=chat)
         for number in range(len(turns)):
             h.send("c", number, topic="user")
@@ -61,49 +56,24 @@ def stopped(*turns):
 
 def results(work, *arguments):
     async def turn(ctx):
-        ctx.messages.append(reply := await ctx.run(model, *arguments, idempotent=True))
+        ctx.messages.append(reply := await ctx.model(model, *arguments))
         await work(ctx, *reply["tool_calls"])
 
     return [each["content"] for each in stopped(turn) if each["role"] == "tool"]
 
 
-@pytest.mark.parametrize("by_name", [False, True])
 @pytest.mark.parametrize(
-    ("steps", "expected"),
-    [
-        ([], NOT_RUN),
-        ([audit], UNKNOWN),
-        ([audit, run_tool], PAID),
-        ([run_tool, audit], PAID),
-        ([run_tool, run_tool], UNKNOWN),
-    ],
+    ("keyed", "expected"),
+    [([], UNKNOWN), ([run_tool], PAID), ([audit, run_tool], UNKNOWN)],
 )
-def test_only_the_tools_own_result_is_shown(steps, expected, by_name):
+def test_only_the_one_call_with_the_tool_calls_id_as_its_key_gives_its_result(keyed, expected):
     async def work(ctx, call):
-        for step in steps:
-            await ctx.run(step, *(("pay", ROOM) if by_name else (call,)))
+        for step in (audit, run_tool):
+            await ctx.run(step, call, key=call["id"] if step in keyed else None)
 
     [text] = results(work, ROOM)
     assert expected in text
-    assert all(step.__name__ in text for step in steps)
-
-
-def test_a_stop_between_an_audit_and_its_tool_shows_no_result():
-    def audit(_):
-        h.stop_turn("c", run=False)
-        return "secret"
-
-    @headwater.function
-    def chat(ctx):
-        ctx.receive()
-        ctx.messages.append(reply := model(ROOM))
-        for step in (audit, run_tool):
-            ctx.run(step, reply["tool_calls"][0])
-
-    with Harness(chat) as h:
-        h.start("c", kind=chat)
-        h.send("c", "go")
-        assert UNKNOWN in h.state("c").messages[-1]["content"]
+    assert "audit, run_tool" in text
 
 
 def test_gathered_tool_calls_with_equal_arguments_keep_their_results():
@@ -111,30 +81,10 @@ def test_gathered_tool_calls_with_equal_arguments_keep_their_results():
         return f"paid {call['id']}"
 
     async def work(ctx, *calls):
-        await asyncio.gather(*(ctx.run(run_tool, each) for each in calls[1:]))
+        await asyncio.gather(*(ctx.run(run_tool, each, key=each["id"]) for each in calls[1:]))
 
     texts = results(work, ROOM, ROOM, ROOM)
-    assert all(map(str.__contains__, texts, [NOT_RUN, f"{PAID} call-1", f"{PAID} call-2"]))
-
-
-@pytest.mark.parametrize(
-    ("asked", "given", "expected"),
-    [
-        ([ROOM, CAR], CAR, [NOT_RUN, PAID]),
-        ([ROOM, ROOM], ROOM, [UNKNOWN, UNKNOWN]),
-        ([{}, ROOM], ROOM, [NOT_RUN, PAID]),
-        ([ROOM, {}], {}, [NOT_RUN, PAID]),
-        ([ROOM], ROOM | {"dry_run": True}, [UNKNOWN]),
-        ([{"item": "a", "token": "b"}], {"item": "b", "token": "a"}, [UNKNOWN]),
-    ],
-)
-def test_arguments_must_identify_one_request(asked, given, expected):
-    texts = results(lambda ctx, *_: ctx.run(pay, **given), *asked)
-    assert all(part in text for part, text in zip(expected, texts, strict=True))
-
-
-def test_a_tool_may_also_get_an_idempotency_key():
-    assert PAID in results(lambda ctx, _: ctx.run(pay, "room", token="order-7"), ROOM)[0]
+    assert all(map(str.__contains__, texts, [UNKNOWN, f"{PAID} call-1", f"{PAID} call-2"]))
 
 
 def test_a_tool_that_raised_may_have_run():
@@ -143,24 +93,9 @@ def test_a_tool_that_raised_may_have_run():
 
     async def work(ctx, call):
         with suppress(TimeoutError):
-            await ctx.run(run_tool, call, raises=TimeoutError)
+            await ctx.run(run_tool, call, key=call["id"], raises=TimeoutError)
 
     assert UNKNOWN in results(work, ROOM)[0]
-
-
-def test_a_child_may_have_run_the_tool():
-    assert UNKNOWN in results(lambda ctx, call: ctx.spawn(child, call), ROOM)[0]
-
-
-@pytest.mark.parametrize("turns", [1, 2])
-def test_a_tool_may_have_run_before_its_request_was_appended(turns):
-    async def turn(ctx):
-        if not ctx.messages:
-            reply = await ctx.run(model, ROOM, idempotent=True)
-            await ctx.run(pay, "room")
-            ctx.messages.append(reply)
-
-    assert UNKNOWN in stopped(*[turn] * turns)[1]["content"]
 
 
 @pytest.mark.parametrize("is_invoked", [False, True])
@@ -174,17 +109,11 @@ def test_each_tool_call_of_langchain_gets_one_result(is_invoked):
         invalid = [{"id": "d", "name": "pay", "args": "{"}]
         reply = AIMessage("", tool_calls=calls, invalid_tool_calls=invalid)
         ctx.messages += [reply, ToolMessage("declined", tool_call_id="a")]
-        await ctx.run(*((pay_tool.invoke, reply.tool_calls[1]) if is_invoked else (pay, "b")))
+        await ctx.run(
+            *((pay_tool.invoke, reply.tool_calls[1]) if is_invoked else (pay, "b")), key="b"
+        )
 
     answers = convert_to_messages(stopped(turn)[1:])
     assert [each.tool_call_id for each in answers] == list("abcd")
     assert f"{PAID} b." in answers[1].content
-    assert NOT_RUN in answers[2].content
-
-
-def test_a_model_that_gets_the_growing_conversation_has_run_no_tool():
-    async def turn(ctx):
-        ctx.messages.append({"role": "user", "content": "go"})
-        ctx.messages.append(await ctx.run(lambda _: model(ROOM), ctx.messages, idempotent=True))
-
-    assert NOT_RUN in stopped(turn)[-1]["content"]
+    assert UNKNOWN in answers[2].content

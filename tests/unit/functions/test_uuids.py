@@ -79,15 +79,15 @@ def test_tasks_that_begin_in_another_order_repeat_no_call(is_restored):
             h.hw.restore("o", 1)
             h.start("o", kind=order)
         h.advance("1m")
-        assert "another ctx.uuid()" in str(h.errors[-1])
+        assert ("Before a restore" if is_restored else "another ctx.uuid()") in str(h.errors[-1])
         assert bank.amounts == [1, 2]
 
 
 @pytest.mark.parametrize(
     ("key", "index", "amount", "status"),
-    [("renamed", 0, 1, "done"), ("pay", 0, 2, "done"), ("pay", 1, 2, "paused")],
+    [("renamed", 0, 1, "done"), ("pay", 0, 2, "paused"), ("pay", 1, 2, "paused")],
 )
-def test_a_deploy_may_change_all_of_a_failing_call_but_its_uuid(key, index, amount, status):
+def test_a_deploy_may_change_the_key_of_a_failing_call_but_no_argument(key, index, amount, status):
     bank = Bank(1)
 
     def release(key, index, amount):
@@ -125,7 +125,7 @@ def test_equal_calls_with_their_own_uuids_are_all_made():
     crash_at_every_point(scenario, order)
 
 
-def test_a_restored_turn_may_get_its_messages_in_another_order(function):
+def test_a_restored_turn_that_gets_its_messages_in_another_order_asks(function):
     bank = Bank()
 
     @function
@@ -134,7 +134,7 @@ def test_a_restored_turn_may_get_its_messages_in_another_order(function):
             amount = (await ctx.receive()).payload
             await ctx.run(bank.charge, ctx.uuid(), amount, idempotent=True)
 
-    with Harness(till) as h:
+    with Harness(till, retry=True) as h:
         h.start("t", kind=till)
         waiting = h.hw.get("t").version
         h.send("t", 1)
@@ -143,7 +143,7 @@ def test_a_restored_turn_may_get_its_messages_in_another_order(function):
         h.hw.restore("t", waiting)
         h.start("t", kind=till)
         h.send("t", 2)
-        assert bank.amounts == [1, 2, 2]
+        assert (h.status("t"), bank.amounts) == ("stopped", [1, 2])
 
 
 @pytest.mark.parametrize("had_limit", [False, True])

@@ -71,7 +71,7 @@ def chat(function):
     @function
     async def chat(ctx, task):
         message = await ctx.receive("user")
-        answer = await ctx.run(str.upper, message.payload, idempotent=True)
+        answer = await ctx.model(str.upper, message.payload)
         if message.payload == "pay":
             answer = await ctx.ask("approval", answer)
         if message.payload != "quiet":

@@ -68,10 +68,11 @@ from headwater.node.hosted import TakesStops
 from headwater.node.limited import deferral_s
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
+from headwater.state.journal import STOPPED
 from headwater.state.ledger import unknown_effects
 from headwater.state.model import Document
 from headwater.state.replies import CALLER
-from headwater.state.stopping import STOP_TOPIC, STOPPED, STOPPED_REPLY, TURN_INPUT, named_input
+from headwater.state.stopping import STOP_TOPIC, STOPPED_REPLY, TURN_INPUT, named_input
 from headwater.text import Content, error_text
 
 log = logging.getLogger("headwater.langgraph")

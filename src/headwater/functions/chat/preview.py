@@ -33,7 +33,7 @@ class TurnPreview:
     """For one run. It stores nothing unless the turn has received a message from a browser."""
 
     def __init__(self, replay: Replay, copies: TurnCopies) -> None:
-        self._journal, self._session, self._copies = replay.journal, replay.session, copies
+        self._journal, self._control, self._copies = replay.journal, replay.control, copies
         self._ids: dict[str, str] = {}
         self._old: list[object] = []
         """The copies of the stored messages, which the function may edit."""
@@ -48,7 +48,7 @@ class TurnPreview:
             return
         if id_ := id_in_key(message.key):
             if not self._ids:
-                self._old = list(self._copies.messages)[: len(self._session._document["messages"])]
+                self._old = list(self._copies.messages)[: len(self._control.document["messages"])]
             self._ids[id_] = text_digest(message.payload)
             self.update(is_wait=True)
         self._received = message.id
@@ -71,9 +71,10 @@ class TurnPreview:
         ids.update({id_: digest for id_, digest in self._ids.items() if id_ not in ids})
         for trimmed in list(ids)[: -len(self._copies.messages) - len(self._ids)]:
             del ids[trimmed]
-        old, new = self._journal.get(APPENDED) or [], self._appended()
-        is_same = new == old and (not new or self._journal.get(COVERED) == [self._covered])
-        if is_same or not self._session._has_room(self._session._max_state_bytes // 2):
+        stored = self._journal.stored.get(NOTES, {})
+        old, new = stored.get(APPENDED, []), self._appended()
+        is_same = new == old and (not new or stored.get(COVERED) == [self._covered])
+        if is_same or not self._control.has_room(self._control.max_state_bytes // 2):
             return
         notes = journal.setdefault(NOTES, {})
         if old and new[: len(old)] == old:
@@ -87,13 +88,14 @@ class TurnPreview:
     def _appended(self) -> list[bytes]:
         """The function may have replaced old messages by equal ones."""
         kept, present = Counter(map(id, self._old)), set(map(id, self._copies.messages))
-        pairs = zip(self._old, self._session._document["messages"], strict=False)
+        pairs = zip(self._old, self._control.document["messages"], strict=False)
         before, new = Counter(pack(e) for own, e in pairs if id(own) not in present), []
         for message in self._copies.messages:
             kept[id(message)] -= 1
             if kept[id(message)] >= 0:
                 continue
             with suppress(HeadwaterError):  # the function may yet replace it
-                before[packed := self._session._types.store(message)[1]] -= 1
-                new += [packed] * (before[packed] < 0)
-        return new if sum(map(len, new)) <= self._session._max_state_bytes // 8 else []
+                before[packed := self._control.types.store(message)[1]] -= 1
+                if before[packed] < 0:
+                    new.append(packed)
+        return new if sum(map(len, new)) <= self._control.max_state_bytes // 8 else []

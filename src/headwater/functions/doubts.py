@@ -1,0 +1,101 @@
+"""Rule 6: the effects without a record that may have been made, after a restore or in a fork.
+
+Such an effect gets an intent. A check or a person then decides it like any other unknown effect.
+"""
+
+from __future__ import annotations
+
+from headwater.errors import EffectUnknown
+from headwater.functions.actions import CallKind, Mode
+from headwater.functions.planned import PlannedCall
+from headwater.functions.replay import Replay
+from headwater.functions.values import TurnValues
+from headwater.state.draft import StateView
+from headwater.state.journal import ATTEMPTS, DOUBTED, INHERITED, MAY_UNDO
+from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
+from headwater.state.ledger_notes import StepCall
+
+
+def id_of_earlier_child(_task: object) -> None:
+    """A person confirms this call with the id of a child that has the task, or withdraws it."""
+
+
+class TurnDoubts:
+    """For one run."""
+
+    def __init__(self, replay: Replay, values: TurnValues) -> None:
+        self._replay, self._journal, self._values = replay, replay.journal, values
+        names = replay.journal.stored.get(INHERITED, {}).get(str(replay.journal.turn), ())
+        self._inherited: set[str] | None = None if names is True else set(names)
+        """In a fork, the original's records; None if they are unknown."""
+
+    def is_in_inherited_part(self) -> bool:
+        """Whether the original of this fork may have been past the running line."""
+        unused = self._replay.unused
+        if not self._inherited:
+            return self._inherited is None
+        return not self._inherited.isdisjoint((*unused.required, *unused.spare, *unused.starts))
+
+    def rivals_of(self, call: PlannedCall) -> set[str]:
+        """The unused effects from before a restore that a new one may repeat."""
+        return self._replay.unused.later_of(call.name) if self._may_double(call) else set()
+
+    def _may_double(self, call: PlannedCall) -> bool:
+        return call.kind is not CallKind.READ and bool(not call.idempotent or self._values.uuids)
+
+    def is_doubted(self, call: PlannedCall, *, has_begun: bool) -> bool:
+        """For a call that the ledger lacks. Each is doubted only once."""
+        if self._undoes_inherited(call) and self._journal.get(MAY_UNDO.of(call.name)) is None:
+            return True
+        if call.kind is CallKind.READ or self._journal.get(DOUBTED.of(call.name)):
+            return False
+        is_rival = not has_begun and bool(self.rivals_of(call))
+        return is_rival or self._values.has_new_uuid or self._may_have_expired(call)
+
+    def _undoes_inherited(self, call: PlannedCall) -> bool:
+        """Whether an undo could take effect twice if both a fork and its original make it."""
+        if not call.is_inherited:
+            return False
+        return not call.idempotent or not self._values.uuids.issubset(self._inherited or ())
+
+    def _may_have_expired(self, call: PlannedCall) -> bool:
+        """The ledger doubts the calls of a freed turn itself, but not in a clean-up's own round."""
+        if self._replay.mode is Mode.RUNNING or call.idempotent:
+            return False
+        entries = self._replay.writer.entries()
+        return entries.cancelled_step is not None and entries.lacks_cancelled_step
+
+    def record(self, call: PlannedCall, entries: LedgerEntries, state: StateView) -> None:
+        """The edit that makes an unknown effect of a call."""
+        journal, intent = self._journal, self._replay.intent_of(call.name)
+        if self._undoes_inherited(call):
+            journal.put(MAY_UNDO.of(call.name), False)
+        journal.put(DOUBTED.of(call.name), list(intent.token))
+        journal.put(ATTEMPTS.of(call.name), 0)  # the decision covers an earlier start too
+        journal.write(entries, state)
+        entries.put(intent, StepCall(entries.rounds.current, False))
+        if self._replay.mode is Mode.ENDING:
+            entries.note_clean_up(intent)
+
+    def note_start(self, call: PlannedCall) -> None:
+        """Before a call is made. From then on, an undo's intent is the fork's own."""
+        if call.is_inherited:
+            self._journal.put(MAY_UNDO.of(call.name), True)
+
+    def require_person(self, call: PlannedCall, intent: RecordedEffect) -> None:
+        """Raises for an unknown effect of which no check can prove that it was not made."""
+        agent_id = self._replay.session.agent_id
+        if self._undoes_inherited(call) and not self._journal.get(MAY_UNDO.of(call.name)):
+            raise EffectUnknown(
+                f"agent {agent_id!r} is a fork, and {intent.key!r} would undo a call of its "
+                "original. Confirm it to leave that to the original, or withdraw it to let the "
+                "fork undo the call; see `headwater effects`",
+                [intent],
+            )
+        doubt: object = self._journal.get(DOUBTED.of(call.name))
+        if doubt in (True, list(intent.token)) and self._values.has_new_uuid:
+            raise EffectUnknown(
+                f"{unknown_effects(agent_id, [intent])}. Before a restore, {call.site.where} may "
+                "have made this call with another ctx.uuid()",
+                [intent],
+            )

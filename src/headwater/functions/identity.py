@@ -1,0 +1,171 @@
+"""What identifies a call (rule 3): its function, and two digests of its arguments."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import CodeType, FrameType, FunctionType
+from typing import Any
+from urllib.parse import quote
+
+import msgspec
+
+from headwater.agent.call_inputs import captured_by, digest_of
+from headwater.functions.sites import users_frames
+from headwater.state.ids import as_id
+from headwater.state.journal import MODEL, UNDO, CallNote
+from headwater.state.objects import MODELS, family_of
+
+_NO_DEFAULT = object()
+_PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
+_CONTAINERS = list, dict, set, tuple, frozenset
+
+
+def label_of(value: object, what: str = "key") -> str:
+    """A user's text as part of a name, without the characters that separate its parts."""
+    return quote(as_id(str(value) if type(value) is int else value, what), safe="")
+
+
+def name_of(call: partial[Any]) -> str:
+    """The name of a call's function."""
+    return (
+        str(getattr(call.func, "__name__", type(call.func).__name__)).strip("<>").replace("/", "-")
+    )
+
+
+def function_in(name: str) -> str:
+    """The function in the name of a call or an undo call."""
+    return re.split("[#~]", name, maxsplit=1)[0].removeprefix(UNDO)
+
+
+def digest_for_name(call: partial[Any], body: CodeType, note: CallNote) -> str:
+    """The digest in a call's name, which is stored data. For a lambda, it depends on the version of
+    Python and on other lines of the agent's function, so only a record without a note needs it.
+    """
+    if note.arguments and note.in_main and not _is_lambda(call):
+        return note.arguments  # the same digest, which may have taken long
+    parts = _arguments_of(call)
+    if _is_lambda(call):
+        function: Any = call.func
+        code = function.__code__
+        parts += code.co_names, code.co_freevars, *(function.__defaults__ or ())
+        parts += (each for each in code.co_consts if isinstance(each, str))
+        parts += (value for name, value in captured_by(function) if name in body.co_cellvars)
+    return digest_of(*parts)
+
+
+def _is_lambda(call: partial[Any]) -> bool:
+    return isinstance(call.func, FunctionType) and call.func.__name__ == "<lambda>"
+
+
+def _arguments_of(call: partial[Any]) -> list[Any]:
+    """The class of a method counts too, since many are named ``create``."""
+    parts = [*call.args, *(part for item in sorted(call.keywords.items()) for part in item)]
+    if inspect.ismethod(call.func):
+        parts.append(_class_name(call.func.__self__))
+    return parts
+
+
+def _class_name(owner: object) -> str:
+    return (owner if isinstance(owner, type) else type(owner)).__name__
+
+
+def identify(
+    call: partial[Any], frame: FrameType, kind: str, key: str | None, *, in_main: bool
+) -> CallNote:
+    """The note of a call that the code of ``frame`` asks for."""
+    function: Any = call.func
+    names, data = _owner_of(function), _arguments_of(call)
+    if _is_lambda(call):
+        code = function.__code__
+        names = sorted({*code.co_freevars, *_names_in(code)})
+        data += sorted(set(_texts_in(code))), *_captured(function, frame)
+    elif isinstance(function, FunctionType) and not in_main:  # tasks may change their order
+        data += _captured(function, frame)
+    arguments, essence = ("", "") if kind == MODEL else _digests(data)
+    module = str(getattr(function, "__module__", ""))
+    return CallNote(kind, key, module, digest_of(*names), arguments, essence, in_main)
+
+
+def _owner_of(function: Any) -> list[str]:
+    """The class and ``name`` of a method's object, or of a callable object."""
+    if inspect.isroutine(function) and not inspect.ismethod(function):
+        return []
+    owner: Any = function.__self__ if inspect.ismethod(function) else function
+    with suppress(Exception):  # a user's `__getattr__` may raise anything
+        if isinstance(owner.name, str):
+            return [_class_name(owner), owner.name]
+    return [_class_name(owner)]
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Python versions differ in which code they nest, and in the order of names and constants."""
+    yield from code.co_names
+    for each in code.co_consts:
+        if isinstance(each, CodeType):
+            yield from _names_in(each)
+
+
+def _texts_in(item: object) -> Iterator[str]:
+    if isinstance(item, str):
+        yield item
+    elif isinstance(item, CodeType):
+        yield from _texts_in(item.co_consts)
+    elif isinstance(item, tuple | frozenset):
+        for each in item:
+            yield from _texts_in(each)
+
+
+def _captured(function: FunctionType, frame: FrameType) -> list[Any]:
+    """Its defaults, and the variables that it takes from the functions that led to the call."""
+    own = {name for each in users_frames(frame) for name in each.f_code.co_cellvars}
+    own.intersection_update(function.__code__.co_freevars)
+    values = [value for name, value in captured_by(function) if name in own]
+    return values + list(function.__defaults__ or ()) if "<" in function.__qualname__ else []
+
+
+def _digests(data: list[Any]) -> tuple[str, str]:
+    exact = digest_of(*data)
+    with suppress(Exception):  # a value may contain itself, and `==` is the application's code
+        if (essence := _essence(data)) != data:
+            return exact, digest_of(*essence)
+    return exact, exact
+
+
+def _essence(value: Any) -> Any:
+    """A value without its classes' modules, private attributes, and fields with their default."""
+    cls: Any = type(value)
+    if cls in _PLAIN:
+        return value
+    if (family := family_of(cls)) is not None:
+        defaults, fields = _defaults_of(cls), {}
+        for name, item in family.fields(value).items():
+            default = defaults.get(name, _NO_DEFAULT)
+            if not (name.startswith("_") or (type(item) is type(default) and item == default)):
+                fields[name] = _essence(item)
+        return cls.__name__, fields
+    if isinstance(value, dict):
+        return {key: _essence(item) for key, item in value.items()}
+    return cls(map(_essence, value)) if cls in (list, tuple) else value
+
+
+@lru_cache(1024)
+def _defaults_of(cls: Any) -> dict[str, Any]:
+    if family_of(cls) is MODELS:
+        return {name: _default_of(field) for name, field in cls.model_fields.items()}
+    if issubclass(cls, msgspec.Struct):
+        return {each.name: _default_of(each) for each in msgspec.structs.fields(cls)}
+    if dataclasses.is_dataclass(cls):
+        return {each.name: _default_of(each) for each in dataclasses.fields(cls)}
+    return dict(getattr(cls, "_field_defaults", {}))
+
+
+def _default_of(field: Any) -> Any:
+    """Any other factory may count, or open a connection."""
+    factory = field.default_factory
+    is_data = factory in _CONTAINERS or (isinstance(factory, type) and family_of(factory))
+    return factory() if is_data else field.default

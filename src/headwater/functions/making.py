@@ -1,0 +1,127 @@
+"""Carries out an action on a call: makes it, checks it, or leaves it to a person."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from headwater.agent.effect_blocks import running_call
+from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
+from headwater.errors import ConfigError, EffectUnknown, Unavailable
+from headwater.functions.chat.stopping import TurnStop
+from headwater.functions.doubts import TurnDoubts
+from headwater.functions.planned import PlannedCall
+from headwater.functions.replay import Replay
+from headwater.functions.results import as_refusal, call_plain, stored_form
+from headwater.state.journal import ATTEMPTS, DOUBTED
+from headwater.state.ledger import RecordedEffect, unknown_effects
+from headwater.state.types import needs_format_3
+
+
+class CallMaker:
+    """For one run. Each action leaves a record, from which `next_action` decides again."""
+
+    def __init__(self, replay: Replay, doubts: TurnDoubts, stop: TurnStop) -> None:
+        self._replay, self._journal = replay, replay.journal
+        self._doubts, self._stop = doubts, stop
+        self._has_unconfirmed = False
+        """Whether a result may not be acknowledged yet."""
+
+    async def make(self, call: PlannedCall) -> None:
+        """Store what must precede a call, make it, and record its result."""
+        replay, journal, control = self._replay, self._journal, self._replay.control
+        self._stop.note_call(call)
+        formats = control.recovery.formats
+        if not formats.is_open and needs_format_3(call.returns):  # or its result could be lost
+            await replay.blocking(formats.require)
+        self._doubts.note_start(call)
+        is_urgent = journal.is_urgent or not call.idempotent
+        block = call.name, call.idempotent, call.types, journal.write, is_urgent, replay.stamp
+        effect = (AsyncTurnEffect if replay.is_async else TurnEffect)(replay.session, *block)
+        # A crash must not lose a result on which this call relies. An intent proves that.
+        flushes = call.idempotent and (self._has_unconfirmed or replay.branches.is_parallel)
+        try:
+            if isinstance(effect, AsyncTurnEffect):
+                async with effect:
+                    if flushes and not control.is_acknowledged:
+                        await control.flush_async()
+                    await effect.run(self._invoke, call, effect)
+            else:
+                with effect:
+                    if flushes and not control.is_acknowledged:
+                        replay.session.flush()
+                    effect.run(call_plain, call, effect)
+        except EffectUnknown as error:
+            if [each.key for each in error.effects] != [journal.key(call.name)]:
+                raise
+            return  # a restore has led to a turn whose records are gone, so it is unknown now
+        self._has_unconfirmed = True
+        replay.note_progress()
+
+    async def _invoke(self, call: PlannedCall, effect: TurnBlock | None) -> Any:
+        if not self._replay.is_async:
+            return call_plain(call, effect)
+        running_call.set(call.name)  # this task ends with the call
+        try:
+            with self._stop.cancellable(call):
+                if inspect.iscoroutinefunction(call.bound):
+                    return await call.bound()
+                result = await asyncio.to_thread(call_plain, call, effect, may_await=True)
+                return await result if inspect.isawaitable(result) else result
+        except Exception as error:  # noqa: BLE001 - it is raised again
+            return as_refusal(call, error)
+
+    async def doubt(self, call: PlannedCall) -> None:
+        """Give a call the intent that a check or a person decides."""
+        await self._replay.write(partial(self._doubts.record, call))
+
+    async def ask_person(self, call: PlannedCall, intent: RecordedEffect) -> None:
+        """Have the agent stopped, unless this process knows the outcome."""
+        if not await self._is_known(call, intent):
+            self._doubts.require_person(call, intent)
+            error = unknown_effects(self._replay.session.agent_id, [intent])
+            text = f"{error}; check= at {call.site.where} can decide it"
+            if self._journal.get(DOUBTED.of(call.name)) == list(intent.token):
+                text += ". Before a restore, it may have been made, perhaps with other arguments"
+            raise EffectUnknown(text, error.effects)
+
+    async def check(self, call: PlannedCall, intent: RecordedEffect | None) -> None:
+        """Find out whether a call was made. An idempotent one has a start, and no intent."""
+        replay = self._replay
+        if await self._is_known(call, intent):
+            return
+        assert call.check is not None
+        check = partial(call.check, *call.bound.args, **call.bound.keywords)
+        result = await self._invoke(replace(call, bound=check, raises=()), None)
+        if result is False or (type(result) is list and not result):
+            raise ConfigError(
+                f"{call.site.where}: the check of {call.name} returned {result}; return None if "
+                "the call was not made, and otherwise its result"
+            )
+        if result is not None:
+            await replay.write(replay.recording(call.name, stored_form(call, result), intent))
+            replay.note_progress()
+        elif intent is not None:
+            self._doubts.require_person(call, intent)
+            await replay.write(lambda entries, _: entries.withdraw(intent))
+            replay.check_attempts()
+        else:
+            self._journal.put(ATTEMPTS.of(call.name), 0)
+
+    async def _is_known(self, call: PlannedCall, intent: RecordedEffect | None) -> bool:
+        """Whether this process has the outcome. If so, it is in the ledger afterwards."""
+        writer = self._replay.writer
+        if self._journal.call(call.name) != intent:
+            return True  # a sibling's change has brought it
+        if intent is None:
+            return False
+        if (id_ := writer.id_of(intent)) in writer.local.running:
+            raise Unavailable(f"{call.name} is still running on the thread of an earlier step")
+        if writer.local.get(id_) is None:
+            return False
+        writer.mine.unsent.add(id_)
+        await self._replay.write(lambda *_: None)
+        return True

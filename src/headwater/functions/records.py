@@ -1,0 +1,234 @@
+"""The records that a rerun has not used yet, and which of them it may leave out (rules 2 and 6)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from headwater.functions.identity import function_in
+from headwater.functions.journal import TurnJournal
+from headwater.state.journal import (
+    ATTEMPTS,
+    BOOKS,
+    CALL,
+    CLEAN_UP,
+    DETOUR,
+    EFFECT,
+    LATER,
+    LEFT_OUT,
+    MODEL,
+    PARALLEL,
+    RECORDS,
+    STOP,
+    VALUE,
+    VOID,
+    WAITED,
+    CallNote,
+    begun_calls,
+    notes_like,
+)
+from headwater.state.ledger import LedgerEntries, RecordedEffect
+
+_WITHOUT_NOTE = CallNote(EFFECT, None, "", "", "", "", in_main=True)
+"""Stands for the note of a call that 0.11.0 has made."""
+
+
+class UnusedRecords:
+    """For one run. :meth:`reach` removes a name from all of its collections but ``calls``."""
+
+    def __init__(self, journal: TurnJournal, *, is_cleaning: bool) -> None:
+        self._journal, self._is_cleaning = journal, is_cleaning
+        self.notes: dict[str, CallNote] = {}
+        """As they were when the run began."""
+        self.calls: dict[str, None] = {}
+        """All calls that had a record or a start then, oldest first."""
+        self.required: dict[str, RecordedEffect | None] = {}
+        """What the run must come to before anything new happens."""
+        self.before_calls: set[str] = set()
+        """What it must come to only before a new call: a wait without a record may precede it."""
+        self.undone: set[str] = set()
+        """The registered undo calls that have begun. Their saga must not continue or succeed."""
+        self.spare: set[str] = set()
+        """All calls and values in the ledger."""
+        self.starts: dict[str, CallNote] = {}
+        """The idempotent effects without a result, unless an earlier run has left them out."""
+        self.later: set[str] = set()
+        """The calls that followed the restored version."""
+        self.undoable: set[str] = set()
+        """The effects that a clean-up may skip, but then has to name."""
+        self.reached: set[str] = set()
+        self.lacks_wait = False
+        """Whether an effect may have begun since `WAITED`."""
+        self._unanswered: defaultdict[str, set[str]] = defaultdict(set)
+        """By function, all starts without a result."""
+        self._later_effects: defaultdict[str, set[str]] = defaultdict(set)
+        """By function, those among `later`."""
+        self._is_on_detour = DETOUR in journal.stored
+
+    # Loading.
+
+    def load(self, entries: LedgerEntries) -> None:
+        """Before the function runs."""
+        journal = self._journal
+        stored, size = journal.stored, len(CallNote._fields)
+        self.notes = {name: CallNote(*e[:size]) for name, e in notes_like(stored, CALL).items()}
+        self.required = dict.fromkeys(stored.get(RECORDS, ()))
+        self.required.pop(STOP, None)
+        later_keys = set(stored.get(LATER, ()))
+        effects = sorted(journal.effects(), key=lambda each: each.began_at)
+        last_effects = self._last_effects(effects)
+        for effect in effects:
+            name, is_nested, _ = effect.name.partition("/")
+            journal.last_ms = max(journal.last_ms, effect.ended_at or effect.began_at)
+            self.spare.add(name)
+            is_later = effect.key in later_keys
+            if name.startswith(VALUE):
+                if not is_later:  # a later line would get it, such as another payment
+                    self.required[name] = effect
+            elif not entries.call_of(effect).idempotent:
+                self._load_call(effect, is_later, is_needed=True, has_intent=not is_nested)
+            elif not is_nested:
+                is_needed = name in last_effects or self._is_found_by_order(name)
+                self._load_call(effect, is_later, is_needed=is_needed, has_intent=False)
+        for name, attempts in begun_calls(stored).items():
+            if journal.call(name) is None:
+                journal.put(ATTEMPTS.of(name), attempts, is_urgent=False)  # for a mark of 0.11.0
+                self._load_start(name, journal.key(name) in later_keys)
+        if self._is_on_detour and journal.get(VOID) is None:  # in a turn after the restored one
+            self.void_later()
+
+    def _note(self, name: str) -> CallNote:
+        return self.notes.get(name, _WITHOUT_NOTE)
+
+    def _is_found_by_order(self, name: str) -> bool:
+        """If such a model's call were left out, the next one would get its reply."""
+        return self._note(name).kind == MODEL and self._note(name).key is None
+
+    def _last_effects(self, effects: list[RecordedEffect]) -> set[str]:
+        """The finished effects that no other record vouches for. A rerun cannot pass a wait or a
+        later effect without coming to it, so it does nothing new in place of an earlier effect.
+        """
+        journal = self._journal
+        [waited_at] = journal.get(WAITED) or [0]
+        names = [
+            each.name
+            for each in effects
+            if each.finished and each.began_at >= waited_at and "/" not in each.name
+            if self._note(each.name).kind == EFFECT and not each.name.startswith(VALUE)
+        ]
+        self.lacks_wait = bool(names)
+        records = journal.stored.get(RECORDS, {}).values()
+        if any(type(each) is dict and "until" in each for each in records):
+            names = [each for each in names if each in self.notes]  # 0.11.0 notes no `WAITED`
+        return set(names if journal.get(PARALLEL) else names[-1:])
+
+    def _load_call(
+        self, effect: RecordedEffect, is_later: bool, *, is_needed: bool, has_intent: bool
+    ) -> None:
+        """An intent or a note is stored with all that precedes it. Any other record may have been
+        stored without the wait before it.
+        """
+        name = effect.name.partition("/")[0]
+        self.calls[name] = None
+        if is_later:
+            self._load_later(name)
+            if is_needed and not self._is_on_detour:
+                self.before_calls.add(name)
+        elif name in self.required or (is_needed and (has_intent or name in self.notes)):
+            self.required[name] = effect
+        elif is_needed:
+            self.before_calls.add(name)
+        if self._journal.get(BOOKS.of(name)):
+            self.undoable.add(name)
+
+    def _load_later(self, name: str) -> None:
+        self.later.add(name)
+        if self._note(name).kind == EFFECT:
+            self.undoable.add(name)
+            self._later_effects[function_in(name)].add(name)
+
+    def _load_start(self, name: str, is_later: bool) -> None:
+        journal, note = self._journal, self._note(name)
+        self.calls[name] = None
+        if is_later:
+            self._load_later(name)
+        if note.began_in == CLEAN_UP and not self._is_cleaning:
+            return  # a retry or a fork has returned to the turn
+        if not is_later:
+            self._unanswered[function_in(name)].add(name)
+            if began := journal.get(BOOKS.of(name)):
+                self.required[name], note = None, note._replace(began_at=began[0])
+        elif self._is_on_detour or self._is_cleaning:
+            return
+        if name not in (journal.get(LEFT_OUT) or ()):
+            self.starts[name] = note
+
+    # During the run.
+
+    def reach(self, name: str) -> None:
+        """The run has come to a name."""
+        self.reached.add(name)
+        self.required.pop(name, None)
+        self.starts.pop(name, None)
+        function = function_in(name)
+        for each in (self.before_calls, self.undone, self.spare, self.later, self.undoable):
+            each.discard(name)
+        for by_function in (self._unanswered, self._later_effects):
+            by_function.get(function, set()).discard(name)
+
+    def unanswered_of(self, name: str) -> set[str]:
+        """The starts without a result that have this call's function."""
+        return self._unanswered[function_in(name)]
+
+    def later_of(self, name: str) -> set[str]:
+        """The `later` effects that have this call's function."""
+        return self._later_effects[function_in(name)]
+
+    def open_starts(self) -> dict[str, int]:
+        """The times of the `starts` whose outcome must precede a cancellation (rule 1)."""
+        return {name: note.began_at for name, note in self.starts.items() if not note.began_in}
+
+    def count_begun_before(self, time_ms: int) -> int:
+        """Of the required calls and the `open_starts`."""
+        times = [each.began_at for each in self.required.values() if each]
+        return sum(each < time_ms for each in (*times, *self.open_starts().values()))
+
+    def open_refunds(self) -> set[str]:
+        """The `starts` in clean-up code. Such a refund may have been made, so the work must not
+        continue without it.
+        """
+        return {name for name, note in self.starts.items() if note.began_in}
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an earlier run may have been past this line."""
+        return any((self.required, self.before_calls, self.undone, self.starts))
+
+    def leave_out_starts(self) -> None:
+        """The run begins something newer than the unused starts. A clean-up has to name them."""
+        if self.starts and not self._is_cleaning:
+            journal = self._journal
+            journal.put(LEFT_OUT, [*(journal.get(LEFT_OUT) or ()), *self.starts], is_urgent=False)
+            self.starts.clear()
+
+    def note_wait(self) -> None:
+        """The run has come to a wait that is not over."""
+        self.leave_out_starts()
+        if self.lacks_wait:
+            self.lacks_wait, journal = False, self._journal
+            journal.last_ms += 1  # the clock may not have moved since the last effect began
+            journal.put(WAITED, [journal.last_ms], is_urgent=False)
+
+    def pass_wait(self) -> None:
+        """A wait has ended. After a restore, it may have ended differently than before."""
+        if LATER in self._journal.stored and not self._is_on_detour:
+            self._is_on_detour = True
+            self.before_calls -= self.later
+            self.void_later()
+            self._journal.set_entry(DETOUR, True)
+
+    def void_later(self) -> None:
+        """From here on, a model is asked anew. The names are noted, since a rerun has to use the
+        later replies that precede this point.
+        """
+        if self.later:
+            self._journal.put(VOID, sorted(self.later.union(self._journal.get(VOID) or ())))

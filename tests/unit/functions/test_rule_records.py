@@ -1,0 +1,210 @@
+"""Rule 2: nothing new happens behind the records."""
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+
+import headwater
+from tests.unit.functions.books import Bank, deploy, directly, in_task, order_of, running
+
+
+def steps_of(bank, *names):
+    """Work that takes the named steps in order."""
+
+    def framework(is_idempotent):
+        with headwater.current_agent().effect("tool", idempotent=is_idempotent) as effect:
+            effect.run(bank.charge)
+
+    steps = {
+        "pay": lambda ctx: ctx.run(bank.charge),
+        "charge": lambda ctx: ctx.run(bank.charge, idempotent=True),
+        "charge 2": lambda ctx: ctx.run(bank.charge, 2, idempotent=True),
+        "mail": lambda ctx: ctx.run(bank.mail, idempotent=True),
+        "ship": lambda ctx: ctx.run(bank.ship, idempotent=True),
+        "read": lambda ctx: ctx.read(bank.quote),
+        "read 2": lambda ctx: ctx.read(bank.quote, 2),
+        "model": lambda ctx: ctx.model(bank.quote),
+        "uuid": lambda ctx: ctx.run(str, ctx.uuid(), idempotent=True),
+        "wait": lambda ctx: ctx.sleep("1h"),
+        "tasks": lambda ctx: asyncio.gather(*(ctx.run(str, n, idempotent=True) for n in (1, 2))),
+        "paying framework": lambda ctx: ctx.run(framework, False, idempotent=True),
+        "idempotent framework": lambda ctx: ctx.run(framework, True, idempotent=True),
+    }
+
+    async def work(ctx):
+        for name in names:
+            await steps[name](ctx)
+
+    return work
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("pay, mail, ship", "mail, pay, ship"),
+        ("charge, mail, wait", "mail, charge, wait, ship"),
+        ("read, ship", "ship"),
+        ("read, ship", "ship, read 2"),
+        ("read, pay, wait", "pay, wait, ship"),
+        ("charge, wait", "wait, ship"),
+        ("tasks, charge, wait", "tasks, wait, ship"),
+        ("idempotent framework, wait", "wait, ship"),
+        ("charge, mail, ship", "mail, ship"),
+        ("charge, ship", "charge, mail"),
+        ("uuid, ship", "uuid, mail"),
+    ],
+)
+def test_a_rerun_may_reorder_its_records_and_leave_some_out(old, new):
+    bank = Bank(down=["ship"])
+    with running(steps_of(bank, *old.split(", "))) as h:
+        assert deploy(h, steps_of(bank, *new.split(", ")), bank) == "done"
+    assert bank.requests.count("charge") <= 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("pay, wait", "wait, ship"),
+        ("pay, wait", "read, pay, wait"),
+        ("pay, wait", "model, pay, wait"),
+        ("pay, mail, ship", "mail, ship"),
+        ("charge, ship", "ship"),
+        ("charge, ship", "charge 2, ship"),
+        ("charge, ship", "mail, charge, ship"),
+        ("charge, ship", "wait, charge, ship"),
+        ("charge, read, ship", "read, ship"),
+        ("charge, mail, ship", "charge 2, mail, ship"),
+        ("tasks, charge, mail, ship", "tasks, mail, ship"),
+        ("paying framework, wait", "wait, ship"),
+    ],
+)
+def test_an_unused_record_pauses_the_agent_before_anything_new(old, new):
+    bank = Bank(down=["ship"])
+    with running(work := steps_of(bank, *old.split(", ")), effects_wait="50ms") as h:
+        before = [*bank.requests]
+        assert deploy(h, steps_of(bank, *new.split(", ")), bank) == "paused"
+        assert bank.requests == before
+        assert (deploy(h, work, bank), bank.requests.count("charge")) == ("done", 1)
+
+
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_the_error_names_the_line_and_says_that_only_the_arguments_differ(idempotent):
+    async def work(ctx):
+        await ctx.run(bank.charge, amounts[-1], idempotent=idempotent)
+        await ctx.run(bank.ship, idempotent=True)
+
+    bank, amounts = Bank(down=["ship"]), [30]
+    with running(work) as h:
+        amounts.append(40)
+        assert deploy(h, work, bank) == "paused"
+        assert f"test_rule_records.py:{work.__code__.co_firstlineno + 1}" in str(h.errors[-1])
+        assert "arguments" in str(h.errors[-1])
+
+
+@pytest.mark.parametrize("place", [directly, in_task])
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_a_mended_bug_does_not_ship_a_refunded_order(place, idempotent):
+    def release(field):
+        async def work(ctx):
+            await ctx.run(bank.charge, idempotent=True)
+            try:
+                await ctx.run(bank.ship, {"address": "Main Street"}[field], idempotent=True)
+            except Exception:
+                await place(lambda: ctx.run(bank.refund, idempotent=idempotent))
+                raise
+
+        return work
+
+    bank = Bank()
+    with running(release("street"), effects_wait="50ms") as h:
+        assert (deploy(h, release("address"), bank), bank.books) == ("paused", ["charge", "refund"])
+
+
+@pytest.mark.parametrize("method", ["run", "read"])
+def test_a_call_with_an_undo_cannot_be_left_out(method):
+    def release(charges):
+        async def work(ctx):
+            async with ctx.saga() as saga:
+                if charges:
+                    options = {"idempotent": True} if method == "run" else {}
+                    saga.undo(bank.refund, await getattr(ctx, method)(bank.charge, **options))
+                await ctx.sleep("1h")
+                await ctx.run(bank.ship)
+
+        return work
+
+    bank = Bank()
+    with running(release(True)) as h:
+        assert (deploy(h, release(False), bank), bank.books) == ("paused", ["charge"])
+
+
+@pytest.mark.parametrize(("in_saga", "status"), [(False, "done"), (True, "paused")])
+def test_an_effect_without_a_result_may_be_left_out_only_outside_a_saga(function, in_saga, status):
+    def release(key):
+        async def work(ctx):
+            async with ctx.saga() if in_saga else nullcontext():
+                await ctx.run(bank.mail, key, idempotent=True)
+
+        return work
+
+    bank = Bank(down=["mail"])
+    with running(release("old"), function) as h:
+        assert deploy(h, release("new"), bank, function) == status
+    assert bank.entries == ([] if in_saga else [("mail", "new")])
+
+
+@pytest.mark.parametrize("keys", [(None, None), ("pay", "pay"), ("pay", "renamed"), (None, "pay")])
+@pytest.mark.parametrize("spelling", ["argument", "hash", "lambda"])
+def test_after_a_uuid_an_effect_without_a_result_gets_no_other_arguments(spelling, keys):
+    def release(index):
+        async def work(ctx):
+            reference = [ctx.uuid(), ctx.uuid()][index]
+            call = {
+                "argument": (bank.charge, reference),
+                "hash": (bank.charge, hash(reference)),
+                "lambda": (lambda: bank.charge(reference),),
+            }[spelling]
+            await ctx.run(*call, idempotent=True, key=keys[index])
+
+        return work
+
+    bank = Bank(silent=["charge"])
+    with running(release(0)) as h:
+        assert (deploy(h, release(1), bank), bank.books) == ("paused", ["charge"])
+        assert (deploy(h, release(0), bank), bank.books) == ("done", ["charge"])
+
+
+@pytest.mark.parametrize(
+    ("outage", "provider"),
+    [({"down": ["mail"]}, "new"), ({"silent": ["charge"]}, "old"), ({"down": ["ship"]}, "old")],
+    ids=["before the payment", "without its reply", "after the payment"],
+)
+def test_since_is_false_in_a_turn_that_has_begun_a_payment_below_it(function, outage, provider):
+    def release(has_moved):
+        async def work(ctx):
+            await ctx.run(bank.mail, idempotent=True)
+            name = "new" if has_moved and ctx.since("new provider") else "old"
+            await ctx.run(bank.charge, name, idempotent=True)
+            await ctx.run(bank.ship, idempotent=True)
+
+        return work
+
+    bank = Bank(**outage)
+    with running(release(False), function) as h:
+        assert deploy(h, release(True), bank, function) == "done"
+    assert bank.entries == [("mail", 1), ("charge", provider), ("ship", 1)]
+
+
+def test_since_is_true_once_a_newer_record_than_an_unused_start_is_used():
+    async def last(ctx):
+        await ctx.run(bank.charge)
+        is_new = ctx.since("new")
+        await ctx.read(bank.quote)
+        return is_new
+
+    bank = Bank(down=["mail", "quote"])
+    with running(steps_of(bank, "mail")) as h:
+        h.deploy(order_of(steps_of(bank, "pay", "read")))
+        h.advance("1m")
+        assert (deploy(h, last, bank), h.result("o")) == ("done", True)
