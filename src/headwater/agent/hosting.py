@@ -182,14 +182,15 @@ class SessionControl:
         """The keys of the effects that are being made; True for the non-idempotent ones."""
         return self._session._effects.running()
 
-    @property
-    def is_acknowledged(self) -> bool:
-        """Whether no change is in flight."""
-        return self._session._flight.calm()
+    def settle(self) -> None:
+        """Wait for the changes in flight, if there are any."""
+        if not self._session._flight.calm():
+            self._session.flush()
 
-    async def flush_async(self) -> None:
-        """Wait until no change is in flight, without blocking the event loop."""
-        await self._session._flush_async()
+    async def settle_async(self) -> None:
+        """:meth:`settle` without blocking the event loop."""
+        if not self._session._flight.calm():
+            await self._session._flush_async()
 
     # Calls that are not idempotent.
 

@@ -95,6 +95,11 @@ class Branches:
         task.add_done_callback(self.running.discard)
         return await uninterrupted(task)
 
+    async def let_tasks_begin(self) -> None:
+        """A task that was just created makes its first call."""
+        if self._is_async:
+            await pass_ticks(2)
+
     def next_order(self) -> DeliveryOrder:
         """The place of an event that happens now, other than a call's result."""
         self._last = self._last[0], self._last[1] + 1

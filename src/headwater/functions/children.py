@@ -168,7 +168,7 @@ class TurnChildren:
         that it has waited, so that it can sleep during a long wait.
         """
         now_ms, note = self._control.now_ms(), POLLS_IN.of(name)
-        self._journal.put(note, began := self._journal.get(note) or [now_ms])
+        self._journal.put(note, began := self._journal.get(note, [now_ms]))
         return now_ms + min(max(_SHORTEST_POLL_MS, int(now_ms - began[0]) // 10), _LONGEST_POLL_MS)
 
     async def _cancel(self, name: str, late: list[str]) -> list[str]:
@@ -185,7 +185,7 @@ class TurnChildren:
 
     async def cancel_for_stop(self) -> None:
         """Cancel the unfinished children that were spawned since the turn's last input."""
-        records, opening = self._journal.stored[RECORDS], str(self._journal.get(OPENING))
+        records, opening = self._journal.stored[RECORDS], self._journal.get(OPENING, "")
         names = takewhile(lambda name: not name.startswith(opening), reversed(records))
         awaited = runtime_of(self._control.document).get(AWAITED, ())
         if own := [c for c in map(records.get, names) if isinstance(c, str) and c in awaited]:

@@ -36,21 +36,34 @@ class TurnDoubts:
             return self._inherited is None
         return not self._inherited.isdisjoint((*unused.required, *unused.spare, *unused.starts))
 
+    def may_get_uuid(self, call: PlannedCall) -> bool:
+        """Whether it is an effect in a turn that has drawn one. No argument is searched."""
+        return call.kind is not CallKind.READ and bool(self._values.uuids)
+
+    def _is_new(self, call: PlannedCall) -> bool:
+        return not self._journal.get(ATTEMPTS.of(call.name))
+
+    def unanswered_of(self, call: PlannedCall) -> set[str]:
+        """The unused starts that a new effect may repeat with another UUID (rule 2)."""
+        if self._is_new(call) and self.may_get_uuid(call):
+            return self._replay.unused.unanswered_of(call.name)
+        return set()
+
     def rivals_of(self, call: PlannedCall) -> set[str]:
         """The unused effects from before a restore that a new one may repeat."""
-        return self._replay.unused.later_of(call.name) if self._may_double(call) else set()
+        if self._is_new(call) and (not call.idempotent or self.may_get_uuid(call)):
+            return self._replay.unused.later_of(call.name)
+        return set()
 
-    def _may_double(self, call: PlannedCall) -> bool:
-        return call.kind is not CallKind.READ and bool(not call.idempotent or self._values.uuids)
-
-    def is_doubted(self, call: PlannedCall, *, has_begun: bool) -> bool:
+    def is_doubted(self, call: PlannedCall) -> bool:
         """For a call that the ledger lacks. Each is doubted only once."""
         if self._undoes_inherited(call) and self._journal.get(MAY_UNDO.of(call.name)) is None:
             return True
-        if call.kind is CallKind.READ or self._journal.get(DOUBTED.of(call.name)):
+        if call.kind is CallKind.READ or self._journal.get(DOUBTED.of(call.name)) is not None:
             return False
-        is_rival = not has_begun and bool(self.rivals_of(call))
-        return is_rival or self._values.has_new_uuid or self._may_have_expired(call)
+        return (
+            self._values.has_new_uuid or bool(self.rivals_of(call)) or self._may_have_expired(call)
+        )
 
     def _undoes_inherited(self, call: PlannedCall) -> bool:
         """Whether an undo could take effect twice if both a fork and its original make it."""
@@ -70,6 +83,7 @@ class TurnDoubts:
         journal, intent = self._journal, self._replay.intent_of(call.name)
         if self._undoes_inherited(call):
             journal.put(MAY_UNDO.of(call.name), False)
+        journal.put_call_note(call.name, call.note)
         journal.put(DOUBTED.of(call.name), list(intent.token))
         journal.put(ATTEMPTS.of(call.name), 0)  # the decision covers an earlier start too
         journal.write(entries, state)
@@ -93,7 +107,8 @@ class TurnDoubts:
                 [intent],
             )
         doubt: object = self._journal.get(DOUBTED.of(call.name))
-        if doubt in (True, list(intent.token)) and self._values.has_new_uuid:
+        has_skipped_uuid = not self._values.uuids.isdisjoint(self._replay.unused.spare)
+        if doubt in (True, list(intent.token)) and (self._values.has_new_uuid or has_skipped_uuid):
             raise EffectUnknown(
                 f"{unknown_effects(agent_id, [intent])}. Before a restore, {call.site.where} may "
                 "have made this call with another ctx.uuid()",

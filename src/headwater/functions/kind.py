@@ -119,8 +119,8 @@ def function(body: Any = None, /, **options: Any) -> Any:
     is_generator = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
     if is_generator or not hasattr(inspect.unwrap(body), "__code__"):
         raise ConfigError(f"expected a function without `yield`, not {describe(body)}")
-    for read in (clauses_of, read_source):  # before a deploy replaces the file
-        read(inspect.unwrap(body).__code__.co_filename)
+    clauses_of(file := inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces it
+    read_source(file)
     members = {name: getattr(body, name) for name in ("__module__", "__qualname__", "__doc__")}
     members |= options | {"body": staticmethod(body), "takes_task": _takes_task(body)}
     members["types"] = _AnnotatedTypes(options.get("types", ()))

@@ -27,8 +27,6 @@ class CallMaker:
     def __init__(self, replay: Replay, doubts: TurnDoubts, stop: TurnStop) -> None:
         self._replay, self._journal = replay, replay.journal
         self._doubts, self._stop = doubts, stop
-        self._has_unconfirmed = False
-        """Whether a result may not be acknowledged yet."""
 
     async def make(self, call: PlannedCall) -> None:
         """Store what must precede a call, make it, and record its result."""
@@ -41,24 +39,20 @@ class CallMaker:
         is_urgent = journal.is_urgent or not call.idempotent
         block = call.name, call.idempotent, call.types, journal.write, is_urgent, replay.stamp
         effect = (AsyncTurnEffect if replay.is_async else TurnEffect)(replay.session, *block)
-        # A crash must not lose a result on which this call relies. An intent proves that.
-        flushes = call.idempotent and (self._has_unconfirmed or replay.branches.is_parallel)
+        # A crash must not lose a result on which this call relies, so a read flushes too.
         try:
             if isinstance(effect, AsyncTurnEffect):
                 async with effect:
-                    if flushes and not control.is_acknowledged:
-                        await control.flush_async()
+                    await control.settle_async()
                     await effect.run(self._invoke, call, effect)
             else:
                 with effect:
-                    if flushes and not control.is_acknowledged:
-                        replay.session.flush()
+                    control.settle()
                     effect.run(call_plain, call, effect)
         except EffectUnknown as error:
             if [each.key for each in error.effects] != [journal.key(call.name)]:
                 raise
             return  # a restore has led to a turn whose records are gone, so it is unknown now
-        self._has_unconfirmed = True
         replay.note_progress()
 
     async def _invoke(self, call: PlannedCall, effect: TurnBlock | None) -> Any:

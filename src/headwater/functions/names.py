@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import cache, partial
 from types import CodeType
 from typing import Any
@@ -19,7 +19,7 @@ from headwater.errors import ConfigError
 from headwater.functions.identity import digest_for_name, label_of, name_of
 from headwater.functions.replay import Replay
 from headwater.functions.sites import CallSite
-from headwater.state.journal import EFFECT, MODEL, PARALLEL, VOID, CallNote
+from headwater.state.journal import MODEL, VOID, CallNote
 
 _NO_ARGUMENTS = digest_of()
 
@@ -33,10 +33,10 @@ class CallNames:
         self._replay, self._journal, self._body = replay, replay.journal, body
         self._notes: dict[str, CallNote] = {}
         self._places: dict[str, int] = {}
-        """The order of the records. Those without a note follow the others."""
-        self._free: defaultdict[tuple[str, ...], dict[str, None]] = defaultdict(dict)
+        """The order of the notes."""
+        self._free: defaultdict[tuple[object, ...], dict[str, None]] = defaultdict(dict)
         """The names that no call has taken, in that order, under each of their `_headings`."""
-        self._with_key: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+        self._with_key: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
         self._without_note: set[str] = set()
         self._taken: set[str] = set()
         self._last_place: float = -1
@@ -46,23 +46,12 @@ class CallNames:
     def load(self) -> None:
         """After `UnusedRecords.load`."""
         self._notes = self._replay.unused.notes
-        old = [name for name in self._replay.unused.calls if name not in self._notes]
-        self._without_note = set(old)
-        self._places = {name: place for place, name in enumerate((*self._notes, *old))}
-        for name in self._places:
-            for heading in self._headings(name):
+        self._without_note = self._replay.unused.calls - self._notes.keys()
+        for place, (name, note) in enumerate(self._notes.items()):
+            self._places[name] = place
+            self._with_key[_stem_of(name), note.key].append(name)
+            for heading in _headings(_stem_of(name), note):
                 self._free[heading][name] = None
-            if (note := self._notes.get(name)) and note.key:
-                self._with_key[_stem_of(name), note.key].append(name)
-
-    def _headings(self, name: str) -> list[tuple[str, ...]]:
-        """A model looks under its function alone, and other calls under their arguments."""
-        function = _stem_of(name)
-        if (note := self._notes.get(name)) is None:
-            # Only without parallel tasks is the order of the results that of the calls.
-            return [(function,)] if "~" in name and not self._journal.get(PARALLEL) else []
-        found = [(function, note.code, note.arguments), (function, note.code, note.essence)]
-        return [*found, (function,)] if note.in_main else [*found]
 
     # Questions and children.
 
@@ -89,92 +78,91 @@ class CallNames:
         return self._once(f"{stem[:-1]}#{mine.key}", (mine.module, mine.code, mine.arguments), find)
 
     def _take(self, stem: str, call: partial[Any], mine: CallNote, site: CallSite) -> str:
-        digest = cache(partial(digest_for_name, call, self._body, mine))
-        name = (
-            self._by_key(stem[:-1], call, mine, site)
-            or self._by_note(stem[:-1], call, mine)
-            or self._by_name(stem, call, digest, mine)
-            or self._new_name(stem, digest, mine)
-        )
+        function = stem[:-1]
+        if name := self._by_key(function, call, mine, site) or self._by_note(function, call, mine):
+            noted = self._notes[name]
+            for heading in _headings(function, noted):
+                self._free[heading].pop(name, None)
+            mine = noted._replace(kind=mine.kind, key=noted.key or mine.key)
+        else:
+            digest = cache(partial(digest_for_name, call, self._body, mine))
+            name = self._by_name(stem, digest, mine) or self._new_name(stem, digest, mine)
         self._taken.add(name)
         self._last_place = max(self._last_place, self._places.get(name, math.inf))
-        for heading in self._headings(name):
-            self._free[heading].pop(name, None)
-        noted = self._notes.get(name, mine)
-        self._journal.put_call_note(name, noted._replace(kind=mine.kind, key=noted.key or mine.key))
+        self._journal.put_call_note(name, mine)
         return name
 
     def _by_key(self, function: str, call: partial[Any], mine: CallNote, site: CallSite) -> str:
-        if mine.key is None:
-            return ""
-        marks = (f"{function}{mark}{mine.key}" for mark in "#~")
-        for name in (*self._with_key[function, mine.key], *self._without_note.intersection(marks)):
-            if name in self._taken and mine.kind == EFFECT:  # it would be made a second time
+        for name in self._with_key[function, mine.key] if mine.key else ():
+            if name in self._taken:  # this call would be made a second time
                 self._replay.diverge(site, f"an earlier call has taken the record of {name}")
-            if name not in self._taken and self._may_take(name, call, mine):
+            if self._may_take(name, call, mine):
                 return name
         return ""
 
     def _by_note(self, function: str, call: partial[Any], mine: CallNote) -> str:
         """The oldest record with equal arguments; for a model, the oldest of its function."""
-        headings: list[tuple[str, ...]] = [(function,)]
-        if mine.kind != MODEL:
-            headings = [(function, mine.code, mine.arguments), (function, mine.code, mine.essence)]
-        found = [name for each in headings for name in self._first_under(each, call, mine)]
-        return min(found, key=self._places.__getitem__, default="")
 
-    def _first_under(
-        self, heading: tuple[str, ...], call: partial[Any], mine: CallNote
-    ) -> Iterator[str]:
-        for name in self._free[heading]:
-            if self._is_same(name, mine) and self._may_take(name, call, mine):
-                yield name
-                return
+        def is_own(name: str) -> bool:
+            return self._is_same(name, mine) and self._may_take(name, call, mine)
+
+        exact, essence, by_order = _headings(function, mine)
+        headings = [by_order] if mine.kind == MODEL else [exact, essence]
+        oldest = (next(filter(is_own, self._free[each]), "") for each in headings)
+        return min(filter(None, oldest), key=self._places.__getitem__, default="")
 
     def _is_same(self, name: str, mine: CallNote) -> bool:
         """For a record under one of the call's headings."""
-        noted = self._notes.get(name) or mine._replace(kind=EFFECT, key=None)
-        if mine.kind == MODEL:
-            # An earlier record of another kind of call was left out, and is not this reply.
-            is_in_place = noted.kind == MODEL or self._places[name] > self._last_place
-            return noted.key is None and noted.code == mine.code and is_in_place
-        # A deploy may have changed the key. Among tasks or after a restore, it is another call's.
-        return noted.key is None or (mine.in_main and name not in self._replay.unused.later)
+        noted = self._notes[name]
+        if noted.key is not None:
+            # A deploy may have changed the key. Among models or tasks, or after a restore, it
+            # rather tells equal calls apart.
+            return mine.kind != MODEL and mine.in_main and name not in self._replay.unused.later
+        # An earlier record of another kind of call was left out, and is not a model's reply.
+        return mine.kind != MODEL or noted.kind == MODEL or self._places[name] > self._last_place
 
     def _may_take(self, name: str, call: partial[Any], mine: CallNote) -> bool:
         """A function may have moved to another module, unless the noted one still has it."""
-        if mine.kind == MODEL and name in (self._journal.get(VOID) or ()):
-            return False
-        module = self._notes.get(name, mine).module
+        module = self._notes[name].module
         other = getattr(sys.modules.get(module), name_of(call), call.func)
-        return module == mine.module or other is call.func
+        return (module == mine.module or other is call.func) and not self._is_void(name, mine)
 
-    def _by_name(
-        self, stem: str, call: partial[Any], digest: Callable[[], str], mine: CallNote
-    ) -> str:
+    def _is_void(self, name: str, mine: CallNote) -> bool:
+        return mine.kind == MODEL and name in self._journal.get(VOID, [])
+
+    def _by_name(self, stem: str, digest: Callable[[], str], mine: CallNote) -> str:
         """For a record without a note. Its call may have had the other mark, and no key."""
-        if self._without_note:
-            for mark in (stem[-1], *"#~"):
-                name = self._next_name(stem[:-1] + mark + digest())
-                if name in self._without_note and self._may_take(name, call, mine):
-                    return name
-        return ""
+        if not self._without_note:
+            return ""
+        names = [self._next_name(stem + _NO_ARGUMENTS)] if mine.kind == MODEL else []
+        for mark in (stem[-1], *"#~"):
+            names += (
+                f"{stem[:-1]}{mark}{mine.key or ''}",
+                self._next_name(stem[:-1] + mark + digest()),
+            )
+        found = (each for each in names if each in self._without_note and each not in self._taken)
+        return next((each for each in found if not self._is_void(each, mine)), "")
 
     def _new_name(self, stem: str, digest: Callable[[], str], mine: CallNote) -> str:
-        if mine.key is not None and (keyed := stem + mine.key) not in self._places:
+        known = self._replay.unused.calls
+        if mine.key and (keyed := stem + mine.key) not in known and keyed not in self._notes:
             return keyed
         start = stem + (_NO_ARGUMENTS if mine.kind == MODEL else digest())
-        while (name := self._next_name(start)) in self._without_note:
+        while (name := self._next_name(start)) in known:
             self._counts[start] += 1
         return name
 
     def _next_name(self, start: str) -> str:
         """With the lowest count that is neither taken nor noted."""
-        while True:
-            name = f"{start}.{self._counts[start] + 1}"
-            if name not in self._taken and name not in self._notes:
-                return name
+        while (name := f"{start}.{self._counts[start] + 1}") in self._taken or name in self._notes:
             self._counts[start] += 1
+        return name
+
+
+def _headings(function: str, note: CallNote) -> list[tuple[object, ...]]:
+    """Other calls look for a record under each digest, and a model among those of its own task."""
+    code = function, note.code
+    return [(*code, note.arguments), (*code, note.essence), (*code, note.in_main)]
 
 
 def _stem_of(name: str) -> str:

@@ -87,7 +87,7 @@ def _check_callable(function: Any, is_async: bool) -> None:
         raise ConfigError(f"{name_of(partial(function))} is async, so its agent must be too")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class PlannedCall:
     """A call with its name in the turn."""
 

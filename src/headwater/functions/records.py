@@ -39,8 +39,8 @@ class UnusedRecords:
         self._journal, self._is_cleaning = journal, is_cleaning
         self.notes: dict[str, CallNote] = {}
         """As they were when the run began."""
-        self.calls: dict[str, None] = {}
-        """All calls that had a record or a start then, oldest first."""
+        self.calls: set[str] = set()
+        """All calls that had a record or a start then."""
         self.required: dict[str, RecordedEffect | None] = {}
         """What the run must come to before anything new happens."""
         self.before_calls: set[str] = set()
@@ -56,8 +56,6 @@ class UnusedRecords:
         self.undoable: set[str] = set()
         """The effects that a clean-up may skip, but then has to name."""
         self.reached: set[str] = set()
-        self.lacks_wait = False
-        """Whether an effect may have begun since `WAITED`."""
         self._unanswered: defaultdict[str, set[str]] = defaultdict(set)
         """By function, all starts without a result."""
         self._later_effects: defaultdict[str, set[str]] = defaultdict(set)
@@ -69,12 +67,12 @@ class UnusedRecords:
     def load(self, entries: LedgerEntries) -> None:
         """Before the function runs."""
         journal = self._journal
-        stored, size = journal.stored, len(CallNote._fields)
-        self.notes = {name: CallNote(*e[:size]) for name, e in notes_like(stored, CALL).items()}
+        stored = journal.stored
+        self.notes = {name: journal.call_note(name) for name in notes_like(stored, CALL)}
         self.required = dict.fromkeys(stored.get(RECORDS, ()))
         self.required.pop(STOP, None)
         later_keys = set(stored.get(LATER, ()))
-        effects = sorted(journal.effects(), key=lambda each: each.began_at)
+        effects = journal.effects()
         last_effects = self._last_effects(effects)
         for effect in effects:
             name, is_nested, _ = effect.name.partition("/")
@@ -108,18 +106,20 @@ class UnusedRecords:
         later effect without coming to it, so it does nothing new in place of an earlier effect.
         """
         journal = self._journal
-        [waited_at] = journal.get(WAITED) or [0]
+        [waited_at] = journal.get(WAITED, [0])
         names = [
             each.name
             for each in effects
-            if each.finished and each.began_at >= waited_at and "/" not in each.name
-            if self._note(each.name).kind == EFFECT and not each.name.startswith(VALUE)
+            if each.finished and each.began_at >= waited_at and self._is_effect(each.name)
         ]
-        self.lacks_wait = bool(names)
         records = journal.stored.get(RECORDS, {}).values()
         if any(type(each) is dict and "until" in each for each in records):
-            names = [each for each in names if each in self.notes]  # 0.11.0 notes no `WAITED`
+            # Only a clean-up makes calls after a wait that is not over.
+            names = [each for each in names if self._note(each).began_in == CLEAN_UP]
         return set(names if journal.get(PARALLEL) else names[-1:])
+
+    def _is_effect(self, name: str) -> bool:
+        return not name.startswith(VALUE) and "/" not in name and self._note(name).kind == EFFECT
 
     def _load_call(
         self, effect: RecordedEffect, is_later: bool, *, is_needed: bool, has_intent: bool
@@ -128,7 +128,7 @@ class UnusedRecords:
         stored without the wait before it.
         """
         name = effect.name.partition("/")[0]
-        self.calls[name] = None
+        self.calls.add(name)
         if is_later:
             self._load_later(name)
             if is_needed and not self._is_on_detour:
@@ -148,7 +148,7 @@ class UnusedRecords:
 
     def _load_start(self, name: str, is_later: bool) -> None:
         journal, note = self._journal, self._note(name)
-        self.calls[name] = None
+        self.calls.add(name)
         if is_later:
             self._load_later(name)
         if note.began_in == CLEAN_UP and not self._is_cleaning:
@@ -159,7 +159,7 @@ class UnusedRecords:
                 self.required[name], note = None, note._replace(began_at=began[0])
         elif self._is_on_detour or self._is_cleaning:
             return
-        if name not in (journal.get(LEFT_OUT) or ()):
+        if name not in journal.get(LEFT_OUT, []):
             self.starts[name] = note
 
     # During the run.
@@ -169,11 +169,9 @@ class UnusedRecords:
         self.reached.add(name)
         self.required.pop(name, None)
         self.starts.pop(name, None)
-        function = function_in(name)
-        for each in (self.before_calls, self.undone, self.spare, self.later, self.undoable):
+        groups = self.before_calls, self.undone, self.spare, self.later, self.undoable
+        for each in (*groups, self.unanswered_of(name), self.later_of(name)):
             each.discard(name)
-        for by_function in (self._unanswered, self._later_effects):
-            by_function.get(function, set()).discard(name)
 
     def unanswered_of(self, name: str) -> set[str]:
         """The starts without a result that have this call's function."""
@@ -207,28 +205,24 @@ class UnusedRecords:
         """The run begins something newer than the unused starts. A clean-up has to name them."""
         if self.starts and not self._is_cleaning:
             journal = self._journal
-            journal.put(LEFT_OUT, [*(journal.get(LEFT_OUT) or ()), *self.starts], is_urgent=False)
+            journal.put(LEFT_OUT, [*journal.get(LEFT_OUT, []), *self.starts], is_urgent=False)
             self.starts.clear()
-
-    def note_wait(self) -> None:
-        """The run has come to a wait that is not over."""
-        self.leave_out_starts()
-        if self.lacks_wait:
-            self.lacks_wait, journal = False, self._journal
-            journal.last_ms += 1  # the clock may not have moved since the last effect began
-            journal.put(WAITED, [journal.last_ms], is_urgent=False)
 
     def pass_wait(self) -> None:
         """A wait has ended. After a restore, it may have ended differently than before."""
-        if LATER in self._journal.stored and not self._is_on_detour:
+        journal = self._journal
+        if journal.last_ms:
+            journal.last_ms += 1  # the clock may not have moved since the last effect began
+            journal.put(WAITED, [journal.last_ms], is_urgent=False)
+        if LATER in journal.stored and not self._is_on_detour:
             self._is_on_detour = True
             self.before_calls -= self.later
             self.void_later()
-            self._journal.set_entry(DETOUR, True)
+            journal.set_entry(DETOUR, True)
 
     def void_later(self) -> None:
         """From here on, a model is asked anew. The names are noted, since a rerun has to use the
         later replies that precede this point.
         """
         if self.later:
-            self._journal.put(VOID, sorted(self.later.union(self._journal.get(VOID) or ())))
+            self._journal.put(VOID, sorted(self.later.union(self._journal.get(VOID, []))))

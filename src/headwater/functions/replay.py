@@ -29,7 +29,7 @@ from headwater.functions.records import UnusedRecords
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
-from headwater.state.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, UNDONE, Note
+from headwater.state.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, Note
 from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.ledger_notes import StepCall
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
@@ -145,7 +145,7 @@ class Replay:
         """The turn is parallel from the first operation of another task on."""
         if current_caller() is not self.main:
             self.branches.is_parallel = True
-            self.journal.put(PARALLEL, self.journal.get(PARALLEL) or str(GRANTED))
+            self.journal.put(PARALLEL, self.journal.get(PARALLEL, str(GRANTED)))
 
     def note_progress(self) -> None:
         """A call is recorded. One that replaces an unused call may do so in every attempt."""
@@ -163,9 +163,9 @@ class Replay:
     def stamp(self) -> int:
         """The time in ms. Among parallel calls, each stamp is later than all before it."""
         journal = self.journal
-        journal.last_ms = max(
-            self.writer.local.now_ms(), journal.last_ms + self.branches.is_parallel
-        )
+        if self.branches.is_parallel:
+            journal.last_ms += 1
+        journal.last_ms = max(self.writer.local.now_ms(), journal.last_ms)
         return journal.last_ms
 
     def intent_of(self, name: str) -> RecordedEffect:
@@ -220,8 +220,8 @@ class Replay:
             names = ", ".join(skipped[:_MOST_NAMED])
             if len(skipped) > _MOST_NAMED:
                 names += ", ..."
-            if function_in(what) != what and function_in(what) in map(function_in, skipped):
-                names += " (only the arguments differ)"
+            if function_in(what) in map(function_in, skipped):
+                names += " (only the arguments differ, or the function's object or module)"
             self.diverge(site, f"it came to {what}, and skipped the recorded {names}")
 
     def diverge(self, site: CallSite, how: str) -> NoReturn:
@@ -231,21 +231,13 @@ class Replay:
             "ctx.since() or key=. Without a deploy, it depends on a value that is not recorded, "
             "such as the time or the order of a set"
         )
-        self.stop(CodeMismatch(text + self._advice_after_restore()))
-
-    def _advice_after_restore(self) -> str:
-        journal = self.journal
-        if journal.was_freed and journal.stored.get(UNDONE, -1) >= journal.turn:
-            return (
-                ". This turn was restored without its calls, since a saga may have undone them: "
-                "restore a version from between two turns"
+        if LATER in self.journal.stored or self.journal.was_freed:
+            text += (
+                ". This turn was restored, and a clean-up may have undone its work since. If so, "
+                "stop its turn and resume it, cancel the agent, or restore a version from between "
+                "two turns"
             )
-        if LATER in journal.stored and self.mode is Mode.RUNNING and not self.unused.required:
-            return (
-                ". If a clean-up made these calls before a restore, the work may be undone: "
-                "stop its turn and resume it, or cancel the agent"
-            )
-        return ""
+        self.stop(CodeMismatch(text))
 
     def handles_cancelled(self) -> bool:
         """Whether the running code is in a clause that `Cancelled` has led to."""

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from headwater.agent.call_errors import causes_of
 from headwater.functions.replay import Halt, Replay, Unwinding
-from headwater.functions.sites import Surroundings
+from headwater.functions.sites import Clause, Surroundings
 from headwater.functions.task_bugs import TaskBugs
 from headwater.state.journal import CAUGHT, CAUGHT_FROM_TASK, Note
 from headwater.threads import current_caller
@@ -31,7 +31,7 @@ class BugTrials:
     def let_bug_pass(self, around: Surroundings) -> None:
         """At each operation of the context. Raises the exception that is on trial."""
         replay, error = self._replay, around.error
-        if error is None or around.in_except or not around.in_finally:
+        if error is None or Clause.EXCEPT in around.clauses or Clause.FINALLY not in around.clauses:
             return
         in_main, bug = current_caller() is replay.main, _without_unwinding(error)
         if replay.is_async and isinstance(error, asyncio.CancelledError):  # as by a TaskGroup

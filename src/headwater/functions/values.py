@@ -36,7 +36,7 @@ class TurnValues:
         self.has_new_uuid = bool(self._redrawn - {each.time_low for each in found.values()})
 
     def value(self, site: CallSite, block: str, what: str, draw: Callable[[], Any]) -> Any:
-        """A recorded value. ``block`` names the clean-up code around it, if there is any."""
+        """A recorded value. For ``block``, see `block_around`."""
         replay, journal = self._replay, self._journal
         replay.records += 1
         name = self._name(f"{VALUE}{what}~{site.branch}", site, block)
@@ -52,7 +52,7 @@ class TurnValues:
         journal.edit(replay.recording(name, value := draw()))
         if isinstance(value, UUID):
             self._note_uuid(name, value)
-        if block and (site.in_finally or replay.handles_cancelled()):
+        if site.in_finally or replay.handles_cancelled():
             journal.put(BLOCK_OF.of(name), block)
         return value
 
@@ -77,8 +77,8 @@ class TurnValues:
         if not (may_be_restored and self._replay.handles_cancelled()):
             return journal.numbered(stem)
         drawn = (each for each in unused.spare if each.startswith((f"{stem}.", f"{stem}c.")))
-        blocks = {name: journal.get(BLOCK_OF.of(name)) or "" for name in drawn}
-        if own := [name for name, noted in blocks.items() if block and noted.startswith(block)]:
+        blocks = {name: journal.get(BLOCK_OF.of(name), "") for name in drawn}
+        if own := [name for name, noted in blocks.items() if noted.startswith(block)]:
             return min(own, key=lambda each: (len(each), each))
         while True:  # a skipped handler keeps its values
             name = journal.numbered(f"{stem}c")

@@ -96,7 +96,7 @@ class CallNote(NamedTuple):
     in_main: bool
     """Whether the function's own task has asked for it."""
     began_at: int = 0
-    """The time in ms at which an idempotent effect last began."""
+    """The time in ms at which an idempotent effect began."""
     began_in: str = ""
     """`HANDLER` if that was in clean-up code, and `CLEAN_UP` after a cancellation or a stop."""
 
@@ -113,7 +113,7 @@ ATTEMPTS = Note[int]("")
 """The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
 failures. It is 0 once the effect is known not to have been made. It is kept as 1."""
 BOOKS = Note[list[int]]("books ")
-"""The time at which an idempotent effect in a saga first began."""
+"""The time at which an idempotent effect in a saga began, outside of clean-up code."""
 UNDO_BEGUN = Note[bool]("begun ")
 """An idempotent undo call has begun. 0.11.0 reads this in place of `ATTEMPTS`."""
 DOUBTED = Note[list[int] | bool]("doubted ")
@@ -122,7 +122,7 @@ MAY_UNDO = Note[bool]("may undo ")
 """For an inherited undo call: False once it is an unknown effect, and True once that was withdrawn.
 A fork removes it."""
 WAITED = Note[list[int]]("waited at")
-"""A time after the starts of the effects that precede the last wait, and not after any other."""
+"""A time between the starts of the effects before and after the last wait that is over."""
 LEFT_OUT = Note[list[str]]("left out")
 """The starts that a run had not used when it came to a new wait, or began a new effect."""
 VOID = Note[list[str]]("void replies")

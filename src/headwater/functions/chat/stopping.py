@@ -109,7 +109,7 @@ class TurnStop(StopPoints):
         """The work on a message is over. A stop that names a later one stays."""
         journal = self._journal
         for stop in self.unread():
-            number, first = input_of(str(journal.get(OPENING)), journal.record)
+            number, first = input_of(journal.get(OPENING, ""), journal.record)
             is_next = stop.sender == str(number + bool(first))
             if type(step := unpack(stop.payload)) is not int or step + is_next <= journal.turn:
                 journal.take(stop)
@@ -163,8 +163,7 @@ class TurnStop(StopPoints):
 
     def note_call(self, call: PlannedCall) -> None:
         """Before a call."""
-        if self._journal.get(OPENING):
-            self._calls[call.name] = call
+        self._calls[call.name] = call
 
     def _is_unwanted(self, name: str) -> bool:
         """A thread or task of an interrupted call may outlive its turn."""
@@ -208,7 +207,7 @@ class TurnStop(StopPoints):
     @contextmanager
     def cancellable(self, call: PlannedCall) -> Iterator[None]:
         """Surrounds a call's own code in an async function: a stop cancels a read's task."""
-        if not (call.may_be_dropped and self._journal.get(OPENING)):
+        if not (call.may_be_dropped and self._journal.get(OPENING, "")):
             yield
             return
         loop, task, is_running = asyncio.get_running_loop(), asyncio.current_task(), True

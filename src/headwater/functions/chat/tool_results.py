@@ -90,19 +90,13 @@ class StopReport:
         if not isinstance(text, str) or self._last() is not self._before_input:
             return []
         message = {"role": "user", "content": text}
-        models = [each.plan for each in self._planned if self._is_model(each.plan)]
-        given = [e for each in models for e in (*each.bound.args, *each.bound.keywords.values())]
-        items = (item for each in given for item in (each if isinstance(each, list) else [each]))
-        if any(isinstance(each, str | dict) and each in (text, message) for each in items):
-            return [message]
+        for call in self._planned:
+            plan, is_cut_off = call.plan, not self._journal.finished_call(call.plan.name)
+            if is_cut_off and (plan.note.kind == MODEL or plan.may_be_model):
+                given = [*plan.bound.args, *plan.bound.keywords.values()]
+                if any(_is_or_has(each, text, message) for each in given):
+                    return [message]
         return []
-
-    def _is_model(self, call: PlannedCall) -> bool:
-        return call.note.kind == MODEL or (call.may_be_dropped and self._was_cut_off(call))
-
-    def _was_cut_off(self, call: PlannedCall) -> bool:
-        """For a call of a program of 0.11.0, or a framework's run."""
-        return self._journal.get(ATTEMPTS.of(call.name)) == 0 or self._stop.drops(call)
 
     def _summary(self, finished: _Finished) -> list[Any]:
         """Names the effects after which the function has added no message."""
@@ -137,6 +131,11 @@ class StopReport:
     def _is_unsettled(self, call: PlannedCall) -> bool:
         has_begun = self._journal.get(ATTEMPTS.of(call.name)) and not self._journal.call(call.name)
         return bool(has_begun) and not self._stop.drops(call)
+
+
+def _is_or_has(value: object, *wanted: object) -> bool:
+    items = value if isinstance(value, list) else [value]
+    return any(isinstance(each, str | dict) and each in wanted for each in items)
 
 
 def _add_missing_results(messages: list[Any], finished: _Finished) -> None:
