@@ -16,6 +16,7 @@ from headwater.functions.doubts import TurnDoubts
 from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
 from headwater.functions.results import as_refusal, call_plain, stored_form
+from headwater.functions.sites import started_in
 from headwater.state.journal import ATTEMPTS, DOUBTED
 from headwater.state.ledger import RecordedEffect, unknown_effects
 from headwater.state.types import needs_format_3
@@ -59,6 +60,7 @@ class CallMaker:
         if not self._replay.is_async:
             return call_plain(call, effect)
         running_call.set(call.name)  # this task ends with the call
+        started_in.set(None)  # its tasks cannot use the context, so no SDK's source is read
         try:
             with self._stop.cancellable(call):
                 if inspect.iscoroutinefunction(call.bound):

@@ -20,6 +20,11 @@ from headwater.state.ids import IdLike
 from headwater.state.journal import EFFECT, UNDO, CallNote
 from headwater.state.types import Types
 
+MOST_REPETITIONS = 5
+"""How often a clean-up repeats an idempotent effect, before it gives up or undoes the others."""
+MOST_IN_SAGA = 1440
+"""A day of attempts. A supplier may forget an idempotency key then, and charge a second time."""
+
 
 class ReadOptions(TypedDict, total=False):
     """See :meth:`FunctionContext.read`."""

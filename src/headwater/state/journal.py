@@ -111,7 +111,8 @@ CALL = Note[list[Any]]("block of call ")
 kept, by 0.11.0 too, since it begins like `BLOCK_OF`."""
 ATTEMPTS = Note[int]("")
 """The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
-failures. It is 0 once the effect is known not to have been made. It is kept as 1."""
+failures. It is 0 once the effect is known not to have been made, or a stop has interrupted it. It
+is kept as 1."""
 BOOKS = Note[list[int]]("books ")
 """The time at which an idempotent effect in a saga began, outside of clean-up code."""
 UNDO_BEGUN = Note[bool]("begun ")

@@ -30,7 +30,7 @@ from headwater.agent.tickets import Ticket
 from headwater.agent.waits import StopPoints
 from headwater.functions.actions import CallKind, Mode
 from headwater.functions.journal import STREAM
-from headwater.functions.planned import PlannedCall
+from headwater.functions.planned import MOST_IN_SAGA, PlannedCall
 from headwater.functions.replay import Halt, Replay, Suspension
 from headwater.log.waits import is_input
 from headwater.node.step_drivers import call_in
@@ -123,11 +123,12 @@ class TurnStop(StopPoints):
                 self._journal.take(stop)
 
     def record(self) -> None:
-        """Add the stop to the next change."""
+        """Add the stop, and the calls that were interrupted, to the next change."""
         journal = self._journal
-        for name in self.interrupted:
-            journal.put(ATTEMPTS.of(name), 0)
-        if journal.stopped_at:  # a repeated call has turned out to be a model's
+        for call in map(self._calls.__getitem__, self.interrupted):
+            is_named = call.in_saga and not self.is_read(call)  # since its undo is not registered
+            journal.put(ATTEMPTS.of(call.name), MOST_IN_SAGA + 1 if is_named else 0)
+        if self._replay.mode is not Mode.RUNNING:  # it has repeated a model, or a framework's run
             return
         for stop in filter(self._means_turn, self.unread()):
             journal.take(stop)
@@ -166,9 +167,11 @@ class TurnStop(StopPoints):
         self._calls[call.name] = call
 
     def _is_unwanted(self, name: str) -> bool:
-        """A thread or task of an interrupted call may outlive its turn."""
-        call = self._calls.get(name)
-        is_stopped = call and call.may_be_dropped and (self._journal.stopped_at or self.is_due())
+        """A clean-up learns only from its first effect that a call is a framework's run. A thread
+        or task of an interrupted call may outlive its turn.
+        """
+        call, is_cleaning = self._calls.get(name), self._replay.mode is not Mode.RUNNING
+        is_stopped = call and call.may_be_dropped and (is_cleaning or self.is_due())
         return bool(is_stopped) or name in self.interrupted
 
     def _interrupt_caller(self) -> None:
@@ -202,6 +205,8 @@ class TurnStop(StopPoints):
                 yield
 
     def _may_interrupt(self, name: str) -> bool:
+        if self._replay.mode is Mode.ENDING:  # a saga's call may need its undo, even if it streams
+            return False
         return self.is_read(self._calls[name]) and not self._awaits_effects()
 
     @contextmanager
