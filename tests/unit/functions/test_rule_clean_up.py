@@ -239,3 +239,22 @@ def test_a_wait_in_a_handler_is_spared_only_if_it_handles_cancelled(block, cause
         assert not bank.books
         h.advance("1h")
         assert (h.status("o"), bank.books) == ("cancelled", ["refund"] if is_spared else [])
+
+
+def test_a_task_factory_of_the_application_still_makes_the_tasks():
+    def factory(loop, work, **options):
+        made.append(work.__name__)
+        return asyncio.Task(work, loop=loop, **options)
+
+    async def work(ctx):
+        if not made:
+            asyncio.get_running_loop().set_task_factory(factory)
+        try:
+            await ctx.sleep("1d")
+        finally:
+            await in_task(lambda: ctx.run(bank.refund))
+
+    bank, made = Bank(), []
+    with running(work) as h:
+        assert (interrupt(h, "cancel", bank), bank.books) == ("cancelled", ["refund"])
+    assert "directly" in made

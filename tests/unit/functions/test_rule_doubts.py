@@ -236,3 +236,46 @@ def test_a_fork_doubts_an_inherited_undo_that_could_refund_twice(idempotent, dra
             h.send(name, None, topic="more")
             h.cancel(name)
         assert (h.status("copy"), bank.books) == (status, ["charge", "refund"])
+
+
+def test_a_check_cannot_withdraw_a_refund_that_may_have_had_a_skipped_uuid():
+    def find(reference):
+        return "refunded" if ("refund", reference) in bank.entries else None
+
+    async def work(ctx):
+        try:
+            await ctx.receive("go")
+        except headwater.Cancelled:
+            await ctx.run(bank.refund, ctx.uuid(), check=find)
+            raise
+        await ctx.run(bank.refund, ctx.uuid(), check=find)
+        await ctx.sleep("1d")
+
+    bank = Bank()
+    with running(work) as h:
+        version = h.hw.get("o").version
+        h.send("o", None, topic="go")
+        restore(h, version)
+        h.cancel("o")
+        h.advance("10m")
+        assert (h.status("o"), bank.books) == ("stopped", ["refund"])
+
+
+@pytest.mark.parametrize(("answer", "status"), [(False, "failed"), (True, "paused")])
+def test_a_restored_question_of_a_refunded_order_changes_no_books(answer, status):
+    async def work(ctx):
+        async with ctx.saga() as saga:
+            receipt = await ctx.run(bank.charge, ctx.uuid(), idempotent=True)
+            saga.undo(bank.refund, receipt)
+            if not await ctx.ask("approval"):
+                return headwater.Failed("not approved")
+        return receipt
+
+    bank = Bank()
+    with running(work) as h:
+        version = h.hw.get("o").version
+        h.send("o", False, topic="approval")
+        restore(h, version)
+        h.send("o", answer, topic="approval")
+        h.advance("10m")
+        assert (h.status("o"), bank.requests) == (status, ["charge", "refund"])

@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, field, make_dataclass
 from functools import partial
 from types import ModuleType
@@ -357,3 +358,57 @@ def test_a_namesake_from_another_module_does_not_take_the_record(monkeypatch, op
     with running(release(billing)) as h:
         assert deploy(h, release(stock, billing), bank) == "paused"
     assert bank.requests == ["charge", "mail"]
+
+
+def test_tasks_that_pass_their_lambdas_through_one_wrapper_keep_their_receipts():
+    async def step(ctx, call):
+        return await ctx.run(call, idempotent=True)
+
+    async def pay(ctx, reference):
+        return reference, await step(ctx, lambda: bank.charge(reference))
+
+    def release(*references):
+        async def work(ctx):
+            receipts = await asyncio.gather(*(pay(ctx, each) for each in references))
+            await ctx.sleep("1h")
+            return dict(receipts)
+
+        return work
+
+    bank = Bank()
+    with running(release("a", "b")) as h:
+        deploy(h, release("b", "a"), bank)
+        assert h.result("o") == {"a": "charge a", "b": "charge b"}
+
+
+def test_a_closure_that_is_inserted_with_another_key_does_not_make_the_first_pay_twice():
+    def release(*references):
+        async def work(ctx):
+            for reference in references:
+
+                def pay():
+                    return bank.charge(reference)  # noqa: B023 - it is called at once
+
+                await ctx.run(pay, key=reference)
+            await ctx.read(bank.quote)
+
+        return work
+
+    bank = Bank(down=["quote"])
+    with running(release("a")) as h:
+        assert deploy(h, release("new", "a"), bank) == "paused"
+    assert bank.requests.count("charge") == 1
+
+
+def test_an_undo_that_was_never_needed_does_not_take_the_record_of_an_equal_one():
+    async def work(ctx):
+        for item in ("tea", "sold out"):
+            with suppress(SoldOut):
+                async with ctx.saga() as saga:
+                    saga.undo(bank.refund)
+                    await ctx.run(bank.ship, item, raises=SoldOut)
+        await ctx.sleep("1h")
+
+    bank = Bank()
+    with running(work) as h:
+        assert (deploy(h, work, bank), bank.requests.count("refund")) == ("done", 1)

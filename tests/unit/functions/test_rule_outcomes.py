@@ -1,6 +1,7 @@
 """Rule 1: an effect that has begun gets its outcome before its caller continues or is cancelled."""
 
 import asyncio
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -166,3 +167,22 @@ def test_no_clean_up_repeats_a_call_with_recorded_effects_inside(end, place):
     bank, runs = Bank(down=["quote"]), []
     with running(work) as h:
         assert (interrupt(h, end, bank), bank.books, len(runs)) == (ENDED[end], ["mail"], 1)
+
+
+@pytest.mark.parametrize("in_saga", [False, True])
+def test_a_cancellation_begins_no_tool_of_a_framework_whose_first_call_had_failed(in_saga):
+    def framework():
+        for tool in (bank.quote, bank.charge):
+            with headwater.current_agent().effect(tool.__name__, idempotent=True) as effect:
+                effect.run(tool)
+
+    async def work(ctx):
+        async with ctx.saga() if in_saga else nullcontext():
+            await ctx.run(framework, idempotent=True)
+
+    bank = Bank(down=["quote"])
+    with running(work) as h:
+        assert (interrupt(h, "cancel", bank), bank.books) == ("cancelled", [])
+        with pytest.raises(headwater.AgentCancelled) as caught:
+            h.result("o")
+    assert ("framework~" in str(caught.value)) == in_saga

@@ -208,3 +208,20 @@ def test_since_is_true_once_a_newer_record_than_an_unused_start_is_used():
         h.deploy(order_of(steps_of(bank, "pay", "read")))
         h.advance("1m")
         assert (deploy(h, last, bank), h.result("o")) == ("done", True)
+
+
+def test_a_mended_bug_does_not_ship_an_order_whose_refund_has_lost_its_reply():
+    def release(field):
+        async def work(ctx):
+            await ctx.run(bank.charge, idempotent=True)
+            try:
+                await ctx.run(bank.ship, {"address": 1}[field], idempotent=True)
+            except KeyError:
+                await ctx.run(bank.refund, idempotent=True)
+                raise
+
+        return work
+
+    bank = Bank(silent=["refund"])
+    with running(release("adress")) as h:
+        assert (deploy(h, release("address"), bank), bank.books) == ("paused", ["charge", "refund"])

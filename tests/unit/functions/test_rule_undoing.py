@@ -285,3 +285,24 @@ def test_a_missing_source_is_reported_once(load, caplog, recwarn):
         h.send("another", "go", topic="user", start="order")
     texts = [*caplog.messages, *(str(each.message) for each in recwarn)]
     assert len([each for each in texts if "source" in each or "deployed_shop" in each]) == 1
+
+
+def test_the_outcome_names_a_saga_whose_failure_a_cancellation_has_overtaken():
+    async def purchase(ctx):
+        async with ctx.saga() as saga:
+            await ctx.run(bank.charge)
+            saga.undo(bank.refund)
+            return Failed("no")
+
+    async def work(ctx):
+        outcome = await purchase(ctx)
+        await ctx.sleep("1h")
+        return outcome
+
+    bank = Bank()
+    with running(work) as h:
+        h.cancel("o")
+        line = purchase.__code__.co_firstlineno + 1
+        with pytest.raises(headwater.AgentCancelled, match=rf"undoing.py:{line} keeps its calls"):
+            h.result("o")
+    assert bank.books == ["charge"]
