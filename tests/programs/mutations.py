@@ -84,7 +84,7 @@ OF_FUNCTIONS = (
         module="headwater.functions.making",
         replace={"if result is not None:": "if False:"},
         seeds=1000,
-        found_by=800_004,
+        found_by=800_015,
     ),
     Mutation(
         name="idempotent-booking-unnoted",
