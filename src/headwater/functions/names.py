@@ -38,6 +38,8 @@ class CallNames:
         """The names that no call has taken, in that order, under each of their `_headings`."""
         self._with_key: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
         self._without_note: set[str] = set()
+        self._made: set[str] = set()
+        """The calls that have begun, except for those that followed a restored version."""
         self._taken: set[str] = set()
         self._last_place: float = -1
         self._counts: Counter[str] = Counter()
@@ -45,8 +47,9 @@ class CallNames:
 
     def load(self) -> None:
         """After `UnusedRecords.load`."""
-        self._notes = self._replay.unused.notes
-        self._without_note = self._replay.unused.calls - self._notes.keys()
+        unused = self._replay.unused
+        self._notes, self._made = unused.notes, unused.calls - unused.later
+        self._without_note = unused.calls - self._notes.keys()
         for place, (name, note) in enumerate(self._notes.items()):
             self._places[name] = place
             self._with_key[_stem_of(name), note.key].append(name)
@@ -117,7 +120,7 @@ class CallNames:
         if noted.key is not None:
             # A deploy may have changed the key. Among models or tasks, or after a restore, it
             # rather tells equal calls apart.
-            return mine.kind != MODEL and mine.in_main and name not in self._replay.unused.later
+            return mine.kind != MODEL and mine.in_main and name in self._made
         # An earlier record of another kind of call was left out, and is not a model's reply.
         return mine.kind != MODEL or noted.kind == MODEL or self._places[name] > self._last_place
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+from headwater.functions.actions import Mode
 from headwater.functions.identity import function_in
 from headwater.functions.journal import TurnJournal
 from headwater.state.journal import (
@@ -35,8 +36,8 @@ _WITHOUT_NOTE = CallNote(EFFECT, None, "", "", "", "", in_main=True)
 class UnusedRecords:
     """For one run. :meth:`reach` removes a name from all of its collections but ``calls``."""
 
-    def __init__(self, journal: TurnJournal, *, is_cleaning: bool) -> None:
-        self._journal, self._is_cleaning = journal, is_cleaning
+    def __init__(self, journal: TurnJournal, mode: Mode) -> None:
+        self._journal, self._mode = journal, mode
         self.notes: dict[str, CallNote] = {}
         """As they were when the run began."""
         self.calls: set[str] = set()
@@ -151,13 +152,13 @@ class UnusedRecords:
         self.calls.add(name)
         if is_later:
             self._load_later(name)
-        if note.began_in == CLEAN_UP and not self._is_cleaning:
+        if note.began_in == CLEAN_UP and self._mode is Mode.RUNNING:
             return  # a retry or a fork has returned to the turn
         if not is_later:
             self._unanswered[function_in(name)].add(name)
             if began := journal.get(BOOKS.of(name)):
                 self.required[name], note = None, note._replace(began_at=began[0])
-        elif self._is_on_detour or self._is_cleaning:
+        elif self._is_on_detour or self._mode is not Mode.RUNNING:
             return
         if name not in journal.get(LEFT_OUT, []):
             self.starts[name] = note
@@ -203,7 +204,7 @@ class UnusedRecords:
 
     def leave_out_starts(self) -> None:
         """The run begins something newer than the unused starts. A clean-up has to name them."""
-        if self.starts and not self._is_cleaning:
+        if self.starts and self._mode is Mode.RUNNING:
             journal = self._journal
             journal.put(LEFT_OUT, [*journal.get(LEFT_OUT, []), *self.starts], is_urgent=False)
             self.starts.clear()

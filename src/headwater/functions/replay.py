@@ -90,7 +90,7 @@ class Replay:
         self.mode = Mode.STOPPING if self.journal.stopped_at else Mode.RUNNING
         if is_cleaning(self.control.document):  # also during the clean-up of a stop
             self.mode = Mode.ENDING
-        self.unused = UnusedRecords(self.journal, is_cleaning=self.mode is not Mode.RUNNING)
+        self.unused = UnusedRecords(self.journal, self.mode)
         self.branches = Branches(self.writer.wait_s, is_async=is_async)
         self.tasks = TaskNumbers(self.journal)
         self.was_cancelled = False

@@ -23,10 +23,9 @@ Notes:
 - An id that is absent or not hosted raises ``AgentNotFound`` after the others are cancelled. A
   cancellation by label skips such ids.
 - If an agent cancels itself in a step, the call still cancels all other selected agents.
-- A function's idempotent call is interrupted. In a saga, or before a ``try`` that cleans up, it is
-  repeated, and the other undo calls run after five failures. If the function's code has an undo for
-  that call, the attempts continue for a day, and the alert AgentFailing names it. If it never
-  returns, the outcome names it.
+- A function's read is interrupted. So is its idempotent ``ctx.run``, which the clean-up then
+  repeats: five times, or for a day in a saga. There the other undo calls run after five failures,
+  and the alert AgentFailing names it. If it never returns, the outcome names it.
 - All selected agents are first held: they begin no step and enter no limit. So queued agents do not
   start in place of the running ones.
 - If you cancel by label, the call selects the agents once and reads each state. That includes

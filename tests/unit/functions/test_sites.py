@@ -1,7 +1,10 @@
 import ast
 import gc
+import re
+from collections import defaultdict
 
 from headwater.functions.sites import Clause, clauses_of
+from tests.support.processes import ROOT
 
 
 def test_a_file_is_parsed_while_a_finalizer_parses_too(tmp_path):
@@ -21,3 +24,13 @@ def test_a_file_is_parsed_while_a_finalizer_parses_too(tmp_path):
     finally:
         gc.callbacks.remove(parse_once)
         gc.set_threshold(*thresholds)
+
+
+def test_only_the_legacy_module_reads_bytecode_and_none_asks_the_collector():
+    importers = defaultdict(set)
+    for path in (ROOT / "src/headwater/functions").rglob("*.py"):
+        for name in re.findall(r"^\s*(?:import|from) (\w+)", path.read_text(), re.MULTILINE):
+            importers[name].add(path.name)
+    assert importers["dis"] == {"legacy.py"}
+    assert importers["ast"] == {"legacy.py", "sites.py"}
+    assert not importers["gc"]
