@@ -102,6 +102,16 @@ def _owner_of(function: Any) -> list[str]:
     return [_class_name(owner)]
 
 
+def is_like(one: object, other: object) -> bool:
+    """Whether the objects of two methods have the same data, as two clients of one service do."""
+    return one is other or _digests(_public(one))[1] == _digests(_public(other))[1]
+
+
+def _public(owner: object) -> list[Any]:
+    attributes = getattr(owner, "__dict__", {"": owner})
+    return [item for item in attributes.items() if not item[0].startswith("_")]
+
+
 def _names_in(code: CodeType) -> Iterator[str]:
     """Python versions differ in which code they nest, and in the order of names and constants."""
     yield from code.co_names

@@ -16,7 +16,7 @@ from typing import Any
 
 from headwater.agent.call_inputs import digest_of
 from headwater.errors import ConfigError
-from headwater.functions.identity import digest_for_name, label_of, name_of
+from headwater.functions.identity import digest_for_name, is_like, label_of, name_of
 from headwater.functions.replay import Replay
 from headwater.functions.sites import CallSite
 from headwater.state.journal import MODEL, VOID, CallNote
@@ -37,6 +37,8 @@ class CallNames:
         self._free: defaultdict[tuple[object, ...], dict[str, None]] = defaultdict(dict)
         """The names that no call has taken, in that order, under each of their `_headings`."""
         self._with_key: defaultdict[tuple[str, str | None], list[str]] = defaultdict(list)
+        self._known: set[str] = set()
+        """All names that have a note, a start or a record."""
         self._without_note: set[str] = set()
         self._made: set[str] = set()
         """The calls that have begun, except for those that followed a restored version."""
@@ -44,11 +46,14 @@ class CallNames:
         self._last_place: float = -1
         self._counts: Counter[str] = Counter()
         self._keyed: dict[str, tuple[object, str]] = {}
+        self._owners: dict[str, object] = {}
+        """For each key of this run, the object of its first method."""
 
     def load(self) -> None:
         """After `UnusedRecords.load`."""
         unused = self._replay.unused
         self._notes, self._made = unused.notes, unused.calls - unused.later
+        self._known = unused.calls | self._notes.keys()
         self._without_note = unused.calls - self._notes.keys()
         for place, (name, note) in enumerate(self._notes.items()):
             self._places[name] = place
@@ -68,7 +73,10 @@ class CallNames:
         if keyed not in self._keyed:
             self._keyed[keyed] = arguments, find()
         if self._keyed[keyed][0] != arguments:
-            raise ConfigError(f"this turn has used {keyed} with other arguments; give each its key")
+            raise ConfigError(
+                f"this turn has used {keyed} with other arguments, or for another function of "
+                "that name; give each its key"
+            )
         return self._keyed[keyed][1]
 
     # Calls.
@@ -78,7 +86,9 @@ class CallNames:
         find = partial(self._take, stem, call, mine, site)
         if mine.key is None:
             return find()
-        return self._once(f"{stem[:-1]}#{mine.key}", (mine.module, mine.code, mine.arguments), find)
+        keyed, owner = f"{stem[:-1]}#{mine.key}", getattr(call.func, "__self__", None)
+        is_same_owner = is_like(owner, self._owners.setdefault(keyed, owner))
+        return self._once(keyed, (mine.module, mine.code, mine.arguments, is_same_owner), find)
 
     def _take(self, stem: str, call: partial[Any], mine: CallNote, site: CallSite) -> str:
         function = stem[:-1]
@@ -91,6 +101,7 @@ class CallNames:
             digest = cache(partial(digest_for_name, call, self._body, mine))
             name = self._by_name(stem, digest, mine) or self._new_name(stem, digest, mine)
         self._taken.add(name)
+        self._without_note.discard(name)
         self._last_place = max(self._last_place, self._places.get(name, math.inf))
         self._journal.put_call_note(name, mine)
         return name
@@ -143,15 +154,14 @@ class CallNames:
                 f"{stem[:-1]}{mark}{mine.key or ''}",
                 self._next_name(stem[:-1] + mark + digest()),
             )
-        found = (each for each in names if each in self._without_note and each not in self._taken)
+        found = (each for each in names if each in self._without_note)
         return next((each for each in found if not self._is_void(each, mine)), "")
 
     def _new_name(self, stem: str, digest: Callable[[], str], mine: CallNote) -> str:
-        known = self._replay.unused.calls
-        if mine.key and (keyed := stem + mine.key) not in known and keyed not in self._notes:
+        if mine.key and (keyed := stem + mine.key) not in self._known:
             return keyed
         start = stem + (_NO_ARGUMENTS if mine.kind == MODEL else digest())
-        while (name := self._next_name(start)) in known:
+        while (name := self._next_name(start)) in self._known:
             self._counts[start] += 1
         return name
 

@@ -220,7 +220,7 @@ class Replay:
             names = ", ".join(skipped[:_MOST_NAMED])
             if len(skipped) > _MOST_NAMED:
                 names += ", ..."
-            if function_in(what) in map(function_in, skipped):
+            if function_in(what) in map(function_in, (*skipped, *self.unused.spare)):
                 names += " (only the arguments differ, or the function's object or module)"
             self.diverge(site, f"it came to {what}, and skipped the recorded {names}")
 

@@ -412,3 +412,37 @@ def test_an_undo_that_was_never_needed_does_not_take_the_record_of_an_equal_one(
     bank = Bank()
     with running(work) as h:
         assert (deploy(h, work, bank), bank.requests.count("refund")) == ("done", 1)
+
+
+@pytest.mark.parametrize(("second", "status"), [("flight", "done"), ("hotel", "paused")])
+def test_one_key_for_the_methods_of_objects_with_other_data_is_an_error(second, status):
+    class Line:
+        def __init__(self, item):
+            self.item = item
+
+        def book(self):
+            self._token = "a token from the login"
+            return bank.charge(self.item)
+
+    async def work(ctx):
+        for item in ("flight", second):
+            await ctx.run(Line(item).book, key="call-1")
+
+    bank = Bank()
+    with running(work) as h:
+        h.advance("1m")
+        assert (h.status("o"), bank.requests) == (status, ["charge"])
+
+
+def test_the_error_says_that_the_arguments_differ_from_those_of_a_call_that_may_be_left_out():
+    def release(reference):
+        async def work(ctx):
+            await ctx.run(bank.charge, reference, idempotent=True)
+            await ctx.sleep("1h")
+
+        return work
+
+    bank = Bank()
+    with running(release(1)) as h:
+        assert deploy(h, release(2), bank) == "paused"
+        assert "only the arguments differ" in str(h.errors[-1])
