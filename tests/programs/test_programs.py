@@ -9,7 +9,7 @@ from tests.programs import language
 from tests.programs.__main__ import report
 from tests.programs.drawing import draw, shrink
 from tests.programs.functions.drawing import OUTAGE, draw_function
-from tests.programs.language import Call, Case, Error, Function, Parallel, Pay, Program, Saga
+from tests.programs.language import Call, Case, Error, Function, Parallel, Pay, Program, Saga, Try
 from tests.programs.mutations import OF_FUNCTIONS, OF_PROGRAMS
 from tests.programs.on_harness import run
 from tests.support.processes import run_while_it_prints
@@ -54,6 +54,14 @@ def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
     case = draw_function(seed, "inline")
     errors = tuple(each for each in case.errors if each.times < OUTAGE)
     case = replace(case, program=replace(case.program, permits=0), errors=errors)
+    assert run(case)[0] is None, report(case)
+
+
+def test_a_restore_into_an_ended_turn_tells_the_methods_of_two_objects_apart():
+    read = Try((Call("model", how="query"),), handler=(Call("pay3"),), catches="finally")
+    tasks = (Call("pay1", refusals=1),), (Call("pay2"), read)
+    function = Function((Parallel(tasks, by="group"),), is_async=True, spelling="methods")
+    case = Case(function, script=(language.Act("restore", amount=0.85),))
     assert run(case)[0] is None, report(case)
 
 

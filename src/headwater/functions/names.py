@@ -16,6 +16,7 @@ from typing import Any
 
 from headwater.agent.call_inputs import digest_of
 from headwater.errors import ConfigError
+from headwater.functions.actions import Mode
 from headwater.functions.identity import digest_for_name, is_like, label_of, name_of
 from headwater.functions.replay import Replay
 from headwater.functions.sites import CallSite
@@ -145,11 +146,14 @@ class CallNames:
         return mine.kind == MODEL and name in self._journal.get(VOID, [])
 
     def _by_name(self, stem: str, digest: Callable[[], str], mine: CallNote) -> str:
-        """For a record without a note. Its call may have had the other mark, and no key."""
+        """For a record without a note. Its call may have had the other mark, and no key. But a
+        task or a clean-up may come to a call that was never made, and looks like a later one.
+        """
         if not self._without_note:
             return ""
         names = [self._next_name(stem + _NO_ARGUMENTS)] if mine.kind == MODEL else []
-        for mark in (stem[-1], *"#~"):
+        is_in_order = mine.in_main and self._replay.mode is Mode.RUNNING
+        for mark in (stem[-1], *"#~") if is_in_order else stem[-1]:
             names += (
                 f"{stem[:-1]}{mark}{mine.key or ''}",
                 self._next_name(stem[:-1] + mark + digest()),

@@ -48,7 +48,7 @@ the last turn that has such a call."""
 DETOUR = "detour"
 """True once the restored function has passed a wait. It ends with `LATER`, or at a restore."""
 ENDED = "ended"
-"""The number of a chat's last turn, and its `IDENTIFYING` notes for a restore into that turn."""
+"""The number of the last turn, and its `IDENTIFYING` notes for a restore into that turn."""
 REACHED = "reached"
 """The highest turn before a restore that preceded a freed ``ctx.uuid()``. That restore writes it.
 It is kept, and ends with that turn."""

@@ -241,6 +241,9 @@ class Shop:
             is_made = bool(account.posting(self.site(changed.name)))
             has_result = is_made and not account.errors_at[self.site(changed.name)]
             account.must_pause = loses_undo and precedes_wait and has_result
+        if account.program.spelling == "task" and any(parts_of(account.program, Parallel)):
+            # The deploy adds, removes or moves a task, so a later one may get another number.
+            account.may_pause = True
 
     def _is_in_branch(self, call):
         return call in parts_of(tuple(parts_of(self.account.program, Parallel)), Call)
