@@ -41,7 +41,7 @@ def test_an_earlier_saga_is_undone_by_the_same_function_after_a_decision(functio
         h.stop_turn("c")
         decide(h, chat, "withdraw", "c")
         check_stopped(h)
-        assert ENDED not in journal_of(h.hw.recover("c").agent.document)
+        assert journal_of(h.hw.recover("c").agent.document)[ENDED][0] == 1  # not the restored turn
     assert shop.log == ["book room", "book car", "refund car", "refund room"]
 
 
