@@ -33,9 +33,12 @@ def gets_conversation(call: partial[Any], messages: Iterable[object]) -> bool:
 
 
 def gets_only(call: partial[Any], user_text: str) -> bool:
-    """Whether a call gets nothing but the user's text, and a way to stream."""
-    given = [each for each in (*call.args, *call.keywords.values()) if not _may_stream(each)]
-    return len(given) == 1 and type(given[0]) is str and given[0] == user_text
+    """Whether a call gets nothing but the user's text, or a way to stream. A call without any
+    argument has captured what it needs, which may be a payment's key.
+    """
+    given = [*call.args, *call.keywords.values()]
+    others = (each for each in given if not _may_stream(each))
+    return bool(given) and all(type(each) is str and each == user_text for each in others)
 
 
 def _may_stream(value: object) -> bool:

@@ -36,7 +36,7 @@ def chat_of(function, kind, is_under_way):
         if text == "stream":
             await ctx.run(stream, ctx, idempotent=True, key="model")
         elif text == "fail":
-            await ctx.run(fail, idempotent=True)
+            await ctx.model(fail)
         elif text == "sleep":
             await ctx.sleep("1d")
         is_under_way.set()

@@ -76,6 +76,7 @@ def test_no_clean_up_repeats_a_model(given, requests):
     [
         ([CONVERSATION], True, True),
         ([CONVERSATION], False, False),
+        ([], True, True),
         (["go"], True, True),
         (["go"], False, False),
         (["invoice-7", [{"text": "tea"}]], True, False),
