@@ -161,10 +161,10 @@ class Functions:
         return headwater.function(body, max_attempts=function.max_attempts)
 
     def decide(self, agent, effect, account):
-        """A call without `check=` needs a person, and its function is named after it. An
-        idempotent one, or the id of an earlier child, does only after a restore or a fork.
+        """A call without `check=` needs a person, and its function is named after it. Any
+        other does only after a restore or a fork, when its check cannot rule out another UUID.
         """
-        if "~" in effect.name and (account.is_rewound or account.is_copy):
+        if "_unchecked" not in effect.name and (account.is_rewound or account.is_copy):
             account.allowed.add(effect.key)
             agent.effect.withdraw(effect.key)
         if not (name := re.search(r"\w+(?=_unchecked)", effect.name)):
