@@ -65,6 +65,22 @@ def test_a_restore_into_an_ended_turn_tells_the_methods_of_two_objects_apart():
     assert run(case)[0] is None, report(case)
 
 
+def test_a_start_without_a_result_pauses_a_payment_with_a_redrawn_uuid():
+    restores = language.Act("restore", amount=1.0), language.Act("restore", amount=0.86)
+    error, story = run(Case(Function((Call("pay1", how="idempotent"),), turns=2), script=restores))
+    assert error is None
+    assert "trip is paused after its restore, and is abandoned" in story
+    assert sum("0/pay1 -> " in line for line in story) == 1
+
+
+def test_a_replaced_start_pauses_the_next_payment_of_its_function():
+    function = Function((Call("pay1", how="idempotent", change="rename"), Call("pay3")))
+    error, story = run(Case(function, kills=(2,), strikes=(language.Act("deploy", amount=3),)))
+    assert error is None
+    assert "trip is paused with either release, and is abandoned" in story
+    assert not any("pay3 -> " in line for line in story)
+
+
 def test_a_task_group_does_not_interrupt_an_overdue_booking():
     tasks = (Call("pay1", how="idempotent"),), (Call("pay2", refusals=1),)
     function = Function((Saga((Parallel(tasks, by="group"),)),), is_async=True)

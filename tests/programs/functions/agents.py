@@ -73,6 +73,8 @@ class FunctionAccount(Account):
     """Whether the deploy has changed a query, so that later calls may get another answer."""
     redone: set = field(default_factory=set)
     """The turns whose idempotent calls may be made anew, with other arguments."""
+    may_have_redrawn: bool = False
+    """Whether such a turn was restored again. Its new UUID then meets a start with the old one."""
     allowed: set = field(default_factory=set)
     """The keys of the calls that a person has allowed after a restore or a fork."""
 
@@ -90,7 +92,8 @@ class FunctionAccount(Account):
     def may_lack_records(self):
         """A restore does not bring back an ended turn's calls, if any was undone since."""
         turns = (int(site.partition("/")[0]) for site in self.refunds)
-        return bool(self.redone) and min(self.redone) <= max(turns, default=-1)
+        is_undone = bool(self.redone) and min(self.redone) <= max(turns, default=-1)
+        return is_undone or self.may_have_redrawn
 
     def last(self, site):
         return next((a for a in reversed(self.answers) if a.request.site == site), None)
@@ -100,7 +103,7 @@ class FunctionAccount(Account):
             **vars(super().copy(version)), release=self.release, may_pause=self.may_pause,
             changed_turns={*self.changed_turns}, redone={*self.redone}, allowed={*self.allowed},
             passed={*self.passed}, rewound={*self.rewound}, refunds={*self.refunds},
-            errors_at=self.errors_at.copy(), is_copy=True,
+            errors_at=self.errors_at.copy(), is_copy=True, may_have_redrawn=self.may_have_redrawn,
         )  # fmt: skip
 
 

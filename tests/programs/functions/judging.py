@@ -79,9 +79,9 @@ class FunctionJudge(Judge):
         account, now = self.bank.accounts[name], self._stop(name)
         version = now - int(share * (now - account.reset_at))
         if keeps_ledger:
-            account.redone.update(
-                range(self.hw.at(name, version).state.step, self._state(name).step)
-            )
+            turn = self.hw.at(name, version).state.step
+            account.may_have_redrawn |= turn in account.redone
+            account.redone.update(range(turn, self._state(name).step))
             account.rewound = {each.request.site for each in account.answers}
             account.waits.clear()
         return version
@@ -127,7 +127,8 @@ class FunctionJudge(Judge):
         changed = self.agents.changed
         if not (isinstance(changed, Call) and changed.how == IDEMPOTENT):
             return False
-        return any(site.endswith(f"/{changed.name}") for site in account.errors_at)
+        has_failed = any(site.endswith(f"/{changed.name}") for site in account.errors_at)
+        return has_failed or bool(self.case.kills)
 
     def _decide(self, name, account):
         """A copy has its own account, so the operator lets it undo the original's calls."""
