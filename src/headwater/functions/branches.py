@@ -45,6 +45,10 @@ class BusyTask:
     """The number of tickets at which the ended ones are dropped."""
     context: Context = field(default_factory=copy_context)
 
+    def lacks_records(self) -> bool:
+        """Whether it waits for records, so that any other task may be blocking it."""
+        return self.missing() > 0
+
     def wait_for(self, missing: Callable[[], int]) -> None:
         """Let `Branches.settle` look at it again."""
         if not self.changed.done():
@@ -168,18 +172,16 @@ class Branches:
             busy.awaits_permit = False
 
     async def settle(
-        self, *, undos: bool = True, ignores: Callable[[BusyTask], bool] | None = None
+        self, *, undos: bool = True, ignores: Callable[[BusyTask], bool] = BusyTask.lacks_records
     ) -> None:
         """Wait until no call runs, and no task is about to make one.
 
-        The caller may be blocking a task that waits for records, and any that it ``ignores``.
+        It ``ignores`` the tasks that the caller may be blocking.
         """
         while self.is_parallel:
             await self.drain()
             tasks = (each for each in self._busy.values() if undos or not each.undoes)
-            if ignores is not None:
-                tasks = (each for each in tasks if not ignores(each))
-            if not (busy := [each.changed for each in tasks if not each.missing()]):
+            if not (busy := [each.changed for each in tasks if not ignores(each)]):
                 return
             for each in busy:
                 await uninterrupted(each)

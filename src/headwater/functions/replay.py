@@ -245,8 +245,8 @@ class Replay:
         return error is not None and any(isinstance(each, Cancelled) for each in causes_of(error))
 
     def check_handler(self, name: str, site: CallSite) -> None:
-        """Waits and values are identified by their order. If `Cancelled` came at a changed call,
-        its handler must not take the record of a line that it has skipped.
+        """Waits, values and models are identified by their order. If `Cancelled` came at a changed
+        call, its handler must not take the record of a line that it has skipped.
         """
         if name in self.unused.required and self.handles_cancelled():
             value = self.journal.call(name)

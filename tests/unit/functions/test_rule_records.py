@@ -225,3 +225,52 @@ def test_a_mended_bug_does_not_ship_an_order_whose_refund_has_lost_its_reply():
     bank = Bank(silent=["refund"])
     with running(release("adress")) as h:
         assert (deploy(h, release("address"), bank), bank.books) == ("paused", ["charge", "refund"])
+
+
+def test_a_handler_does_not_get_the_reply_of_a_model_that_cancelled_has_skipped():
+    bank, replies = Bank(down=["ship"]), []
+
+    async def work(ctx, question=1):
+        try:
+            await ctx.read(str, question)
+            await ctx.model(bank.quote, "plan")
+            await ctx.read(bank.ship)
+        finally:
+            if question == 2:
+                replies.append(await ctx.model(bank.quote, "apology"))
+
+    with running(work) as h:
+        h.cancel("o", run=False)
+        assert deploy(h, lambda ctx: work(ctx, 2), bank) == "paused"
+        assert not replies
+
+
+@pytest.mark.parametrize("clean_up", ["saga", "except"])
+def test_a_turn_does_not_end_while_the_refund_of_a_task_waits_for_a_record(clean_up):
+    bank = Bank(silent=["refund"])
+
+    async def work(ctx, is_new=False):
+        async def first():
+            reference = ctx.uuid()
+            if not is_new:
+                await ctx.run(bank.refund, reference, idempotent=True)
+            await ctx.run(bank.mail)
+
+        async def in_saga():
+            async with ctx.saga() as saga:
+                saga.undo(bank.refund, await ctx.run(bank.charge))
+
+        async def in_handler():
+            receipt = await ctx.run(bank.charge)
+            try:
+                await ctx.run(bank.ship)
+            except headwater.Cancelled:
+                await ctx.run(bank.refund, receipt)
+
+        await asyncio.gather(first(), in_saga() if clean_up == "saga" else in_handler())
+
+    with running(work, effects_wait="50ms") as h:
+        h.cancel("o", run=False)
+        assert deploy(h, lambda ctx: work(ctx, is_new=True), bank) == "paused"
+        assert deploy(h, work, bank) == "cancelled"
+        assert ("refund", "charge 1") in bank.entries
