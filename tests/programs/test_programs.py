@@ -81,6 +81,15 @@ def test_a_replaced_start_pauses_the_next_payment_of_its_function():
     assert not any("pay3 -> " in line for line in story)
 
 
+def test_other_arguments_pause_a_keyed_call_beside_a_task_with_a_uuid():
+    tasks = (Call("pay1", has_key=True, change="arguments"),), (Call("pay2", how="idempotent"),)
+    deploy = language.Act("deploy", amount=5)
+    function = Function((Parallel(tasks),), is_async=True)
+    error, story = run(Case(function, (Error("pay1"),), strikes=(deploy,)))
+    assert error is None
+    assert "trip is paused, so its deploy is rolled back" in story
+
+
 def test_a_task_group_does_not_interrupt_an_overdue_booking():
     tasks = (Call("pay1", how="idempotent"),), (Call("pay2", refusals=1),)
     function = Function((Saga((Parallel(tasks, by="group"),)),), is_async=True)

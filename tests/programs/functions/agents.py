@@ -244,6 +244,9 @@ class Shop:
             is_made = bool(account.posting(self.site(changed.name)))
             has_result = is_made and not account.errors_at[self.site(changed.name)]
             account.must_pause = loses_undo and precedes_wait and has_result
+        elif changed.change == "arguments" and not is_exact:
+            # Despite its key, a call without a result keeps its arguments in a turn with a UUID.
+            account.may_pause = any(c.how == IDEMPOTENT for c in parts_of(account.program, Call))
         if account.program.spelling == "task" and any(parts_of(account.program, Parallel)):
             # The deploy adds, removes or moves a task, so a later one may get another number.
             account.may_pause = True

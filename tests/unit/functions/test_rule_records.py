@@ -274,3 +274,17 @@ def test_a_turn_does_not_end_while_the_refund_of_a_task_waits_for_a_record(clean
         assert deploy(h, lambda ctx: work(ctx, is_new=True), bank) == "paused"
         assert deploy(h, work, bank) == "cancelled"
         assert ("refund", "charge 1") in bank.entries
+
+
+def test_the_error_for_other_arguments_names_no_record_of_a_later_task():
+    bank = Bank(down=["charge"])
+
+    async def work(ctx, amount=1):
+        async def mail():
+            await ctx.run(bank.mail, ctx.uuid())
+
+        await asyncio.gather(ctx.run(bank.charge, amount, key="a", check=lambda _: None), mail())
+
+    with running(work) as h:
+        assert deploy(h, lambda ctx: work(ctx, 2), bank) == "paused"
+        assert "only the arguments differ between charge#a and" in h.hw.locate("o").reason
