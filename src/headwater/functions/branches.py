@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 from typing import Any, TypeVar
 
 from headwater.agent.tickets import Ticket
+from headwater.functions.sites import has_clean_up_task
 
 T = TypeVar("T")
 
@@ -249,7 +250,13 @@ def is_cancelled(task: Any) -> bool:
     return task in _put_off and task.cancelling() > 0
 
 
-def _cancel_again(task: asyncio.Task[Any]) -> None:
+def _cancel_again(task: Any) -> None:
+    """Had the cancellation come in time, it would have preceded the clean-up, and not its tasks."""
+    if has_clean_up_task(task) and not task.done():
+        # The task has registered its own callback earlier, so this one follows its next step.
+        waiter = task._fut_waiter or asyncio.gather()  # none during `sleep(0)`
+        waiter.add_done_callback(lambda _: _cancel_again(task))
+        return
     _put_off.discard(task)
     if task.cancelling() and task.cancel():  # else `asyncio.timeout` has taken it back
         task.uncancel()

@@ -86,7 +86,7 @@ class UnusedRecords:
             elif not entries.call_of(effect).idempotent:
                 self._load_call(effect, is_later, is_needed=True, has_intent=not is_nested)
             elif not is_nested:
-                is_needed = name in last_effects or self._is_found_by_order(name)
+                is_needed = name in last_effects or self.is_found_by_order(name)
                 self._load_call(effect, is_later, is_needed=is_needed, has_intent=False)
         for name, attempts in begun_calls(stored).items():
             if journal.call(name) is None:
@@ -98,8 +98,8 @@ class UnusedRecords:
     def _note(self, name: str) -> CallNote:
         return self.notes.get(name, _WITHOUT_NOTE)
 
-    def _is_found_by_order(self, name: str) -> bool:
-        """If such a model's call were left out, the next one would get its reply."""
+    def is_found_by_order(self, name: str) -> bool:
+        """Whether it is a model's call whose reply the next one would get, if it were left out."""
         return self._note(name).kind == MODEL and self._note(name).key is None
 
     def _last_effects(self, effects: list[RecordedEffect]) -> set[str]:

@@ -258,3 +258,49 @@ def test_a_task_factory_of_the_application_still_makes_the_tasks():
     with running(work) as h:
         assert (interrupt(h, "cancel", bank), bank.books) == ("cancelled", ["refund"])
     assert "directly" in made
+
+
+@pytest.mark.parametrize("start", [directly, in_task, in_group, in_nested_task])
+@pytest.mark.parametrize("block", ["finally", "except", "context manager"])
+def test_a_task_group_that_cancels_a_call_spares_the_tasks_of_its_clean_up(block, start):
+    bank = Bank()
+
+    async def work(ctx):
+        async def slowly(reference):
+            while "ship" not in bank.requests:  # noqa: ASYNC110
+                await asyncio.sleep(0)
+            await asyncio.sleep(0.02)  # so that the refusal comes first
+            return bank.charge(reference)
+
+        async def clean_up():
+            for reference in 1, 2:
+                await start(lambda: ctx.run(bank.refund, reference))  # noqa: B023
+
+        @asynccontextmanager
+        async def cleaning_up():
+            try:
+                yield
+            finally:
+                await clean_up()
+
+        async def pay():
+            if block == "context manager":
+                async with cleaning_up():
+                    await ctx.run(slowly, 1)
+            else:
+                try:
+                    await ctx.run(slowly, "sold out" if block == "except" else 1, raises=SoldOut)
+                except SoldOut:
+                    await clean_up()
+                finally:
+                    if block == "finally":
+                        await clean_up()
+            await start(lambda: ctx.run(bank.mail))
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(pay())
+            group.create_task(ctx.run(bank.ship, "sold out", raises=SoldOut))
+
+    with running(work) as h:
+        assert h.status("o") == "failed"
+        assert bank.requests == ["ship", "charge", "refund", "refund"]
