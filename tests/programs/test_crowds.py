@@ -62,6 +62,15 @@ CASES = {
         kills=(10,),
         script=(Act("fork with later effects", amount=0.2), CANCEL),
     ),
+    "a fork stops for one unknown effect before the check of another": Case(
+        function(
+            tasks(
+                (Call("first", ticks=5), Call("pay", how="unchecked", ticks=25), A, B, C, D),
+                (Call("slow", ticks=25), Call("checked")),
+            )
+        ),
+        script=(Act("fork", amount=0.68),),
+    ),
     "a deploy edits a booking between its result and its undo line": Case(
         function(saga(tasks(Call("pay", how="idempotent", change="arguments"), NO))),
         kills=(8,),

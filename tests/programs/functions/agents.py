@@ -167,7 +167,8 @@ class Functions:
         """A call without `check=` needs a person, and its function is named after it. Any
         other does only after a restore or a fork, when its check cannot rule out another UUID.
         """
-        if "_unchecked" not in effect.name and (account.is_rewound or account.is_copy):
+        is_asked = effect.key in self.stage.hw.locate(agent.agent_id).reason  # or a check decides
+        if "_unchecked" not in effect.name and is_asked and (account.is_rewound or account.is_copy):
             account.allowed.add(effect.key)
             agent.effect.withdraw(effect.key)
         if not (name := re.search(r"\w+(?=_unchecked)", effect.name)):
