@@ -128,7 +128,8 @@ class FunctionJudge(Judge):
         if not (isinstance(changed, Call) and changed.how == IDEMPOTENT):
             return False
         has_failed = any(site.endswith(f"/{changed.name}") for site in account.errors_at)
-        return has_failed or bool(self.case.kills)
+        is_killed = self.case.kills or any(act.what == "kill" for act in self.case.script)
+        return has_failed or bool(is_killed)
 
     def _decide(self, name, account):
         """A copy has its own account, so the operator lets it undo the original's calls."""
