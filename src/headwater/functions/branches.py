@@ -16,7 +16,7 @@ from heapq import heappop, heappush
 from typing import Any, TypeVar
 
 from headwater.agent.tickets import Ticket
-from headwater.functions.sites import has_clean_up_task
+from headwater.functions.sites import clean_up_tasks_of
 
 T = TypeVar("T")
 
@@ -251,12 +251,28 @@ def is_cancelled(task: Any) -> bool:
 
 
 def _cancel_again(task: Any) -> None:
-    """Had the cancellation come in time, it would have preceded the clean-up, and not its tasks."""
-    if has_clean_up_task(task) and not task.done():
-        # The task has registered its own callback earlier, so this one follows its next step.
-        waiter = task._fut_waiter or asyncio.gather()  # none during `sleep(0)`
-        waiter.add_done_callback(lambda _: _cancel_again(task))
+    """A late cancellation must not reach the tasks that clean-up code has started meanwhile."""
+    if (started := clean_up_tasks_of(task)) and not task.done():
+        _cancel_after(task, started)
         return
     _put_off.discard(task)
     if task.cancelling() and task.cancel():  # else `asyncio.timeout` has taken it back
         task.uncancel()
+
+
+def _cancel_after(task: Any, started: list[asyncio.Task[Any]]) -> None:
+    """Try again after the task's next step, or once ``started`` have ended without waking it."""
+
+    def after_step(_: object) -> None:
+        watcher.cancel()
+        _cancel_again(task)
+
+    async def after_clean_up() -> None:
+        await asyncio.wait(started)
+        await pass_ticks()
+        if waiter.remove_done_callback(after_step):
+            _cancel_again(task)
+
+    watcher = asyncio.create_task(after_clean_up(), context=Context())
+    waiter = task._fut_waiter or asyncio.gather()  # `sleep(0)` has none, and this future is done
+    waiter.add_done_callback(after_step)  # the task's own callback runs first

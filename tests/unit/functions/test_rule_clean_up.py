@@ -304,3 +304,34 @@ def test_a_task_group_that_cancels_a_call_spares_the_tasks_of_its_clean_up(block
     with running(work) as h:
         assert h.status("o") == "failed"
         assert bank.requests == ["ship", "charge", "refund", "refund"]
+
+
+def test_a_task_group_still_cancels_a_task_that_does_not_await_its_clean_up():
+    bank = Bank()
+
+    async def work(ctx):
+        refunds = []
+
+        async def slowly():
+            await asyncio.sleep(0.02)  # so that the refusal comes first
+
+        async def worker():
+            try:
+                await ctx.run(slowly)
+            finally:
+                refunds.append(asyncio.create_task(ctx.run(bank.refund, 1)))
+            await asyncio.Queue().get()
+
+        async def ship():
+            raise SoldOut
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(worker())
+                group.create_task(ctx.run(ship, raises=SoldOut))
+        except* SoldOut:
+            await asyncio.gather(*refunds)
+
+    with Harness(kind := headwater.function(work, deadline="10s")) as h:
+        h.start("o", kind=kind)
+        assert (h.status("o"), bank.requests) == ("done", ["refund"])
