@@ -56,6 +56,7 @@ class _FunctionAgent(ReplayedAgent):
     async def run_turn(self, session: Session, *, is_async: bool) -> Any:
         body = type(self).body
         replay = Replay(session, None if self.slot is None else self.slot(), is_async=is_async)
+        replay.is_dry_run = self.is_dry_run
         turn = FunctionTurn(replay, inspect.unwrap(body).__code__, self.hw)
         context = (AsyncFunctionContext if is_async else FunctionContext)(turn)
         if self.takes_task:

@@ -29,6 +29,7 @@ from headwater.functions.records import UnusedRecords
 from headwater.functions.sites import CallSite
 from headwater.functions.tasks import TaskNumbers
 from headwater.node.agent_slot import AgentSlot
+from headwater.node.hosted import DryRunEnded
 from headwater.state.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, Note
 from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.ledger_notes import StepCall
@@ -105,6 +106,7 @@ class Replay:
         """`TurnLimits.admit`, once a task has used a limit."""
         self.catching_up = 0
         """The number of tasks in `_catch_up_past_limits`. Meanwhile, no block queues."""
+        self.is_dry_run = False
         self._slot, self._epoch = slot, session.epoch
 
     def stop(self, reason: BaseException | Suspension | Halt) -> NoReturn:
@@ -140,6 +142,15 @@ class Replay:
         """End the step here if the node waits for that, as in a drain or a cancellation."""
         if self._slot is not None and self._slot.awaits_step_end(self.session):
             self.stop(Halt.GIVES_WAY)
+
+    async def end_dry_run(self) -> None:
+        """Before a new call, and before the end of a wait or of the turn. Parallel tasks come to
+        their own new calls first, since one of these may diverge.
+        """
+        if self.is_dry_run:
+            with self.branches.awaiting_permit():
+                await self.branches.settle(ignores=lambda task: task.awaits_permit)
+            self.stop(DryRunEnded())
 
     def note_caller(self) -> None:
         """The turn is parallel from the first operation of another task on."""

@@ -181,6 +181,12 @@ class ReplayedAgent(HostedAgent, TakesStops):
     """
 
     slot: ref[Any] | None = None
+    is_dry_run = False
+    """Whether its step raises `DryRunEnded` at the first operation without a record."""
+
+
+class DryRunEnded(Exception):
+    """A dry run has come to its first operation without a record, and has not diverged."""
 
 
 class StepStatistics:
