@@ -324,8 +324,26 @@ def test_a_caller_with_all_agents_reaches_only_its_kind_and_labels(page):
 def test_a_text_from_python_is_not_sent_again(page, harness):
     harness.hw.send("web:chat:a:1", "pay", topic="user", start=clerk)
     chat = page()
-    assert (chat.run(), chat.run(), chat.texts) == ("interrupt", "interrupt", ["pay"])
+    assert (chat.run(), chat.run(), chat.texts) == ("interrupt", "interrupt", ["pay", ""])
     assert harness.inbox("web:chat:a:1") == []
+    assert list(chat.messages.values())[1]["toolCalls"] == [CALL]
+    assert chat.run(resume=chat.answer(True)) == "success"
+    assert (chat.texts, paid) == (["pay", "", "done", "You said pay"], [5])
+
+
+def test_a_turn_from_python_shows_each_draft_until_a_message_replaces_it(page, harness):
+    @headwater.function
+    async def drafting(ctx):
+        ctx.messages.append({"role": "user", "content": (await ctx.receive("user")).payload})
+        first = await ctx.run(speak, ctx, "one", idempotent=True)
+        ctx.messages.append({"role": "assistant", "content": first.upper()})
+        await ctx.run(speak, ctx, "two", idempotent=True)
+        await ctx.ask("interrupt", "keep it?")
+
+    harness.deploy(drafting)
+    harness.send("web:chat:a:1", "tea", topic="user", start=drafting)
+    chat = page(drafting)
+    assert (chat.run(), chat.texts) == ("interrupt", ["tea", "YOU SAID ONE", "You said two"])
 
 
 def test_a_right_to_read_all_agents_is_no_right_to_write(page):

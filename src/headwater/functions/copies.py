@@ -12,7 +12,7 @@ from headwater.functions.inputs import from_json, is_json
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.replay import Replay
 from headwater.state.draft import StateView
-from headwater.state.journal import DATA_BEFORE, NOTES, TASK, data_at_start
+from headwater.state.journal import APPENDED, DATA_BEFORE, JOURNAL, NOTES, TASK, data_at_start
 from headwater.state.types import Stored
 from headwater.state.values import pack
 
@@ -24,11 +24,19 @@ class TurnCopies:
         self._journal, self._control, self._unused = replay.journal, replay.control, replay.unused
         self._published: dict[str, Any] = {}
         """For the next change, so that a replay does not show its earlier values again."""
+        self.old_messages: list[Any] = []
+        """The items with which :attr:`messages` began; none unless the function has read it."""
 
     @cached_property
     def messages(self) -> Any:
         """The copy of ``state.messages``."""
-        return self._control.types.load(self._control.document["messages"])
+        self.old_messages = self._control.types.load(self._control.document["messages"])
+        return list(self.old_messages)
+
+    @property
+    def has_messages(self) -> bool:
+        """Whether the function has read or set :attr:`messages`."""
+        return "messages" in vars(self)
 
     @property
     def used_messages(self) -> Any:
@@ -98,6 +106,7 @@ class TurnCopies:
 
 
 def _put_messages(new: list[Any], _: object, state: StateView) -> None:
+    state.tool_contexts[JOURNAL].get(NOTES, {}).pop(APPENDED, None)  # a clean-up keeps its notes
     old = state._recorder.document["messages"]
     if pack(new[: len(old)]) != pack(old):
         state.messages = [Stored(each) for each in new]

@@ -1,11 +1,23 @@
-"""Tool calls and results in SDKs' messages: objects, stored values or tagged JSON. Pure."""
+"""A chat's messages: those of an unfinished turn, and the tool calls and results in SDKs' messages,
+which may be objects, stored values or tagged JSON. Pure.
+"""
 
 from typing import Any
 
+from headwater.state.journal import APPENDED, NOTES, journal_of
+from headwater.state.model import Document
 from headwater.state.previews import opened
+from headwater.state.values import unpack
 
 CALLS = "tool_use", "function_call", "tool-call"
 RESULTS = "tool", "tool_result", "function_call_output", "tool-return"
+
+
+def turn_messages(document: Document) -> list[Any]:
+    """What a function's turn has added to ``ctx.messages``, in stored forms. They follow the
+    state's messages. None stands for one that was too large, or has a type that cannot be stored.
+    """
+    return list(map(unpack, journal_of(document).get(NOTES, {}).get(APPENDED, ())))
 
 
 def field_of(value: Any, *names: str) -> Any:

@@ -13,17 +13,9 @@ from typing import Any
 from headwater.functions.chat.preview import id_in_key, text_digest
 from headwater.functions.journal import STREAM
 from headwater.state import chat_messages as sdk
-from headwater.state.chat_messages import call_id, field_of, kind_of, listed
+from headwater.state.chat_messages import call_id, field_of, kind_of, listed, turn_messages
 from headwater.state.inbox import StoredMessage
-from headwater.state.journal import (
-    APPENDED,
-    COVERED,
-    MESSAGE_IDS,
-    NOTES,
-    RECORDS,
-    REPLACED,
-    journal_of,
-)
+from headwater.state.journal import COVERED, MESSAGE_IDS, NOTES, RECORDS, REPLACED, journal_of
 from headwater.state.json_patch import json_value
 from headwater.state.model import Document
 from headwater.state.values import unpack
@@ -67,8 +59,7 @@ class Conversation:
         if self._stored[0] is not stored:
             self._stored = stored, self._converted(map(json_value, stored))
         self._source, self.ids = source, (digests := journal.get(MESSAGE_IDS, {}))
-        appended = journal.get(NOTES, {}).get(APPENDED, ())
-        new = _with_roles(self._converted(json_value(unpack(e)) for e in appended), digests)
+        new = _with_roles(self._converted(map(json_value, turn_messages(document))), digests)
         [covered] = journal[NOTES][COVERED] if any(e["role"] == "user" for e in new) else [0]
         inputs = list(self._received(journal, covered))
         ids: dict[str, list[str]] = {}
