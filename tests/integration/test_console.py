@@ -1,9 +1,10 @@
 """The console on a real broker, by HTTP and in Chromium."""
 
+import json
 import re
 import shlex
 import threading
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from html import unescape
 from urllib.parse import quote
 
@@ -20,6 +21,8 @@ from headwater.fleet.feed import Sender
 from headwater.fleet.records import CommandKind
 from headwater.kafka.topics import connect_fleet
 from headwater.local import LocalKafka
+from headwater.node.hosted import kind_of
+from headwater.node.node import Node, NodeSettings
 from tests.support.clusters import fresh_config
 from tests.support.console import chromium, fetch, serving
 from tests.support.fleet import await_compacted
@@ -223,6 +226,63 @@ def test_an_agent_shows_its_wait_children_inbox_effects_and_result(hw, config, u
     with hw.agent("-order") as agent, agent.change() as state:
         state.then(headwater.Done("shipped"))
     assert "shipped" in shows(f"{url}/agents/-order?tab=inbox", "<h2>Result")
+
+
+def charge(euros):
+    return euros
+
+
+@headwater.function
+def clerk(ctx):
+    ctx.messages.append({"role": "user", "content": ctx.receive("user").payload})
+    ctx.run(charge, 5, idempotent=True)
+    if len(ctx.messages) > 1:
+        call = {"id": "c1", "function": {"name": "refund", "arguments": '{"euros": 5}'}}
+        ctx.messages += [object(), {"role": "assistant", "tool_calls": [call]}]
+        ctx.ask("approval", "Refund 5 euros?")
+    return headwater.AGAIN
+
+
+def test_a_turn_that_waits_shows_its_messages_and_calls(hw, config, url, page):
+    def show(*words):
+        return CliRunner().invoke(cli, ["show", "desk", *words], env=environment(config)).stdout
+
+    node = Node(config.with_(node_id="n1"), {"clerk": kind_of(clerk)}, NodeSettings(replicas=0))
+    with compacting(config), ExitStack() as stack:
+        node.start()
+        stack.callback(node.drain, "the test has ended")
+        for text in ("hello", MARKUP + "\x1b[2J"):
+            hw.send("desk", text, topic="user", start=clerk)
+        shows(f"{url}/agents/desk", "Refund 5 euros?")
+    page.goto(f"{url}/agents/desk")
+    assert page.locator(".text").all_inner_texts() == [
+        "hello",
+        MARKUP + r"\x1b[2J",
+        "This message is too large, or cannot be stored.",
+    ]
+    assert page.inner_text(".tool .gist").startswith("refund")
+    notice = "The unfinished turn has added 3 messages. 1 of them cannot be shown."
+    assert page.inner_text("#unfinished") == notice
+    assert page.locator(".chat a").all_inner_texts() == ["#0"]
+    assert page.locator("main img, main script").count() == 0
+    page.get_by_role("link", name="Timeline").click()
+    sees(page, ".activities", "charge")
+    calls = page.locator(".activities li", has_text="charge")
+    assert calls.locator("summary bdi").all_inner_texts() == ["charge"] * 2
+    assert re.search(r"charge~[0-9a-f]{8}\.1", calls.first.text_content())
+
+    shown = json.loads(show("--json"))
+    assert shown["state"]["messages"] == [{"role": "user", "content": "hello"}]
+    assert shown["turn_messages"][:2] == [{"role": "user", "content": MARKUP + "\x1b[2J"}, None]
+    assert show("--field", "turn_messages[-1].tool_calls[0].function.name") == "refund\n"
+    _, _, turn = show().partition("The unfinished turn has added 3 messages.\nNone stands for")
+    assert "'refund'" in turn and "\x1b" not in turn
+
+
+def test_the_timeline_keeps_the_names_that_a_class_has_chosen(hw, url):
+    with hw.agent("shop") as agent, agent.effect("order#0bdde56c.1") as effect:
+        effect.run(int)
+    shows(f"{url}/agents/shop?tab=timeline", ">order#0bdde56c.1</bdi>")
 
 
 def test_a_hosted_agent_is_stopped_for_a_restore(hw, url):

@@ -7,7 +7,7 @@ import pytest
 
 from headwater import Done, HostedAgent, function
 from headwater.console.agent_page import bars_of
-from headwater.log.timeline import Activity
+from headwater.log.timeline import Activity, short_text
 from headwater.log.waits import QUESTION, shown_topics
 from headwater.node.developing import _awaited
 from headwater.state.life import wait_of
@@ -44,6 +44,21 @@ def test_a_saga_shows_results_and_its_refusal_without_bookkeeping():
             ("undo:book~0", "returned", ""),
         ]
         assert "tool_contexts" not in str(harness.timeline("a"))
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "short"),
+    [
+        ("effect", "charge~0bdde56c.1", "charge"),
+        ("effect", "undo:refund#0bdde56c.12, withdrawn", "undo:refund, withdrawn"),
+        ("effect", "check of pay#card%201", "check of pay"),
+        ("effect", "run~0bdde56c.1/call_tool:pay#2", "run/call_tool:pay#2"),
+        ("effect", "order#17 (card 1)", "order#17 (card 1)"),
+        ("spawned", "order#17/a as search", "order#17/a as search"),
+    ],
+)
+def test_the_short_text_of_a_call_names_its_function(kind, text, short):
+    assert short_text(Activity(kind=kind, at=0, text=text)) == short
 
 
 @pytest.mark.parametrize(

@@ -251,15 +251,22 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
     With --json, values without a JSON type are tagged: {"$datetime": "2026-01-02T03:04:05+00:00"}.
     """
     from headwater.ext.graph_threads.messages import thread_messages
+    from headwater.state.chat_messages import turn_messages
+    from headwater.state.journal import is_function
+    from headwater.state.life import wait_of
     from headwater.state.tagged import to_tagged
     from headwater.state.types import NO_TYPES
     from headwater.text import encodable
 
     found = _recover(agent_id, moment)
     document = NO_TYPES.load(found.agent.document)
-    messages = thread_messages(found.state) if agent_id.startswith("langgraph/") else None
+    beside: dict[str, Any] = {}
+    if agent_id.startswith("langgraph/") and (thread := thread_messages(found.state)) is not None:
+        beside["messages"] = thread
+    if is_function(document):
+        beside["turn_messages"] = NO_TYPES.load(turn_messages(found.agent.document))
     if field is not None:
-        value = look_up(document if messages is None else {**document, "messages": messages}, field)
+        value = look_up(document | beside, field)
         if as_json:
             emit_json(to_tagged(value))
         elif isinstance(value, str) and not sys.stdout.isatty():
@@ -272,7 +279,7 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
                 **(_head_json(found.head) if moment is None else record_json(found, _PAST)),
                 **record_json(found, "state_hash inapplicable"),
                 "state": to_tagged(document),
-                **({} if messages is None else {"messages": to_tagged(messages)}),
+                **to_tagged(beside),
             }
         )
     else:
@@ -281,7 +288,19 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
         emit_fields(fields if moment is None else fields[:2])
         emit_fields([("state", found.state_hash.hex())])
         echo()
-        emit_value(document if messages is None else {"messages": messages})
+        emit_value(beside if "messages" in beside else document)
+        if added := beside.get("turn_messages"):
+            _emit_turn(added, is_waiting=wait_of(found.agent.document) is not None)
+
+
+def _emit_turn(messages: list[Any], *, is_waiting: bool) -> None:
+    echo()
+    echo(f"The unfinished turn has added {counted(len(messages), 'message')}.")
+    if not is_waiting:
+        echo("Any that followed its last wait may be missing.")
+    if None in messages:
+        echo("None stands for one that is too large, or cannot be stored.")
+    emit_value({"turn_messages": messages})
 
 
 _PAST = "agent_id version warnings"

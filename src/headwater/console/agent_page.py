@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property
+from operator import attrgetter
 from typing import Any
 
 from headwater.config.convert import as_choice
@@ -23,13 +24,14 @@ from headwater.fleet.records import RouteStatus
 from headwater.life.status import StatusReader
 from headwater.log.fold import Head
 from headwater.log.records import check_agent_id
-from headwater.log.timeline import Activity, is_call
+from headwater.log.timeline import Activity, is_call, short_text
 from headwater.log.waits import open_question, wait_site
 from headwater.recovery import Recovered
 from headwater.recovery.checkpoints import head_of, list_checkpoints
 from headwater.recovery.inboxes import unread_messages
+from headwater.state.chat_messages import turn_messages
 from headwater.state.compare import compare
-from headwater.state.journal import is_refusal
+from headwater.state.journal import is_function, is_refusal
 from headwater.state.ledger import LedgerEntries, RecordedEffect, divergence_of
 from headwater.state.life import (
     CHILDREN,
@@ -50,6 +52,7 @@ from headwater.state.tags import CONTAINERS
 _ITEMS = 100
 _CHILDREN = 20
 _CHARACTERS = 50_000
+_LEFT_OUT = {"role": "not shown", "content": "This message is too large, or cannot be stored."}
 
 
 def agent(watch: ClusterWatch, here: PageAddress, agent_id: str) -> PageData:
@@ -117,10 +120,18 @@ class AgentTabs:
         return self._reads.state(self._head, self._here.get("at"))
 
     @cached_property
+    def _thread(self) -> list[Any] | None:
+        return thread_messages(AgentState(self._head.agent_id, **self._shown.agent.document))
+
+    @cached_property
+    def _of_turn(self) -> list[Any]:
+        return turn_messages(self._shown.agent.document)
+
+    @cached_property
     def messages(self) -> list[Any]:
-        """Those of the state, or of the LangGraph thread that it holds."""
-        state = AgentState(self._head.agent_id, **self._shown.agent.document)
-        return thread_messages(state) or state.messages
+        """Those of a LangGraph thread, or those of the state and of its unfinished turn."""
+        added = (_LEFT_OUT if each is None else each for each in self._of_turn)
+        return self._thread or [*self._shown.agent.document["messages"], *added]
 
     def summary(self) -> PageData:
         """What stands beside every tab."""
@@ -150,14 +161,19 @@ class AgentTabs:
         return {
             "paging": paging,
             "turns": chat_of(paging.of(self.messages), paging.start),
-            "in_state": self.messages is self._shown.agent.document["messages"],
+            "in_state": 0 if self._thread else len(self._shown.agent.document["messages"]),
+            "added": len(self._of_turn),
+            "left_out": self._of_turn.count(None),
         }
 
     def timeline(self) -> PageData:
         """What the agent did last, or an earlier page of it."""
         found = self._reads.activities(self._head.agent_id)
         paging = self._here.paging(len(found), _ITEMS, from_end=True)
-        return {"paging": paging, "rows": paging.of(found), "bars": bars_of(paging.of(found))}
+        rows = paging.of(found)
+        # A class chooses the names of its effects.
+        text_of = short_text if is_function(self._shown.agent.document) else attrgetter("text")
+        return {"paging": paging, "rows": rows, "bars": bars_of(rows), "text_of": text_of}
 
     def state(self) -> PageData:
         """A page of the value at ``path``."""

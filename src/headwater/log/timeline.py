@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -43,6 +44,8 @@ _LONGEST_RESULT = 300
 _MOST_FIELDS = 5
 _REMEMBERED_STEPS = 8
 """A failure is written by another producer than the steps after it, so it may follow them."""
+_CALL = re.compile(r"^((?:check of )?[^\s#~/]+)[#~][\w.~%-]+(?=$|[/,])")
+"""The function of a call, and then its digest and count, or its key."""
 _STATUSES = {"RUNNING": "resumed", "DONE": "done"}
 
 
@@ -386,6 +389,11 @@ class Timeline:
 def is_call(effect: RecordedEffect) -> bool:
     """False for the values that a function records in the ledger, such as ``ctx.now()``."""
     return not effect.name.startswith(("ctx.now~", "ctx.uuid~", "ctx.random~"))
+
+
+def short_text(activity: Activity) -> str:
+    """For a function's timeline: the text, with ``charge`` in place of ``charge~0bdde56c.1``."""
+    return _CALL.sub(r"\1", activity.text) if activity.kind == "effect" else activity.text
 
 
 def result_text(effect: RecordedEffect) -> str:
