@@ -93,7 +93,7 @@ SECTIONS = {
         "demo": ("local", "Watch agents survive SIGKILL without losing a step."),
         "drill": ("drill", "Cause a failure and measure the recovery."),
         "recover": ("recovery", "Measure how long agents take to recover."),
-        "replay": ("recovery", "Test new code on events (to recover by replay, use `rebuild`)."),
+        "replay": ("recovery", "Test new code on agents (to recover by replay, use `rebuild`)."),
         "check": ("check", "Check a recorded history for a consistency level."),
     },
     "Set up and maintain": {

@@ -5,8 +5,11 @@ and ``skip-record``.
 from __future__ import annotations
 
 import re
+import sys
 import traceback
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import redirect_stdout
 from importlib import import_module
 from itertools import islice
 from pathlib import Path
@@ -61,6 +64,7 @@ if TYPE_CHECKING:
     from headwater.recovery import Failed, Recovered, Recovery
     from headwater.recovery.rehearse import Rehearsed
     from headwater.recovery.verify import Verified
+    from headwater.testing.dry_run import DryRunVerdict
 
 _MAX_PLACES = 10
 _MAX_RECORDS = 20
@@ -272,23 +276,90 @@ def _verified_row(found: Verified | Failed) -> list[object]:
 @agents_argument()
 @_all_option
 @click.option(
+    "--app",
+    "specs",
+    multiple=True,
+    metavar="APP",
+    help="The new code of functions, as for `node run`. May be repeated.",
+)
+@click.option(
     "--through",
-    required=True,
     metavar="MODULE:FUNCTION",
     help="The new code: function(state, event) returns the new state, or changes the given one.",
 )
 @json_option
-def replay(agent_ids: AgentIds, everything: bool, through: str, as_json: bool) -> Exit:
-    """Test new code on events (to recover by replay, use `rebuild`).
+def replay(
+    agent_ids: AgentIds,
+    everything: bool,
+    specs: tuple[str, ...],
+    through: str | None,
+    as_json: bool,
+) -> Exit:
+    """Test new code on agents (to recover by replay, use `rebuild`).
 
-    Passes each agent's events to the new code, and compares the states with the recorded ones.
-    Shows the first version at which they differ, and how. Writes nothing. Exits with 0 if all
-    states are the same, with 1 if one differs or the code fails, with 3 if an agent is not in the
-    log.
+    With --app, reruns each unfinished function on a copy of its state, up to its first operation
+    without a record. Makes no call. Lists the agents that diverge, raise an exception or cannot be
+    read. A rerun that exceeds its kind's deadline ends the check. Skips classes, graphs, and kinds
+    that APP lacks. Used outside of a call, ctx.hw finds no other agents.
+
+    With --through, passes each agent's events to the new code, and compares the states with the
+    recorded ones. Shows the first version at which they differ, and how.
+
+    Writes nothing. Exits with 1 if an agent does not pass, with 3 if it is not in the log.
     """
+    _check_selection(agent_ids, everything)
+    if bool(specs) == (through is not None):
+        raise click.UsageError("pass either --app or --through")
+    if through is None:
+        return _replay_functions(agent_ids, specs, as_json)
+    return _replay_events(agent_ids, through, as_json)
+
+
+def _replay_functions(agent_ids: AgentIds, specs: tuple[str, ...], as_json: bool) -> Exit:
+    from headwater.testing.dry_run import DryRunOutcome
+
+    shown, checked, skipped = list["DryRunVerdict"](), 0, Counter[str]()
+    with redirect_stdout(sys.stderr):  # the application may print
+        for each in _dry_run(agent_ids, specs):
+            if each.outcome is DryRunOutcome.SKIPPED:
+                skipped[each.kind] += 1
+            else:
+                checked += 1
+            if as_json or each.problem:
+                shown.append(each)
+    problems = [[e.agent_id, e.kind, e.outcome, e.problem] for e in shown if e.problem]
+    if as_json:
+        emit_json([record_json(each) for each in shown])
+    elif problems:
+        emit_table(["ID", "KIND", "OUTCOME", "PROBLEM"], problems)
+    passed = checked - len(problems)
+    say(f"{counted(checked, 'agent')} checked: {passed} passed, {len(problems)} did not")
+    if skipped:
+        kinds = ", ".join(f"{count} of kind {kind!r}" for kind, count in sorted(skipped.items()))
+        say(f"{skipped.total()} skipped (finished, or not a function of the app): {kinds}")
+    return Exit.FAILED if problems else Exit.OK
+
+
+def _dry_run(agent_ids: AgentIds, specs: tuple[str, ...]) -> Iterator[DryRunVerdict]:
+    from headwater.life.selecting import AgentFinder
+    from headwater.node.hosted import load_kinds
+    from headwater.testing.dry_run import DryRun
+
+    kinds = load_kinds(specs)  # first, since the application may set the address of Kafka
+    silence_client_logs("headwater.node", "headwater.effects", "headwater.migrations")
+
+    def run(recovery: Recovery, ids: list[str] | None, advance: Advance) -> Iterator[DryRunVerdict]:
+        dry_run = DryRun(recovery, AgentFinder.of(recovery), kinds)
+        for number, verdict in enumerate(dry_run.verdicts(ids), 1):
+            advance(counted(number, "agent"))
+            yield verdict
+
+    return _results(agent_ids, run)
+
+
+def _replay_events(agent_ids: AgentIds, through: str, as_json: bool) -> Exit:
     from headwater.recovery.rehearse import rehearse
 
-    _check_selection(agent_ids, everything)
     function = load_function(through)
 
     def run(
