@@ -17,7 +17,7 @@ from benchmarks.report import emit
 BENCHES = (
     *("publish", "compact", "recover", "storage", "rto", "checkpoint", "backup", "rebuild"),
     *("failover", "detection", "checker", "consistency", "console", "growth"),
-    *("request", "footprint", "monitoring", "langgraph", "turns"),
+    *("request", "footprint", "monitoring", "langgraph", "turns", "loop"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
     *("distance", "http"),
 )

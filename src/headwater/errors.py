@@ -25,6 +25,7 @@
     │   │   └── AgentCancelled          because it was cancelled
     │   ├── CallFailed              an agent refused a call, or will not reply to it
     │   │   └── TurnStopped             because its turn was stopped
+    │   ├── AttemptsExhausted       a read or model has failed as often as its attempts allow
     │   ├── ReplyExpired            a call's message was taken, and its reply is no longer kept
     │   ├── Unprovable              nothing in the log proves a state of this agent
     │   ├── UndecodableRecord       bytes that no known schema can read
@@ -144,8 +145,9 @@ class UnsupportedValue(TerminalError, TypeError):
       the equal builtin.
     - Values can be nested 100 levels deep. An object counts as two levels.
     - ``state.status`` and ``state.step`` always hold built-in values.
-    - The SDKs' helpers return subclasses, which you must name: ``ParsedChatCompletion[YourModel]``
-      for OpenAI's ``parse()``, and ``ParsedMessage`` for Anthropic's ``get_final_message()``.
+    - The SDKs' helpers return subclasses: ``ParsedChatCompletion[YourModel]`` for OpenAI's
+      ``parse()``, and ``ParsedMessage`` for Anthropic's ``get_final_message()``. You must name
+      them, except in the result of a function's call.
     - A Pydantic field such as ``HttpUrl`` or ``Path`` is stored as JSON if it comes back equal. A
       ``SecretStr`` does not, so it is refused.
     """
@@ -271,6 +273,12 @@ class CallFailed(TerminalError):
 
 class TurnStopped(CallFailed):
     """The turn that would have replied was ended by ``stop_turn``. The chat continues."""
+
+
+class AttemptsExhausted(TerminalError):
+    """A ``ctx.read`` or ``ctx.model`` has failed as often as its ``attempts`` allow. It is a
+    refusal, which the function can catch. Its text quotes the last error, which is its cause.
+    """
 
 
 class ReplyExpired(TerminalError):

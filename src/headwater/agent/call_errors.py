@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from headwater.errors import TooLarge
+from headwater.state.objects import subclasses_of
 from headwater.state.types import NO_TYPES
 from headwater.text import clean_text
 
@@ -97,7 +98,12 @@ def _kept(value: Any) -> list[Any]:
 
 
 def _without_secrets(mapping: Any) -> dict[str, Any]:
-    return {name: value for name, value in mapping.items() if name.lower() not in _SECRET}
+    return {name: value for name, value in mapping.items() if not is_secret(name)}
+
+
+def is_secret(name: str) -> bool:
+    """Whether a header of this name has credentials."""
+    return name.lower() in _SECRET
 
 
 def _response_fields(response: Any) -> list[Any]:
@@ -129,7 +135,7 @@ def load_error(
 
 def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exception:
     # The last: a class that is defined in a function exists once for each call.
-    found = [e for e in _subclasses(base or Exception) if _lineage(e) == fields["classes"]]
+    found = [e for e in subclasses_of(base or Exception) if _lineage(e) == fields["classes"]]
     cls = base if base and not found else found[-1]
     args = fields["args"]
     if "group" in fields:
@@ -148,20 +154,16 @@ def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exc
     return error
 
 
-def _subclasses(cls: type[Exception]) -> Iterator[type[Exception]]:
-    yield cls
-    for each in cls.__subclasses__():
-        yield from _subclasses(each)
-
-
-def causes_of(error: BaseException) -> Iterator[BaseException]:
-    """An exception, its explicit causes, and the members of its groups."""
+def causes_of(error: BaseException, *, is_strict: bool = False) -> Iterator[BaseException]:
+    """An exception, its explicit causes, and the members of its groups. Unless it ``is_strict``,
+    also the exception of a handler that reads what a rebuilt exception lacks.
+    """
     seen, todo = set(), [error]
     while todo:
         if id(each := todo.pop()) not in seen:
             seen.add(id(each))
             yield each
             todo += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-            # Of a handler that reads what a rebuilt exception lacks.
-            cause = each.__context__ if isinstance(each, AttributeError) else each.__cause__
+            has_misread = isinstance(each, AttributeError) and not is_strict
+            cause = each.__context__ if has_misread else each.__cause__
             todo += [] if cause is None else [cause]

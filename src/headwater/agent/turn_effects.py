@@ -20,8 +20,8 @@ from headwater.state.types import Types
 
 
 class TurnBlock(EffectBlock):
-    """``edit`` shares the change before the call if it ``is_urgent``, and otherwise the change that
-    records the outcome. ``stamp`` gives the call's start and its end.
+    """The edit ``before`` shares the change before the call, and ``after`` the change that records
+    the outcome. ``stamp`` gives the call's start and its end.
     """
 
     def __init__(
@@ -30,15 +30,13 @@ class TurnBlock(EffectBlock):
         name: str,
         idempotent: bool,
         types: Types,
-        edit: LedgerEdit,
-        is_urgent: bool,
+        before: LedgerEdit | None,
+        after: LedgerEdit,
         stamp: Callable[[], int],
     ) -> None:
         super().__init__(session._ledger_writer(), types, bool, name, None, idempotent)
         self._explicit, self._stamp = True, stamp
-        self._edit: LedgerEdit | None = edit
-        if not is_urgent:
-            self._edit, self._with_outcome = None, edit
+        self._edit, self._with_outcome = before, after
 
     @contextmanager
     def on_thread(self) -> Iterator[None]:

@@ -169,10 +169,24 @@ def pause(agent_ids: AgentIds, **options: Any) -> Exit:
 
 
 @click.command()
-@agents_argument(required=True)
+@agents_argument()
+@click.option("--kind", metavar="NAME", help="Resume all paused agents of this kind.")
 @_send_options
-def resume(agent_ids: AgentIds, **options: Any) -> Exit:
-    """Resume paused agents."""
+def resume(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
+    """Resume paused agents.
+
+    After an outage, use --kind to resume all whose attempts it has used up.
+    """
+    import headwater
+
+    if bool(agent_ids) == (kind is not None):
+        raise click.UsageError("pass either ids or --kind")
+    if kind is not None:
+        with headwater.connect(load_config(), follow_index=True) as client:
+            agent_ids = tuple(client.agents(kind=kind, status="paused"))
+            if not agent_ids:
+                _check_kind(client, kind)
+                return _print_none(f"no agent of kind {kind!r} is paused", options["as_json"])
     return _send_to_owners("resume", agent_ids, **options)
 
 
@@ -195,8 +209,8 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
         return Exit.OK
     with headwater.connect(load_config(), follow_index=kind is not None) as client:
         woken = client.wake(*agent_ids, kind=kind)
-        if kind is not None and not woken and not _is_known_kind(client, kind):
-            raise AgentNotFound(f"there is no agent of kind {kind!r}, and no node runs that kind")
+        if kind is not None and not woken:
+            _check_kind(client, kind)
         for agent_id in woken:
             audit_request(client, "wake", agent_id, options["reason"])
     if options["as_json"]:
@@ -209,10 +223,20 @@ def wake(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
     return Exit.OK
 
 
-def _is_known_kind(client: Client, kind: str) -> bool:
-    return any(client.agents(kind=kind, limit=1)) or any(
+def _check_kind(client: Client, kind: str) -> None:
+    is_known = any(client.agents(kind=kind, limit=1)) or any(
         node.process and kind in node.process.kinds for node in read_processes(client.config)
     )
+    if not is_known:
+        raise AgentNotFound(f"there is no agent of kind {kind!r}, and no node runs that kind")
+
+
+def _print_none(text: str, as_json: bool) -> Exit:
+    if as_json:
+        emit_json([])
+    else:
+        say(text)
+    return Exit.OK
 
 
 @click.command()

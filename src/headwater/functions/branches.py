@@ -23,6 +23,7 @@ T = TypeVar("T")
 _TICKS = 10
 """The rounds of the event loop that a result needs to pass nested groups, locks and queues."""
 _POLL_S, _FEWEST_POLLS = 0.01, 5
+_SLICE_S = 0.002
 
 DeliveryOrder = tuple[int, int]
 """A call's end in ms, and 0 for its result. Higher numbers are the other events that follow it."""
@@ -86,6 +87,7 @@ class Branches:
         self._idle: set[object] = set()
         """The tasks that will not come to a recorded call by themselves."""
         self._gate = asyncio.Lock()
+        self._yields_s = time.monotonic() + _SLICE_S
 
     def expect_parallel(self) -> None:
         """In the function's own task, before it replays parallel calls."""
@@ -99,6 +101,14 @@ class Branches:
         self.running.add(task := asyncio.create_task(work))
         task.add_done_callback(self.running.discard)
         return await uninterrupted(task)
+
+    async def share_loop(self) -> None:
+        """After a record is replayed, since a long rerun must not block the node's event loop.
+        Parallel tasks yield for each result anyway, and their order must not depend on the time.
+        """
+        if self._is_async and not self.is_parallel and time.monotonic() >= self._yields_s:
+            await asyncio.sleep(0)
+            self._yields_s = time.monotonic() + _SLICE_S
 
     async def let_tasks_begin(self) -> None:
         """A task that was just created makes its first call."""

@@ -11,23 +11,27 @@ from typing import Any
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
 from headwater.errors import ConfigError, EffectUnknown, Unavailable
+from headwater.functions.chat.drafts import TurnDrafts
 from headwater.functions.chat.stopping import TurnStop
 from headwater.functions.doubts import TurnDoubts
 from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
 from headwater.functions.results import as_refusal, call_plain, stored_form
 from headwater.functions.sites import started_in
+from headwater.state.draft import StateView
 from headwater.state.journal import ATTEMPTS, DOUBTED
-from headwater.state.ledger import RecordedEffect, unknown_effects
+from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
 from headwater.state.types import needs_format_3
 
 
 class CallMaker:
     """For one run. Each action leaves a record, from which `next_action` decides again."""
 
-    def __init__(self, replay: Replay, doubts: TurnDoubts, stop: TurnStop) -> None:
+    def __init__(
+        self, replay: Replay, doubts: TurnDoubts, stop: TurnStop, drafts: TurnDrafts
+    ) -> None:
         self._replay, self._journal = replay, replay.journal
-        self._doubts, self._stop = doubts, stop
+        self._doubts, self._stop, self._drafts = doubts, stop, drafts
 
     async def make(self, call: PlannedCall) -> None:
         """Store what must precede a call, make it, and record its result."""
@@ -38,7 +42,8 @@ class CallMaker:
             await replay.blocking(formats.require)
         self._doubts.note_start(call)
         is_urgent = journal.is_urgent or not call.idempotent
-        block = call.name, call.idempotent, call.types, journal.write, is_urgent, replay.stamp
+        before, after = (journal.write, self._drafts.write) if is_urgent else (None, self._write)
+        block = call.name, call.idempotent, call.types, before, after, replay.stamp
         effect = (AsyncTurnEffect if replay.is_async else TurnEffect)(replay.session, *block)
         # A crash must not lose a result on which this call relies, so a read flushes too.
         try:
@@ -54,7 +59,12 @@ class CallMaker:
             if [each.key for each in error.effects] != [journal.key(call.name)]:
                 raise
             return  # a restore has led to a turn whose records are gone, so it is unknown now
-        replay.note_progress()
+        if (made := journal.call(call.name)) is None or made.lost is None:
+            replay.note_progress()  # or its repetitions would never run out of attempts
+
+    def _write(self, entries: LedgerEntries, state: StateView) -> None:
+        self._drafts.write(entries, state)
+        self._journal.write(entries, state)
 
     async def _invoke(self, call: PlannedCall, effect: TurnBlock | None) -> Any:
         if not self._replay.is_async:

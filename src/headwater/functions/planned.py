@@ -24,17 +24,23 @@ MOST_REPETITIONS = 5
 """How often a clean-up repeats an idempotent effect, before it gives up or undoes the others."""
 MOST_IN_SAGA = 1440
 """A day of attempts. A supplier may forget an idempotency key then, and charge a second time."""
+MOST_READS = 20
+"""The ``max_attempts`` of an agent whose read fails, if neither of them states a limit."""
 
 
-class ReadOptions(TypedDict, total=False):
-    """See :meth:`FunctionContext.read`."""
-
+class _SharedOptions(TypedDict, total=False):
     key: IdLike | int | None
     raises: type[Exception] | tuple[type[Exception], ...]
     result_type: Any
 
 
-class CallOptions(ReadOptions, total=False):
+class ReadOptions(_SharedOptions, total=False):
+    """See :meth:`FunctionContext.read`."""
+
+    attempts: int | None
+
+
+class CallOptions(_SharedOptions, total=False):
     """See :meth:`FunctionContext.run`."""
 
     idempotent: bool
@@ -53,6 +59,10 @@ class StatedCall:
     raises: tuple[type[Exception], ...]
     check: Callable[..., Any] | None
     result_type: Any
+    attempts: int | None
+    """With which failure it gives up."""
+    max_attempts: int | None
+    """See `MOST_READS`."""
 
 
 def state_call(
@@ -69,6 +79,9 @@ def state_call(
     classes = tuple(raises) if isinstance(raises, tuple | list | set) else (raises,)
     if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise ConfigError(f"raises must be exception classes, not {describe(raises)}")
+    attempts = options.get("attempts")
+    if attempts is not None and (type(attempts) is not int or attempts < 1):
+        raise ConfigError(f"attempts must be None or a number from 1 on, not {describe(attempts)}")
     return StatedCall(
         method=method,
         bound=bound,
@@ -77,6 +90,8 @@ def state_call(
         raises=classes,
         check=check,
         result_type=options.get("result_type"),
+        attempts=attempts,
+        max_attempts=None if method == EFFECT or "attempts" in options else MOST_READS,
     )
 
 
@@ -109,6 +124,9 @@ class PlannedCall:
     in_saga: bool
     may_be_model: bool
     """For a ``ctx.run`` of a program of 0.11.0: a stop interrupts it once it has streamed."""
+    attempts: int | None
+    max_attempts: int | None
+    is_last_attempt: bool = False
     is_inherited: bool = False
     """In a fork: whether it undoes a saga that the original may undo too."""
     errors: list[Exception] = field(default_factory=list)

@@ -57,6 +57,8 @@ class UnusedRecords:
         self.undoable: set[str] = set()
         """The effects that a clean-up may skip, but then has to name."""
         self.reached: set[str] = set()
+        self.has_caught_up = False
+        """Whether the run has made a call or ended a wait, so that it has left out the rest."""
         self._unanswered: defaultdict[str, set[str]] = defaultdict(set)
         """By function, all starts without a result."""
         self._later_effects: defaultdict[str, set[str]] = defaultdict(set)
@@ -202,6 +204,11 @@ class UnusedRecords:
         """Whether an earlier run may have been past this line."""
         return any((self.required, self.before_calls, self.undone, self.starts))
 
+    @property
+    def is_repeating(self) -> bool:
+        """`is_behind` for a log, where the reads that a rerun may leave out count too."""
+        return not self.has_caught_up and (self.is_behind or bool(self.spare))
+
     def leave_out_starts(self) -> None:
         """The run begins something newer than the unused starts. A clean-up has to name them."""
         if self.starts and self._mode is Mode.RUNNING:
@@ -211,7 +218,7 @@ class UnusedRecords:
 
     def pass_wait(self) -> None:
         """A wait has ended. After a restore, it may have ended differently than before."""
-        journal = self._journal
+        journal, self.has_caught_up = self._journal, True
         if journal.last_ms:
             journal.last_ms += 1  # the clock may not have moved since the last effect began
             journal.put(WAITED, [journal.last_ms], is_urgent=False)

@@ -164,6 +164,11 @@ class Replay:
         if self._slot is not None:
             self._slot.note_progress(self.session, ends_streak=not self.unused.spare)
 
+    def limit_attempts(self, most: int) -> None:
+        """The step fails by a read, so this limit applies unless the kind has its own."""
+        if self._slot is not None:
+            self._slot.limit_attempts(self.session, most)
+
     def check_attempts(self) -> None:
         """A child's last attempt counts once `check` has found that its call was not made."""
         slot, is_child = self._slot, parent_of(self.control.document) is not None

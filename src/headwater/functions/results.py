@@ -1,4 +1,4 @@
-"""Runs a call's own code, and converts its result or refusal to and from its record."""
+"""Runs a call's own code, and decides whether its error is a refusal."""
 
 from __future__ import annotations
 
@@ -7,17 +7,29 @@ import logging
 from contextlib import nullcontext, suppress
 from typing import Any
 
-from headwater.agent.call_errors import causes_of, dump_error, load_error
+from headwater.agent.call_errors import causes_of
 from headwater.agent.call_inputs import without_inputs
 from headwater.agent.effect_blocks import running_call, stored_result
 from headwater.agent.turn_effects import TurnBlock
-from headwater.errors import ConfigError, EffectUnknown, SessionClosed
+from headwater.errors import (
+    AttemptsExhausted,
+    ChangesDropped,
+    CodeMismatch,
+    ConfigError,
+    EffectUnknown,
+    Fenced,
+    SessionClosed,
+)
+from headwater.functions.identity import name_of
 from headwater.functions.planned import PlannedCall
-from headwater.state.journal import REFUSAL
+from headwater.functions.refusals import dump_refusal
 from headwater.state.types import Types
-from headwater.text import Content, error_text
+from headwater.text import Content, counted, error_text
 
 log = logging.getLogger("headwater.effects")
+
+ABOUT_THE_STEP = ChangesDropped, CodeMismatch, EffectUnknown, Fenced, SessionClosed
+"""These errors are never those of a call, even if its own code raises them."""
 
 
 def call_plain(call: PlannedCall, effect: TurnBlock | None, *, may_await: bool = False) -> Any:
@@ -47,12 +59,16 @@ def stored_form(call: PlannedCall, result: Any) -> Any:
 
 
 def as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
-    """The result that stands for a declared error. Raises any other."""
-    if not isinstance(error, call.raises):
+    """The result that stands for a declared error, or for the last attempt's. Raises any other."""
+    is_declared = isinstance(error, call.raises)
+    if not is_declared:
         call.errors.append(error)
+    # Even under `raises=Exception`, these are about the step.
+    is_about_step = any(isinstance(e, EffectUnknown | SessionClosed) for e in causes_of(error))
+    if is_about_step or not (is_declared or call.is_last_attempt):
         raise error
-    if any(isinstance(each, EffectUnknown | SessionClosed) for each in causes_of(error)):
-        raise error  # even under `raises=Exception`: it is about the step
+    if not is_declared:
+        return _exhausted(call, error)
     if call.is_undo:
         log.warning(
             "%s was refused at %s: %s",
@@ -60,14 +76,13 @@ def as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
             call.site.where,
             Content(error_text(error)),
         )
-    declared = next(each for each in call.raises if isinstance(error, each))
-    return {REFUSAL: declared.__name__, "text": error_text(error), "error": dump_error(error)}
+    return dump_refusal(call, error)
 
 
-def load_refusal(call: PlannedCall, result: dict[str, Any]) -> Exception | None:
-    """None if the call's ``raises`` no longer has its class."""
-    text = result["error"] or dump_error(Exception()) or ""
-    # By name, since its class may have moved to another module, or be defined anew in each run.
-    named = [each for each in call.raises if each.__name__ == result[REFUSAL]]
-    error = load_error(text, base=named[0] if len(named) == 1 else None)
-    return error if isinstance(error, call.raises) else None
+def _exhausted(call: PlannedCall, error: Exception) -> dict[str, Any]:
+    if isinstance(error, ABOUT_THE_STEP):
+        raise error
+    attempts = counted(call.attempts or 0, "attempt")
+    refusal = AttemptsExhausted(f"{name_of(call.bound)} failed in {attempts}: {error_text(error)}")
+    refusal.__cause__ = error
+    return dump_refusal(call, refusal)

@@ -37,7 +37,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -53,6 +53,7 @@ from headwater.errors import (
     AgentNotFound,
     CallFailed,
     ConfigError,
+    HeadwaterError,
     InDoubt,
     ReplyExpired,
     ResultTimeout,
@@ -63,7 +64,7 @@ from headwater.kafka.round_trips import round_trips_of
 from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.outcomes import STATUS_KINDS, may_have_ended, read_status
-from headwater.life.results import ResultWatch, describe_wait
+from headwater.life.results import ResultWatch, describe_wait, trouble_of
 from headwater.log.fold import Admission, fold
 from headwater.log.records import StateChange
 from headwater.recovery.checkpoints import head_of
@@ -94,6 +95,8 @@ T = TypeVar("T")
 _THREADS = 16
 _LEAST_S, _LEAST_TRIPS = 3.0, 16
 """A shorter timeout still leaves this long to store the message, or such a call could never end."""
+_LATE_S = 1.0
+"""How long the error of a timeout may wait for the agent's status."""
 _CHECK_S = 1.0
 """So often a caller checks its connection, and has a failed read repeated. Needs no request."""
 
@@ -176,6 +179,7 @@ class AgentCall:
         self.is_slow = False
         self.delay = ""
         """Why there is no reply yet; empty until the reader has looked for it."""
+        self._trouble, self._is_late = "", False
         self.outcome: StoredReply | Exception | None = None
 
     def wait(self) -> Any:
@@ -286,10 +290,26 @@ class AgentCall:
             if self._left_s() <= 0:
                 raise self._unsent()
         elif time.monotonic() >= self._deadline_s:
-            self.finish(self.timed_out())
+            self._time_out(reader)
         elif reader.has_failed or not self.is_slow:
             self.is_slow = True
             reader.read_soon()
+
+    def _time_out(self, reader: ReplyReader) -> None:
+        """A call that has waited gets a moment more, to learn whether its agent is in trouble."""
+        if self._is_late or reader.has_failed or not self.timeout_s:
+            self.finish(self.timed_out())
+        else:
+            patience_s = round_trips_of(self._context.config).patience_s(_LATE_S, _LEAST_TRIPS)
+            self._is_late, self._deadline_s = True, time.monotonic() + patience_s
+            self._calls.threads.submit(self.end_with_trouble)
+
+    def end_with_trouble(self) -> None:
+        """End the wait with a timeout that says why the agent is failing or paused, if it is."""
+        if self.outcome is None:
+            with suppress(HeadwaterError):
+                self._trouble = trouble_of(self._calls.life, self.agent_id)
+        self.finish(self.timed_out())
 
     def finish(self, outcome: StoredReply | Exception) -> None:
         """End the wait."""
@@ -299,7 +319,7 @@ class AgentCall:
 
     def unanswered(self, when: str = "") -> str:
         """Says why there is no reply yet."""
-        delay = self.delay or "its log was not read in time"
+        delay = self._trouble or self.delay or "its log was not read in time"
         return f"agent {self.agent_id!r} has not replied{when}: {delay}"
 
     def timed_out(self) -> ResultTimeout:

@@ -25,7 +25,7 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
-from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.records import AgentReport, Route, RouteStatus
 from headwater.fleet.status import STATUSES, life_of
 from headwater.kafka.overlap import overlap
 from headwater.kafka.reader import LogEndsEarlier
@@ -49,6 +49,7 @@ from headwater.log.records import StateChange
 from headwater.log.rules import Situation
 from headwater.log.waits import shown_topics
 from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_agent
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.life import Done, StoredWait, failure_of, outcome_of, start_of, wait_of
 from headwater.state.model import Document, new_document
@@ -209,8 +210,7 @@ class ResultWatch(FollowedAgent):
         except HeadwaterError:  # the caller expects a ResultTimeout
             return None, doing
         if situation is Situation.FAILING and report is not None:
-            verb = "failed:" if is_cause(report.cause, TIMEOUT) else "raised"
-            return situation, f"its last step {verb} {report.last_error}"
+            return situation, _last_failure(report)
         return situation, _DOING.get(situation, doing)
 
     def _begin(self) -> None:
@@ -424,6 +424,21 @@ def describe_wait(wait: StoredWait) -> str:
     if wait.due_at is not None:
         words.append(f"until {utc(wait.due_at) or 'the far future'}")
     return " ".join(words)
+
+
+def trouble_of(life: Lifecycle, agent_id: str) -> str:
+    """Says why an agent is failing or paused; empty for any other."""
+    head, entry = noted_agent(life.recovery, agent_id)
+    route = route_of_life(head, entry)
+    situation, report = life.statuses.describe(head, entry, route)
+    if situation is Situation.FAILING and report is not None:
+        return f"it is failing: {_last_failure(report)}"
+    return _whereabouts(route, None) if STATUSES[situation] == "paused" else ""
+
+
+def _last_failure(report: AgentReport) -> str:
+    verb = "failed:" if is_cause(report.cause, TIMEOUT) else "raised"
+    return f"its last step {verb} {report.last_error}"
 
 
 def _whereabouts(route: Route | None, wait: StoredWait | None) -> str:

@@ -71,13 +71,13 @@ class AgentSlot:
 
     __slots__ = (
         "__weakref__", "_checks", "_clock", "_earlier_s", "_is_admitted", "_is_reported",
-        "_is_suspect", "_lock", "_newest_stop", "_position", "_releasing", "_retry_s", "_seen_stop",
-        "_waits", "abandoned", "active_s", "agent_id", "backing_off", "claiming", "counted_version",
-        "deferred_steps", "done", "end_cause", "end_reason", "ending", "error_cause",
-        "failed_in_step", "failure", "gone", "has_blocked", "held", "kind", "last_error",
-        "next_claim_s", "next_step_s", "noted", "pause_cause", "pause_reason", "paused",
-        "read_only", "restarts", "run", "step_interval_s", "step_started_at", "step_started_s",
-        "stepping", "steps", "streak", "waiting",
+        "_is_suspect", "_lock", "_most_attempts", "_newest_stop", "_position", "_releasing",
+        "_retry_s", "_seen_stop", "_waits", "abandoned", "active_s", "agent_id", "backing_off",
+        "claiming", "counted_version", "deferred_steps", "done", "end_cause", "end_reason",
+        "ending", "error_cause", "failed_in_step", "failure", "gone", "has_blocked", "held", "kind",
+        "last_error", "next_claim_s", "next_step_s", "noted", "pause_cause", "pause_reason",
+        "paused", "read_only", "restarts", "run", "step_interval_s", "step_started_at",
+        "step_started_s", "stepping", "steps", "streak", "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -88,10 +88,11 @@ class AgentSlot:
         self._checks, self._clock = checks, clock
         self._lock, self._releasing = threading.Condition(), threading.Lock()
         self._position = (0, 0, 0)
-        self._retry_s = 0.0
         self._newest_stop: Callable[[], int] | None = None
         """From a failed step to the next one, if the agent has read its inbox."""
-        self._seen_stop = 0
+        self._seen_stop, self._retry_s = 0, 0.0
+        self._most_attempts: int | None = None
+        """The step's own limit, for a kind without ``max_attempts``."""
         self._earlier_s = 0.0
         """For how long the step ran before its last recorded call."""
         self._waits: PermitWaits | None = None
@@ -319,7 +320,7 @@ class AgentSlot:
             if not (self._is_admitted or self._checks.admit(self)):
                 return NEVER
             self._is_admitted, run.check = False, self._check_step
-            self.step_started_s, self._earlier_s = now_s, 0.0
+            self.step_started_s, self._earlier_s, self._most_attempts = now_s, 0.0, None
             self.step_started_at = wall_ms()
             self.stepping = True  # last: other threads read it without the lock
             return 0.0
@@ -380,6 +381,12 @@ class AgentSlot:
                 if ends_streak:
                     self.restarts = self.deferred_steps = 0
                     self.last_error, self.streak = "", FailureStreak()
+
+    def limit_attempts(self, session: Session, most: int) -> None:
+        """If the step in progress fails, it has ``most`` in place of a missing ``max_attempts``."""
+        with self._lock:
+            if self.run is not None and self.run.session is session:
+                self._most_attempts = most
 
     def awaits_step_end(self, session: Session) -> bool:
         """Whether a function should end its step before its next call."""
@@ -562,7 +569,8 @@ class AgentSlot:
     def judge(self, session: Session, fault: StepFault, before: FailureStreak) -> FailureVerdict:
         """What follows a fault of this agent. It changes nothing."""
         document = SessionControl(session).document
-        is_child, most = parent_of(document) is not None, self.kind.max_attempts
+        is_child = parent_of(document) is not None
+        most = self.kind.max_attempts or self._most_attempts
         if self.kind.is_replayed and is_cleaning(document):  # no undo call may be dropped
             is_child, most = False, None
         elif self.kind.is_replayed and is_child and SessionControl(session).has_open_call:

@@ -113,6 +113,8 @@ ATTEMPTS = Note[int]("")
 """The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
 failures. It is 0 once the effect is known not to have been made, or a stop has interrupted it. It
 is kept as 1."""
+FAILURES = Note[list[int]]("failures of ")
+"""How often a read with ``attempts`` has raised. The failed step writes it."""
 BOOKS = Note[list[int]]("books ")
 """The time at which an idempotent effect in a saga began, outside of clean-up code."""
 UNDO_BEGUN = Note[bool]("begun ")
@@ -180,8 +182,8 @@ DATA_BEFORE = Note[list[Any]]("data before ")
 BEFORE_UPGRADE = "before upgrade"
 """The version in the log that preceded the last upgrade of the state, which writes this note."""
 APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
-"""For browsers: the turn's new messages, each packed, the drafts that preceded them, and a list
-with the id of the last input that did."""
+"""For people: the turn's new messages, each packed, the drafts that preceded them, and a list with
+the id of the last input that did. A packed None stands for a message that could not be stored."""
 
 IDENTIFYING = BLOCK_OF, BRANCH_OF
 """Begin the notes that identify a turn's calls and values after a restore."""
@@ -191,7 +193,9 @@ UNDO, VALUE, UUID_VALUE = "undo:", "ctx.", "ctx.uuid~"
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of
-that class. ``text`` describes the exception, and ``error`` rebuilds it."""
+that class. ``text`` describes the exception, and ``error`` rebuilds it with its JSON values.
+``attributes`` has those that a state can hold, and ``lost`` names the others. A ``ValidationError``
+of Pydantic has ``lines`` instead."""
 
 _FIELD = "tool_contexts"
 

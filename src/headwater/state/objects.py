@@ -113,6 +113,13 @@ def classes_in(annotation: Any) -> list[type]:
     return [each for each in seen.values() if isinstance(each, type) and family_of(each)]
 
 
+def subclasses_of(cls: Any) -> Iterator[Any]:
+    """A class, and all its subclasses that are loaded."""
+    yield cls
+    for each in cls.__subclasses__():
+        yield from subclasses_of(each)
+
+
 def _mentioned(annotation: Any) -> Iterable[Any]:
     origin = get_origin(annotation)
     if origin is Literal:
@@ -144,6 +151,8 @@ def _annotations(cls: type) -> Iterator[Any]:
 
 
 def _model_annotations(cls: Any) -> list[Any]:
+    if cls is sys.modules["pydantic"].BaseModel:
+        return []
     if not getattr(cls, "__pydantic_fields_complete__", False):  # it has forward references
         cls.model_rebuild(raise_errors=False)
     annotations = [field.annotation for field in cls.model_fields.values()]

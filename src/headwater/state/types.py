@@ -33,7 +33,7 @@ from headwater.errors import (
 from headwater.state import objects, tags
 from headwater.state.equivalents import as_builtin, in_known_zone
 from headwater.state.measuring import Oversized, ValueMeasure, note_place
-from headwater.state.objects import StoredObject, classes_in, family_of, name_of
+from headwater.state.objects import StoredObject, classes_in, family_of, name_of, subclasses_of
 from headwater.state.repeats import check_repeats
 from headwater.state.sizes import FIXED_SIZE, flat_size, measure_text, room_after
 from headwater.state.special import RecordedZone, Refused
@@ -85,7 +85,7 @@ class Types:
         self.members: dict[Any, tuple[Enum, ...]] = {}
         """The members of named enums that equal a builtin, by that builtin."""
         self._classes: dict[str, type] = {}
-        self._takes_any = self._is_strict = False
+        self._takes_any = self._takes_subclasses = self._is_strict = False
         for each in [named] if isinstance(named, Mapping) else named:
             self._name(each)
 
@@ -113,16 +113,19 @@ class Types:
         self._room = min(max_bytes, MOST_BYTES) // 4  # characters that certainly fit
         self._toll = self._room // _UNMEASURED_CONTAINERS
 
-    def including(self, annotation: Any) -> Types:
-        """These types and those in ``annotation``; `ConfigError` if its values cannot be stored."""
+    def including(self, annotation: Any, *, subclasses: bool = False) -> Types:
+        """These types and those in ``annotation``; `ConfigError` if its values cannot be stored.
+        With ``subclasses``, a class also names those of its subclasses that are loaded.
+        """
         try:
-            return _cached_including(self, annotation)
+            return _cached_including(self, annotation, subclasses)
         except TypeError:  # not hashable
-            return self._including(annotation)
+            return self._including(annotation, subclasses)
 
-    def _including(self, annotation: Any) -> Types:
+    def _including(self, annotation: Any, subclasses: bool) -> Types:
         _check_annotation(annotation)
         types = copy(self)
+        types._takes_subclasses = subclasses
         types._classes, types.members = dict(self._classes), dict(self.members)
         for cls in classes_in(annotation):
             types._add(cls)
@@ -156,7 +159,17 @@ class Types:
         if self._takes_any:
             self._add(cls)
         name = name_of(cls)
-        return name in self._classes or name.partition("[")[0] in self._classes
+        if name in self._classes or name.partition("[")[0] in self._classes:
+            return True
+        return self._takes_subclasses and any(name_of(e) in self._classes for e in cls.__mro__)
+
+    def _add_subclass(self, name: str) -> None:
+        """Of classes with one name, such as those of a function, the newest counts."""
+        short = name.partition("[")[0].partition(":")[2]
+        loaded = chain.from_iterable(map(subclasses_of, list(self._classes.values())))
+        for subclass in [each for each in loaded if each.__qualname__ == short]:
+            for cls in classes_in(subclass):
+                self._add(cls)
 
     def _class_for(self, name: str) -> type | None:
         found = self._classes.get(name) or self._classes.get(name.partition("[")[0])
@@ -166,7 +179,7 @@ class Types:
         module, _, short = name.partition(":")
         if module != "__main__":
             return self._classes.get(f"__main__:{short}") if module == _script() else None
-        alike = {cls for cls in self._classes.values() if cls.__qualname__ == short}
+        alike = {cls for cls in list(self._classes.values()) if cls.__qualname__ == short}
         alike = {cls for cls in alike if "." not in cls.__module__}
         return alike.pop() if len(alike) == 1 else None
 
@@ -308,9 +321,11 @@ class Types:
         raise ValueError("unknown tag")
 
     def _load_object(self, name: str, flat: Any, unset: Any, as_json: Any) -> Any:
+        if (cls := self._class_for(name)) is None and self._takes_subclasses:
+            self._add_subclass(name)  # before its fields, whose classes it names
+            cls = self._class_for(name)
         fields = self.load(dict(zip(flat[::2], flat[1::2], strict=True)))
         stored = StoredObject(name, fields, tuple(unset), tuple(as_json))
-        cls = self._class_for(name)
         if cls is None or (family := family_of(cls)) is None:
             return stored
         try:

@@ -222,6 +222,7 @@ class _SteppedCall:
                 alone(call.sending(reader))
                 self.fleet.wait(has_ended, call.timeout_s, call.unanswered)
                 self.fleet.advance(0)
+                call.end_with_trouble()
             return call.value()
 
     async def wait_async(self) -> Any:

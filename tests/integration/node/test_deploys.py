@@ -296,3 +296,43 @@ def test_no_call_waits_for_the_brokers_on_the_agents_event_loop(hw, monkeypatch)
     with node(hw, Reading):
         assert hw.result("reading", timeout=PATIENCE) == [2, 1, 1]
     assert blocking == []
+
+
+def test_a_caller_learns_of_an_outage_and_one_command_resumes_its_agents(hw):
+    outage = [ConnectionError("the model is down")]
+
+    def model():
+        if outage:
+            raise outage[0]
+        return "hello"
+
+    async def chat(ctx):
+        ctx.reply(await ctx.receive(), await ctx.model(model))
+
+    brief = headwater.function(chat, kind="brief", max_attempts=1)
+    patient = headwater.function(chat, kind="patient")
+
+    def timeout_of(name):
+        with pytest.raises(headwater.ResultTimeout) as raised:
+            asyncio.run(AsyncClient(hw).call(name, "hi", key="k", timeout="500ms"))
+        return str(raised.value)
+
+    with node(hw, brief, patient):
+        hw.start("patient-1", kind=patient)
+        failing = "it is failing: its last step raised ConnectionError: the model is down"
+        until(lambda: failing in timeout_of("patient-1"), "the timeout quotes the error")
+        assert command(hw, "pause", "patient-1", "--yes", "--reason", "too dear").exit_code == 0
+        until(lambda: "it is paused: too dear" in timeout_of("patient-1"), "it names the pause")
+        for name in (names := ["brief-1", "brief-2"]):
+            hw.send(name, "hi", start=brief)
+        until(lambda: list(hw.agents(kind=brief, status="paused")) == names, "both are paused")
+        outage.clear()
+        resumed = json.loads(command(hw, "resume", "--kind", "brief", "--yes", "--json").stdout)
+        assert sorted(each["agent_id"] for each in resumed if each["ok"]) == names
+        until(lambda: {*map(hw.status, names)} == {"done"}, "both are done")
+        assert hw.status("patient-1") == "paused"
+        assert (
+            "no agent of kind 'brief' is paused" in command(hw, "resume", "--kind", "brief").stderr
+        )
+        assert command(hw, "resume", "--kind", "breif").exit_code == 3
+        assert command(hw, "resume").exit_code == 2

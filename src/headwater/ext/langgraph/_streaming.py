@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import re
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from langchain_core.messages import AIMessage
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
-from headwater import WEAK, AsyncSession
+from headwater import WEAK, AsyncSession, HeadwaterError
+from headwater.agent.stream_batches import StreamBatches
+from headwater.state.draft import StateView
 
 STREAM = "stream"
 """The key in ``state.data``: by the id of a message, its ``node`` and its ``text`` so far.
@@ -32,30 +35,51 @@ async def invoke_streaming(
 ) -> Any:
     """As ``graph.ainvoke`` with ``version="v2"``, after :func:`begin_stream`."""
     latest, interrupts = None, list[Any]()
+    batches = StreamBatches(agent.change, partial(_append, graph))
     stream: Any = graph.astream(
         *given, stream_mode=["values", "messages"], subgraphs=True, **options
     )
-    async with aclosing(stream) as parts:
-        async for part in parts:
-            if part["type"] == "messages":
-                await _append(agent, graph, *part["data"])
-            elif not part["ns"]:
-                latest = part["data"]
-                interrupts += part.get("interrupts", ())
+    try:
+        async with aclosing(stream) as parts:
+            async for part in parts:
+                if part["type"] == "messages":
+                    await _gather(batches, *part["data"])
+                    continue
+                await batches.send_async()
+                if not part["ns"]:
+                    latest = part["data"]
+                    interrupts += part.get("interrupts", ())
+    except BaseException:
+        with suppress(HeadwaterError):  # a stopped turn keeps its text
+            await batches.send_async()
+        raise
+    await batches.send_async()
     return SimpleNamespace(value=latest, interrupts=tuple(interrupts))
 
 
-async def _append(
-    agent: AsyncSession, graph: Any, message: object, metadata: dict[str, Any]
-) -> None:
+class _Draft(NamedTuple):
+    id: str
+    node: str | None
+    namespace: str
+
+
+async def _gather(batches: StreamBatches[_Draft], message: object, metadata: Any) -> None:
     if isinstance(message, AIMessage) and (token := str(message.text)):
-        async with agent.change(level=WEAK) as state:
-            stream, id_ = state.data[STREAM], str(message.id)
-            if id_ not in stream:
-                is_internal = _is_internal(graph, metadata.get("langgraph_checkpoint_ns", ""))
-                mark = {"internal": True} if is_internal else {}
-                stream[id_] = {"node": metadata.get("langgraph_node"), "text": "", **mark}
-            stream[id_]["text"] += token
+        node, namespace = (
+            metadata.get("langgraph_node"),
+            metadata.get("langgraph_checkpoint_ns", ""),
+        )
+        await batches.add_async(_Draft(str(message.id), node, namespace), token)
+    if getattr(message, "chunk_position", None) == "last":
+        await batches.send_async()
+
+
+def _append(graph: Any, state: StateView, draft: _Draft, text: str) -> None:
+    stream = state.data[STREAM]
+    if draft.id not in stream:
+        mark = {"internal": True} if _is_internal(graph, draft.namespace) else {}
+        stream[draft.id] = {"node": draft.node, "text": "", **mark}
+    stream[draft.id]["text"] += text
 
 
 def _is_internal(graph: Any, ns: str) -> bool:
