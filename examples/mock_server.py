@@ -67,18 +67,39 @@ class FiveAtOnce:
         return echo(messages)
 
 
-def chunks(completion):
-    """A completion's text as server-sent events: word by word, or as an iterator yields it."""
-    content = completion["choices"][0]["message"]["content"]
+def deltas(message):
+    """A text word by word, or as an iterator yields it; then each tool call in two pieces."""
+    content = message["content"] or ""
+    yield {"role": "assistant"}
     for piece in re.findall(r"\s*\S+", content) if isinstance(content, str) else content:
-        choices = [{"index": 0, "delta": {"content": piece}, "finish_reason": None}]
+        yield {"content": piece}
+    for index, call in enumerate(message.get("tool_calls") or []):
+        head, tail = call["function"]["arguments"][:5], call["function"]["arguments"][5:]
+        first = call | {"function": call["function"] | {"arguments": head}}
+        for piece in first, {"function": {"arguments": tail}}:
+            yield {"tool_calls": [piece | {"index": index}]}
+
+
+def chunks(completion):
+    """A completion as server-sent events."""
+
+    def event(delta, reason=None):
+        choices = [{"index": 0, "delta": delta, "finish_reason": reason}]
         chunk = completion | {"object": "chat.completion.chunk", "choices": choices}
-        yield f"data: {json.dumps(chunk)}\n\n"
+        return f"data: {json.dumps(chunk)}\n\n"
+
+    [choice] = completion["choices"]
+    yield from map(event, deltas(choice["message"]))
+    yield event({}, choice["finish_reason"])
     yield "data: [DONE]\n\n"
 
 
 class ChatHandler(BaseHTTPRequestHandler):
-    """Answers each request with the message that the server's ``reply`` makes of its messages."""
+    """Answers each request with the message that the server's ``reply`` makes of its messages.
+
+    ``reply`` may also return an error's status, or None for a 429 with ``Retry-After``. A message
+    may have a ``finish_reason``.
+    """
 
     def do_POST(self):
         """A chat completion."""
@@ -89,7 +110,10 @@ class ChatHandler(BaseHTTPRequestHandler):
             self.send_header("Retry-After", "1")
             self.end_headers()
             return
-        reason = "tool_calls" if message.get("tool_calls") else "stop"
+        if isinstance(message, int):
+            self.send_error(message)
+            return
+        reason = message.pop("finish_reason", "tool_calls" if message.get("tool_calls") else "stop")
         completion = {
             "id": f"chatcmpl-{len(request['messages'])}",
             "object": "chat.completion",
