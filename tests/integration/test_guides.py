@@ -87,7 +87,7 @@ def test_each_guide_begins_with_a_program_that_is_run():
     for page, text in PAGES.items():
         assert re.search(r"```python\n(.*)", text)[1].endswith(".py"), page
     names = [name for _, name, _ in PROGRAMS]
-    served = "leaves", "portal"
+    served = "leaves", "portal", "billing"  # test_tool_loop.py runs the last
     assert sorted(names) == sorted({*SCRIPTS, *TESTS, *served})
 
 

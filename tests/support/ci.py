@@ -8,6 +8,7 @@ EXPECTED_SKIPS = (
     "MCP needs `fastmcp`",  # an optional part of Pydantic AI's conformance tests
     "for the lowest versions",  # test_lowest.py runs these in another environment
     "needs glibc",
+    "no local model",  # test_tool_loop.py needs llama.cpp and a model's file
     "no recorded histories",  # they cannot be downloaded in our format
     "the machine is too busy to tell",
 )
