@@ -22,7 +22,7 @@ TARGETS = {
 _APPS = {"headwater": "benchmarks.loop_agents", "dbos": "benchmarks.peers.dbos_loop"}
 _REPORTED = (*list(TARGETS)[1:], "reruns", "busy_reruns")
 _SETTLE_S, _START_S = 1, 10
-_TURNS, _BUSY_TURNS, _STREAM_S = 3, 16, 10
+_TURNS, _BUSY_TURNS, _STREAM_S = 3, 48, 10
 
 
 def run(*, quick: bool) -> Report:

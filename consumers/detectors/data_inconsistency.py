@@ -233,7 +233,7 @@ class CopyVerifier:
             node_id,
             CommandKind.VERIFY,
             agents,
-            {"timeout_s": _ANSWER_S / 2},
+            {"timeout_s": _ANSWER_S / 2, "spares_turns": True},
             reason="audit",
             expires_in_s=2 * _ANSWER_S,
         )

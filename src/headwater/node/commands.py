@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
@@ -492,8 +493,10 @@ class CommandExecutor:
         for agent_id in others:
             replica = self._replicas.get(agent_id)
             reply.add(absent(agent_id) if replica is None else replica_hash(replica))
+        spares_turns = bool(command.arguments.get("spares_turns"))
         with self._time_for_step(command, reply, _VERIFY_S) as timeout_s:
-            self._each(here, reply, lambda slot: owned_hash(self._host, slot, timeout_s))
+            verify = partial(owned_hash, self._host, timeout_s=timeout_s, spares_turns=spares_turns)
+            self._each(here, reply, verify)
 
     def _repair(self, command: Command, reply: ReplyStream) -> None:
         """Write states again in full: those of the node's own agents, or from its warm replicas.
@@ -536,8 +539,14 @@ class CommandExecutor:
         return AgentResult(agent_id=agent_id, ok=True, version=version)
 
 
-def owned_hash(host: AgentHost, slot: AgentSlot, timeout_s: float) -> AgentResult:
-    """Version and hash of an agent's acknowledged state, between two steps."""
+def owned_hash(
+    host: AgentHost, slot: AgentSlot, timeout_s: float, *, spares_turns: bool = False
+) -> AgentResult:
+    """Version and hash of an agent's acknowledged state, between two steps. A held function ends
+    its step and is rerun, so a routine check ``spares_turns``.
+    """
+    if spares_turns and slot.kind.is_replayed and slot.stepping:
+        raise CommandRefused("its function is running")
     with host.hold(slot, timeout_s) as ended:
         if not ended:
             raise CommandRefused("its step has not ended in time")

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 from click.testing import CliRunner
@@ -13,7 +13,9 @@ from headwater import AgentNotFound, AsyncClient, Done, HostedAgent, Wait
 from headwater.agent.publisher import Publisher
 from headwater.cli import cli
 from headwater.fleet.alerts import current_alerts
+from headwater.fleet.commands import CommandClient
 from headwater.fleet.processes import read_nodes
+from headwater.fleet.records import CommandKind
 from headwater.fleet.routes import read_routes
 from headwater.kafka.follower import Subscription
 from headwater.kafka.reader import ReaderPool
@@ -336,3 +338,24 @@ def test_a_caller_learns_of_an_outage_and_one_command_resumes_its_agents(hw):
         )
         assert command(hw, "resume", "--kind", "breif").exit_code == 3
         assert command(hw, "resume").exit_code == 2
+
+
+@pytest.mark.parametrize(("arguments", "runs"), [({"spares_turns": True}, 1), ({}, 2)])
+def test_the_audit_does_not_make_a_function_rerun(hw, arguments, runs):
+    name, begun, is_over = f"audited-{runs}", [], threading.Event()
+
+    @headwater.function
+    async def audited(ctx):
+        begun.append(1)
+        while not await ctx.model(is_over.wait, 0.05):
+            pass
+
+    with node(hw, audited), closing(CommandClient(hw.config, "tests")) as control:
+        hw.start(name, kind=audited)
+        until(lambda: begun, "it runs")
+        verify = control.command("n1", CommandKind.VERIFY, [(name, "audited")], arguments)
+        control.read(0)
+        [result] = control.ask([verify], PATIENCE).outcomes
+        is_over.set()
+        hw.result(name, timeout=PATIENCE)
+    assert (result.ok, len(begun)) == (runs == 2, runs)
