@@ -21,10 +21,10 @@ def dump_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
     """The result that stands for an exception in the call's ``raises``."""
     declared = next(each for each in _classes_of(call) if isinstance(error, each))
     record = {REFUSAL: declared.__name__, "text": error_text(error), "error": dump_error(error)}
-    types, given = _types_of(call), {"args": error.args, **vars(error)}
-    kept = {name: _stored(types, value) for name, value in given.items()}
+    types = _types_of(call)
     if _is_validation_error(error):
         return record | {"lines": _dump_lines(types, error)}
+    kept = {name: _stored(types, value) for name, value in _attributes_of(error).items()}
     return record | {
         "attributes": {name: value for name, value in kept.items() if value is not None},
         "lost": [name for name in vars(error) if kept[name] is None],
@@ -48,6 +48,11 @@ def load_refusal(call: PlannedCall, record: dict[str, Any]) -> Exception | None:
             object.__setattr__(error, name, types.strict().load(stored))
     _hide_defaults(error, record.get("lost", ()))
     return error
+
+
+def _attributes_of(error: Exception) -> dict[str, Any]:
+    state: Any = object.__getstate__(error)  # a pair if it has slots
+    return {"args": error.args, **vars(error), **(state[1] if type(state) is tuple else {})}
 
 
 def _classes_of(call: PlannedCall) -> tuple[type[Exception], ...]:

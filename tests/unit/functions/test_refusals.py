@@ -78,6 +78,14 @@ def test_a_refusal_keeps_what_a_state_can_hold(function, value):
     ] * 2
 
 
+def test_a_refusal_keeps_its_slots(function):
+    @dataclass(slots=True)
+    class Short(Exception):
+        amount: Decimal
+
+    assert caught(Short(Decimal(3)), function, lambda each: each.amount)[0] == [Decimal(3)] * 2
+
+
 def test_credentials_and_unnamed_objects_are_not_stored(function):
     sent = {"Authorization": "hunter2", "amount": Decimal(1)}
     seen, _, stored = caught(Declined(sent=[sent], login=Login("hunter2")), function)
