@@ -199,6 +199,10 @@ class Content(str):
     __slots__ = ()
 
 
+FUNCTION_LOG = "headwater.function"
+"""The logger of ``ctx.log``."""
+
+
 class LogFormatter(logging.Formatter):
     """Log lines whose messages cannot steer a terminal, or pass for lines of their own."""
 
@@ -207,7 +211,14 @@ class LogFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         """The line without its traceback."""
+        record.message = self._with_agent(record)
         return printable(super().formatMessage(record))
+
+    def _with_agent(self, record: logging.LogRecord) -> str:
+        """A line of ``ctx.log`` names its agent, as the node's own lines do."""
+        if record.name == FUNCTION_LOG and hasattr(record, "agent_id"):
+            return f"agent {record.agent_id}: {record.message}"
+        return record.message
 
     def formatException(self, ei: object) -> str:  # noqa: N802
         """The traceback, whose lines stay."""

@@ -175,7 +175,7 @@ def pause(agent_ids: AgentIds, **options: Any) -> Exit:
 def resume(agent_ids: AgentIds, kind: str | None, **options: Any) -> Exit:
     """Resume paused agents.
 
-    After an outage, use --kind to resume all whose attempts it has used up.
+    Use --kind after an outage. It also resumes the agents that a person has paused.
     """
     import headwater
 

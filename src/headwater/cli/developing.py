@@ -26,7 +26,7 @@ from headwater.cli.output import say
 from headwater.cli.web import serving_on_loopback
 from headwater.errors import ConfigError
 from headwater.process.signals import STOPS, exit_now, handling
-from headwater.text import LogFormatter, keep_loggers_enabled, printable
+from headwater.text import FUNCTION_LOG, LogFormatter, keep_loggers_enabled, printable
 
 if TYPE_CHECKING:
     from headwater.node.hosted import AgentKind
@@ -125,7 +125,7 @@ class _TerminalLines(LogFormatter):
         self._shown: set[int] = set()
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        return printable(f"{time.strftime('%H:%M:%S')}  {record.message}")
+        return printable(f"{time.strftime('%H:%M:%S')}  {self._with_agent(record)}")
 
     def formatException(self, ei: Any) -> str:  # noqa: N802
         from headwater.node.observing import step_frames
@@ -147,7 +147,7 @@ def _log_to_terminal() -> None:
         handler.setFormatter(_TerminalLines())
         ours.addHandler(handler)
     ours.propagate = False
-    for each in (log, logging.getLogger("headwater.node.retries")):
+    for each in (log, logging.getLogger("headwater.node.retries"), logging.getLogger(FUNCTION_LOG)):
         if each.level == logging.NOTSET:
             each.setLevel(logging.INFO)
     keep_loggers_enabled()

@@ -14,6 +14,7 @@ from headwater.state.journal import (
     CLEAN_UP,
     DETOUR,
     EFFECT,
+    ERRORS,
     LATER,
     LEFT_OUT,
     MODEL,
@@ -204,10 +205,12 @@ class UnusedRecords:
         """Whether an earlier run may have been past this line."""
         return any((self.required, self.before_calls, self.undone, self.starts))
 
-    @property
-    def is_repeating(self) -> bool:
-        """`is_behind` for a log, where the reads that a rerun may leave out count too."""
-        return not self.has_caught_up and (self.is_behind or bool(self.spare))
+    def is_repeating(self, *, in_main: bool) -> bool:
+        """`is_behind` for a log. The reads that a rerun may leave out count too. So does the call
+        that failed in the last attempt, except for another task, which may have come less far.
+        """
+        is_retry = in_main and self._mode is Mode.RUNNING and ERRORS in self._journal.stored
+        return not self.has_caught_up and any((self.is_behind, self.spare, is_retry))
 
     def leave_out_starts(self) -> None:
         """The run begins something newer than the unused starts. A clean-up has to name them."""

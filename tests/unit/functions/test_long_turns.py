@@ -11,6 +11,7 @@ import headwater
 from headwater.agent import stream_batches
 from headwater.functions import branches
 from headwater.testing import Harness
+from headwater.text import LogFormatter
 from tests.support.processes import eventually
 from tests.unit.functions.books import Bank, deploy, running
 
@@ -44,17 +45,38 @@ def test_each_line_is_logged_once(function, caplog, later):
     assert lines(caplog) == [("o", each) for each in expected]
 
 
-def test_a_retry_is_silent_up_to_its_last_read(function, caplog):
+def test_neither_a_retry_nor_a_wait_repeats_a_line(function, caplog):
     bank = Bank(down=["charge"])
 
     async def work(ctx):
         ctx.log.warning("begun")
-        await ctx.read(bank.quote)
-        await ctx.read(bank.charge)
+        try:
+            await ctx.read(bank.quote)
+            ctx.log.warning("quoted")
+            await ctx.read(bank.charge)
+            await ctx.sleep("1m")
+        finally:
+            ctx.log.warning("ended")
 
     with running(work, function) as h:
         h.advance("1m")
-    assert lines(caplog) == [("o", "begun")]
+        assert deploy(h, work, bank, function) == "done"
+    assert lines(caplog) == [("o", "begun"), ("o", "quoted"), ("o", "ended")]
+    assert LogFormatter().format(caplog.records[0]).endswith("headwater.function: agent o: begun")
+
+
+def test_a_task_logs_the_result_that_a_siblings_failure_has_held_up(caplog):
+    bank = Bank(down=["charge"])
+
+    async def work(ctx):
+        async def quote():
+            ctx.log.warning("got %s", await ctx.read(asyncio.sleep, 0.05, "tea"))
+
+        await asyncio.gather(quote(), ctx.read(bank.charge))
+
+    with running(work) as h:
+        assert deploy(h, work, bank, headwater.function) == "done"
+    assert lines(caplog) == [("o", "got tea")]
 
 
 # Streams.
