@@ -6,6 +6,7 @@ import pytest
 
 import headwater
 from headwater import AttemptsExhausted, RetryAfter
+from headwater.state.journal import JOURNAL, NOTES
 from headwater.testing import Harness
 from tests.unit.functions.books import Bank, deploy, order_of, running
 
@@ -224,7 +225,8 @@ def test_any_other_effect_is_not(function):
     assert bank.requests == ["charge"]
 
 
-def test_a_clean_up_gets_the_lost_result_that_its_undo_needs(function):
+@pytest.mark.parametrize("has_start", [True, False], ids=["with a start", "as in 0.11.0"])
+def test_a_clean_up_gets_the_lost_result_that_its_undo_needs(function, has_start):
     bank = Bank()
 
     def booking(convert):
@@ -239,6 +241,11 @@ def test_a_clean_up_gets_the_lost_result_that_its_undo_needs(function):
         return work
 
     with running(booking(iter), function) as h:
+        h.stop("o")
+        with h.hw.agent("o") as agent, agent.change() as state:
+            notes = state.tool_contexts[JOURNAL][NOTES]
+            for name in () if has_start else [each for each in notes if "charge" in each]:
+                del notes[name]
         h.cancel("o")
         assert deploy(h, booking(str), bank, function) == "cancelled"
     assert bank.entries == [("charge", 1), ("refund", "charge 1")]

@@ -109,6 +109,16 @@ def test_a_stream_sends_its_first_piece_and_the_rest_with_the_end(function, monk
     eventually(lambda: threading.Timer not in map(type, threading.enumerate()), 5, "no timer")
 
 
+def test_pieces_from_outside_a_call_are_sent_before_a_wait(function):
+    async def work(ctx):
+        for each in "abc":
+            await ctx.stream(each)
+        await ctx.sleep("1h")
+
+    with running(work, function) as h:
+        assert [each["text"] for each in h.state("o").data["stream"].values()] == ["abc"]
+
+
 @pytest.mark.parametrize("form", ["thread", "loop"])
 def test_pieces_are_sent_while_the_model_pauses(form):
     async def work(ctx):
