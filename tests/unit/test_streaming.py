@@ -7,6 +7,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from headwater import AsyncSession, current_agent
+from headwater.agent import stream_batches
 from headwater.ext.langgraph import HostedGraph
 from headwater.log.records import parse
 from headwater.state.json_patch import json_patch
@@ -69,7 +70,9 @@ def test_a_short_text_is_an_addition_only_while_it_keeps_growing():
         assert sent == ["pending", "pending approval", "a", "ab", "c", "d", "x", "xy"]
 
 
-def test_a_graph_streams_in_proportion_to_its_tokens():
+def test_a_graph_streams_in_proportion_to_its_tokens(monkeypatch):
+    monkeypatch.setattr(stream_batches, "INTERVAL_S", 0)  # as if the tokens came slowly
+
     def cost(words):
         text = " ".join(["wörd"] * words)
         with Harness(hosted(saying(text))) as harness:

@@ -35,7 +35,7 @@ class StreamBatches(Generic[K]):
         self._due_s = 0.0
         self._timer: threading.Timer | asyncio.Task[None] | None = None
         """Sends the pieces if no further one comes. It is forgotten once it has begun to."""
-        self._error: HeadwaterError | None = None
+        self._error: BaseException | None = None
 
     @property
     def has_pieces(self) -> bool:
@@ -68,7 +68,7 @@ class StreamBatches(Generic[K]):
         def send() -> None:
             try:
                 self._send()
-            except HeadwaterError as error:
+            except BaseException as error:  # noqa: BLE001 - raised again, also a Harness's crash
                 self._error = error
 
         self._timer = threading.Timer(delay_s, send)
