@@ -1429,6 +1429,7 @@ class Client:
             rest.callback(flush_log)
             rest.callback(self._context.waves.retire)
             rest.callback(self._calls.threads.retire)
+            rest.callback(self._calls.status_threads.retire)
             for part in (self._recovery, self._reads, self._directory, self._writers):
                 rest.callback(part.close)
             rest.callback(self._inboxes.close)

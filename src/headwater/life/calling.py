@@ -6,6 +6,8 @@ Notes:
 - ``timeout`` covers the whole call, but leaves at least 3 s to store the message, and more if the
   brokers are distant. With ``timeout=0``, a call stores its message and looks for the reply once,
   within ``read_timeout`` plus ``send_timeout``.
+- After any other timeout, the call reads the agent's status for its error. It waits at most 1 s
+  for that, and longer if the brokers are distant.
 - A call waits while its agent sleeps, is queued, has no node, or was stopped or paused by a person.
 - It raises `AgentFailed` if the agent fails, has no attempts left or is quarantined. It raises
   `AgentCancelled` if the agent is cancelled and ``on_cancel`` does not reply. It raises
@@ -92,7 +94,7 @@ from headwater.waves import Staged, alone, apart
 
 T = TypeVar("T")
 
-_THREADS = 16
+_THREADS, _STATUS_THREADS = 16, 4
 _LEAST_S, _LEAST_TRIPS = 3.0, 16
 """A shorter timeout still leaves this long to store the message, or such a call could never end."""
 _LATE_S = 1.0
@@ -115,6 +117,8 @@ class AgentCalls:
     def __init__(self, life: Lifecycle, check: Callable[[], None]) -> None:
         self.life, self.check = life, check
         self.threads = ElasticThreads(_THREADS, "headwater-replies")
+        self.status_threads = ElasticThreads(_STATUS_THREADS, "headwater-timeouts")
+        """Separate, so that a burst of timeouts does not hold up the replies to other calls."""
         self.lock = threading.RLock()
         self.readers: dict[str, ReplyReader] = {}
 
@@ -302,7 +306,7 @@ class AgentCall:
         else:
             patience_s = round_trips_of(self._context.config).patience_s(_LATE_S, _LEAST_TRIPS)
             self._is_late, self._deadline_s = True, time.monotonic() + patience_s
-            self._calls.threads.submit(self.end_with_trouble)
+            self._calls.status_threads.submit(self.end_with_trouble)
 
     def end_with_trouble(self) -> None:
         """End the wait with a timeout that says why the agent is failing or paused, if it is."""

@@ -19,6 +19,7 @@ from headwater.fleet.records import CommandKind
 from headwater.fleet.routes import read_routes
 from headwater.kafka.follower import Subscription
 from headwater.kafka.reader import ReaderPool
+from headwater.life import calling
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
@@ -359,3 +360,26 @@ def test_the_audit_does_not_make_a_function_rerun(hw, arguments, runs):
         is_over.set()
         hw.result(name, timeout=PATIENCE)
     assert (result.ok, len(begun)) == (runs == 2, runs)
+
+
+def test_timeouts_with_a_slow_status_do_not_hold_up_other_replies(hw, monkeypatch):
+    is_over = threading.Event()
+    monkeypatch.setattr(calling, "trouble_of", lambda *_: is_over.wait(PATIENCE) and "")
+
+    @headwater.function
+    async def echo(ctx):
+        ctx.reply(message := await ctx.receive("echo"), message.payload)
+        return headwater.AGAIN
+
+    async def call_after_timeouts(client):
+        calls = (client.call("echo-1", n, topic="unread", timeout=1) for n in range(20))
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert {*map(type, errors)} == {headwater.ResultTimeout}
+        return await client.call("echo-1", "hi", topic="echo", timeout=PATIENCE / 3)
+
+    with node(hw, echo):
+        hw.start("echo-1", kind=echo)
+        try:
+            assert asyncio.run(call_after_timeouts(AsyncClient(hw))) == "hi"
+        finally:
+            is_over.set()
