@@ -155,8 +155,8 @@ def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exc
 
 
 def causes_of(error: BaseException, *, is_strict: bool = False) -> Iterator[BaseException]:
-    """An exception, its explicit causes, and the members of its groups. Unless it ``is_strict``,
-    also the exception of a handler that reads what a rebuilt exception lacks.
+    """An exception, its explicit causes, and the members of its groups. Unless ``is_strict``, the
+    context of an AttributeError counts too, since a rebuilt exception may lack an attribute.
     """
     seen, todo = set(), [error]
     while todo:

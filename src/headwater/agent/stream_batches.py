@@ -34,7 +34,7 @@ class StreamBatches(Generic[K]):
         self._begun: set[K] = set()
         self._due_s = 0.0
         self._timer: threading.Timer | asyncio.Task[None] | None = None
-        """Sends the pieces if no further one comes. It is forgotten once it has begun to."""
+        """Sends the pieces if no further one comes. A task clears this before it sends."""
         self._error: BaseException | None = None
 
     @property

@@ -92,7 +92,7 @@ class TurnCopies:
 
     def store(self) -> None:
         """Add the copies to the turn's last change."""
-        if "messages" in vars(self):
+        if self.has_messages:
             messages = self._control.types.store(list(self.messages), ("messages",))[0]
             self._journal.edit(partial(_put_messages, messages))
         if "data" in vars(self):

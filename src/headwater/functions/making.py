@@ -59,8 +59,9 @@ class CallMaker:
             if [each.key for each in error.effects] != [journal.key(call.name)]:
                 raise
             return  # a restore has led to a turn whose records are gone, so it is unknown now
+        # A lost result is no progress, or its call would be repeated without end.
         if (made := journal.call(call.name)) is None or made.lost is None:
-            replay.note_progress()  # or its repetitions would never run out of attempts
+            replay.note_progress()
 
     def _write(self, entries: LedgerEntries, state: StateView) -> None:
         self._drafts.write(entries, state)

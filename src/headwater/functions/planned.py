@@ -24,8 +24,8 @@ MOST_REPETITIONS = 5
 """How often a clean-up repeats an idempotent effect, before it gives up or undoes the others."""
 MOST_IN_SAGA = 1440
 """A day of attempts. A supplier may forget an idempotency key then, and charge a second time."""
-MOST_READS = 20
-"""The ``max_attempts`` of an agent whose read fails, if neither of them states a limit."""
+READ_MAX_ATTEMPTS = 20
+"""The default of ``max_attempts`` for a step that fails in a read without ``attempts``."""
 
 
 class _SharedOptions(TypedDict, total=False):
@@ -60,9 +60,9 @@ class StatedCall:
     check: Callable[..., Any] | None
     result_type: Any
     attempts: int | None
-    """With which failure it gives up."""
+    """The number of failures after which a read gives up."""
     max_attempts: int | None
-    """See `MOST_READS`."""
+    """See `READ_MAX_ATTEMPTS`."""
 
 
 def state_call(
@@ -91,7 +91,7 @@ def state_call(
         check=check,
         result_type=options.get("result_type"),
         attempts=attempts,
-        max_attempts=None if method == EFFECT or "attempts" in options else MOST_READS,
+        max_attempts=None if method == EFFECT or "attempts" in options else READ_MAX_ATTEMPTS,
     )
 
 
