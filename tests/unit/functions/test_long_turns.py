@@ -82,6 +82,12 @@ def test_a_task_logs_the_result_that_a_siblings_failure_has_held_up(caplog):
 # Streams.
 
 
+def stream_timers():
+    """Other tests leave timers too, such as that of the Kafka clients' log."""
+    timers = (each for each in threading.enumerate() if isinstance(each, threading.Timer))
+    return [each for each in timers if each.function.__module__ == stream_batches.__name__]
+
+
 def draft_of(ctx):
     return "".join(e["text"] for e in ctx.hw.get(ctx.agent_id).state.data["stream"].values())
 
@@ -106,7 +112,7 @@ def test_a_stream_sends_its_first_piece_and_the_rest_with_the_end(function, monk
         [draft] = h.state("o").data["stream"].values()
         assert (seen, draft["text"].split()) == (["0 "], [*map(str, range(100))])
         assert h.hw.get("o").version < 10
-    eventually(lambda: threading.Timer not in map(type, threading.enumerate()), 5, "no timer")
+    eventually(lambda: not stream_timers(), 5, "no timer")
 
 
 def test_pieces_from_outside_a_call_are_sent_before_a_wait(function):
