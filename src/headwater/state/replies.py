@@ -28,6 +28,8 @@ from headwater.state.runtime import DEFERRED, RUNTIME, RuntimeDraft, runtime_of
 
 CALLER = "headwater.call"
 """The sender of a message whose caller waits for a reply."""
+CLOSED_QUESTION = "the question was answered before"
+"""Is part of the refusal of an answer that came too late."""
 REPLIES, BRIEF_REPLIES, FORGOTTEN = "replies", "brief_replies", "forgotten"
 SHIFT, DEFERRED_AS, DEFERRER, UNDONE = "id_shift", "deferred_as", "deferrer", "undone"
 DISPLACED_AT = "at"

@@ -17,6 +17,13 @@ TURN_INPUT = "turn_input"
 """In a hosted graph's ``data``: the id of the message that began its last turn."""
 STOPPED_REPLY = "headwater: the turn was stopped"
 """The refusal that the callers of a stopped turn get."""
+STOP_REPORT = "The turn was stopped."
+"""Begins the assistant's message that names a stopped function's calls."""
+STOP_REPORT_PARTS = (
+    "These calls had finished",
+    "Its transaction was rolled back by",
+    "These calls have no result, and may have taken effect",
+)
 
 
 class TurnPlace(NamedTuple):

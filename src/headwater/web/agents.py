@@ -41,7 +41,7 @@ from headwater.recovery.bulk import noted_life
 from headwater.state.ids import MAX_AGENT_ID_BYTES, check_not_own
 from headwater.state.json_patch import json_value, replacing
 from headwater.state.life import failure_of, outcome_of, start_of
-from headwater.state.replies import UNDONE, reply_to
+from headwater.state.replies import CLOSED_QUESTION, UNDONE, reply_to
 from headwater.state.runtime import FAILING, runtime_of
 from headwater.state.stopping import STOP_TOPIC, TurnPlace
 from headwater.state.types import Types
@@ -190,7 +190,8 @@ class CallerAgents:
             now = await self._in_time(in_thread(self._reached, url_id), wait_s)
             if (failure := _failure(now)) is not None:  # the answer may have caused this
                 raise failure_of(name, now.agent.document, failure)
-        raise refusal or question_closed()
+        detail = f"{CLOSED_QUESTION}, or is not being asked on this topic"
+        raise refusal or RequestRefused(409, "QuestionClosed", detail)
 
     async def result(self, url_id: str, wait_s: float) -> WebOutcome:
         """Raises `ResultTimeout` after the wait."""
@@ -405,12 +406,6 @@ class CallerAgents:
 def reading_places() -> asyncio.Semaphore:
     """Limits the threads that read for requests."""
     return places_of_loop("web", _AT_ONCE)
-
-
-def question_closed() -> RequestRefused:
-    """The same for a question that the caller may not answer."""
-    detail = "the question was answered before, or is not being asked on this topic"
-    return RequestRefused(409, "QuestionClosed", detail)
 
 
 def tagged(value: Any) -> Any:

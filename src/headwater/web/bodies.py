@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -19,6 +19,9 @@ from headwater.state.objects import classes_in
 from headwater.state.types import Stored, Types
 from headwater.web.declarations import Exposed, WebLimits
 from headwater.web.responses import RequestRefused, invalid
+
+_MOST_ERRORS = 100
+"""Pydantic takes seconds to list the errors that 1 MB can have."""
 
 
 class ValidBody(NamedTuple):
@@ -52,12 +55,14 @@ class BodyType:
         except PydanticUserError as error:
             advice = "use builtins, dataclasses, Pydantic models or typing_extensions.TypedDict"
             raise ConfigError(f"{what}; {advice} ({error.code})") from error
+        self._has_validators = "'function-" in str(self.adapter.core_schema)
         if '"format": "password"' in json.dumps(schema):
             raise ConfigError(f"{what}: a secret field would be stored as asterisks; use str")
 
     async def read(self, request: Request, limits: WebLimits) -> ValidBody:
         """Raises `RequestRefused`. Tags such as ``$object`` stay plain keys."""
-        return self.parse(await _read_json(request, limits) or b"null" * self.is_optional, "body")
+        text = await read_json(request, limits, limits.body_bytes)
+        return self.parse(text or b"null" * self.is_optional, "body")
 
     def parse(self, text: bytes, *place: str | int) -> ValidBody:
         """The same for JSON at a ``place`` in the request."""
@@ -68,17 +73,23 @@ class BodyType:
         try:
             return ValidBody(self._stored(self._validated(text), text), given)
         except ValidationError as error:
-            raise invalid(error.errors(), *place) from None
+            raise invalid(_problems(error), *place) from None
         except UnsupportedValue as error:
             raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}]) from None
 
     def _validated(self, text: bytes) -> Any:
+        """The strict errors are listed only if they may all be harmless."""
         try:
             return self.adapter.validate_json(text, strict=True)
         except ValidationError as error:
-            if not all(map(_wants_object, error.errors())):
+            if not self._has_validators:
                 raise
-        return self.adapter.validate_json(text)
+            if error.error_count() <= _MOST_ERRORS and not all(map(_wants_object, error.errors())):
+                raise
+            value = self.adapter.validate_json(text)
+            if not all(map(_wants_object, error.errors(include_url=False, include_context=False))):
+                raise
+            return value
 
     def _stored(self, value: Any, text: bytes) -> Any:
         if self._keeps_objects:
@@ -105,6 +116,12 @@ class AnswerType(BodyType):
         return json.loads(text)
 
 
+def _problems(error: ValidationError) -> Iterable[Mapping[str, Any]]:
+    if (count := error.error_count()) > _MOST_ERRORS:
+        return [{"loc": (), "msg": f"it has {count:,} errors; send fewer items to see them"}]
+    return error.errors()
+
+
 def _wants_object(error: Mapping[str, Any]) -> bool:
     """Behind a "before" validator, strict Pydantic asks for values that JSON cannot have."""
     name = error["type"].removesuffix("_type")
@@ -113,23 +130,24 @@ def _wants_object(error: Mapping[str, Any]) -> bool:
     return name in ("is_instance_of", "dataclass_exact", "tuple", "set", "frozen_set")
 
 
-async def _read_json(request: Request, limits: WebLimits) -> bytes:
+def check_size(size_bytes: float, most_bytes: int, place: str = "body") -> None:
+    """Raises `RequestRefused`."""
+    if size_bytes > most_bytes:
+        raise RequestRefused(413, "TooLarge", f"{place}: the limit is {most_bytes:,} bytes")
+
+
+async def read_json(request: Request, limits: WebLimits, most_bytes: int) -> bytes:
     """Another site's form can send a cookie, but not this media type."""
     media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if media_type != "application/json":
         detail = "header.Content-Type: it must be application/json, even without a body"
         raise RequestRefused(415, "UnsupportedMediaType", detail)
     body, announced = bytearray(), request.headers.get("content-length", "")
-
-    def check(size_bytes: float) -> None:
-        if size_bytes > limits.body_bytes:
-            raise RequestRefused(413, "TooLarge", f"body: the limit is {limits.body_bytes:,} bytes")
-
-    check(float(announced) if announced.isdecimal() else 0)
+    check_size(float(announced) if announced.isdecimal() else 0, most_bytes)
     try:
         async with asyncio.timeout(limits._seconds("client_timeout")):
             async for chunk in request.stream():
-                check(len(body) + len(chunk))
+                check_size(len(body) + len(chunk), most_bytes)
                 body += chunk
     except (TimeoutError, ClientDisconnect):
         raise RequestRefused(408, "RequestTimeout", "body: it did not arrive in time") from None

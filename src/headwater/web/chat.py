@@ -5,59 +5,29 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from ag_ui import core as ag
-from pydantic import BaseModel, Field
 
 from headwater.errors import AgentFailed, AgentNotFound, CallFailed, ReplyExpired, ResultTimeout
-from headwater.functions.chat.preview import CHAT_KEY, id_in_key
+from headwater.functions.chat.preview import CHAT_KEY, text_digest
 from headwater.log.inboxes import id_of_key, inbox_id, messages_of
 from headwater.log.waits import INTERRUPT
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
-from headwater.state.stopping import STOP_TOPIC, TurnPlace
+from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.state.types import Stored
 from headwater.state.values import pack
 from headwater.threads import in_thread
-from headwater.web.agents import URL_ID, CallerAgents, asks, question_closed
-from headwater.web.bodies import AnswerType, BodyType, ValidBody
+from headwater.web.agents import CallerAgents, asks
+from headwater.web.bodies import ValidBody
+from headwater.web.chat_events import ClientMessages
+from headwater.web.chat_input import ChatType, unanswered
 from headwater.web.chat_run import RECONNECT, ChatRun
-from headwater.web.conversation import OWN_ID
-from headwater.web.declarations import Caller, Exposed, Verb
+from headwater.web.declarations import Caller, Verb
 from headwater.web.responses import RequestRefused, as_json, invalid
-
-_LONGEST_ID = 200
-
-
-class ChatInputMessage(BaseModel):
-    """A new message has the role `user`, and a text or a list of text parts."""
-
-    id: str
-    role: str
-    content: Any = None
-
-
-class ChatInput(ag.RunAgentInput):
-    """Only `threadId`, `runId`, `resume` and the last of `messages` are used."""
-
-    thread_id: str = Field(max_length=512, pattern=URL_ID)
-    messages: list[ChatInputMessage]  # type: ignore[assignment]
-    resume: list[ag.ResumeEntry] | None = Field(None, max_length=100)
-
-
-def _text_of(content: object) -> str:
-    """Empty if any part is not a text."""
-    texts = []
-    for part in content if isinstance(content, list) else [content]:
-        match part:
-            case str(text) | {"type": "text", "text": str(text)}:
-                texts.append(text)
-            case _:
-                return ""
-    return "\n".join(texts)
 
 
 def _encoded(event: ag.BaseEvent) -> bytes:
@@ -67,21 +37,21 @@ def _encoded(event: ag.BaseEvent) -> bytes:
     return f"data: {line}\n\n".encode()
 
 
-class ChatType(BodyType):
-    """The body of a run, and the declared types of its parts."""
+CUT_SHORT = _encoded(RECONNECT)
+"""A client would take a stream that merely ends for a success."""
 
-    cut_short = _encoded(RECONNECT)
-    """A client would take a stream that merely ends for a success."""
 
-    def __init__(self, exposed: Exposed) -> None:
-        super().__init__(exposed, ChatInput)
-        declared = str if exposed.is_graph else exposed.topics.get(str(exposed.chat), str)
-        self.text = BodyType(exposed, declared)
-        self.answers = {topic: AnswerType(exposed, e) for topic, e in exposed.answers.items()}
-        self.schemas = {topic: each.adapter.json_schema() for topic, each in self.answers.items()}
+class _Answer(NamedTuple):
+    topic: str
+    question: str
+    key: str
+    payload: Any
 
-    def _stored(self, value: Any, text: bytes) -> Any:
-        return value
+
+def _graph_input(id_: str, text: str) -> dict[str, Any]:
+    """LangGraph replaces any message that has the same id, so a caller's ids get a prefix."""
+    own_id = f"{CHAT_KEY}{text_digest(text)}:{id_}"
+    return {"messages": [{"role": "user", "content": text, "id": own_id}]}
 
 
 class ChatRequest(CallerAgents):
@@ -94,35 +64,38 @@ class ChatRequest(CallerAgents):
         self,
         agents: CallerAgents,
         types: ChatType,
-        given: ChatInput,
+        body: ValidBody,
         authorize: Callable[[Verb, str | None], Awaitable[Caller]],
     ) -> None:
         super().__init__(agents._hw, agents._exposed, agents._caller, agents.limits)
-        self._types, self._given, self._authorize = types, given, authorize
-        self._url_id, self._topic = given.thread_id, str(self._exposed.chat)
-        self._name = self._agent_id(given.thread_id, ("body", "threadId"))
+        self._types, self._authorize = types, authorize
+        self._given, self._messages = body
+        self._url_id, self._topic = self._given.thread_id, str(self._exposed.chat)
+        self._name = self._agent_id(self._url_id, ("body", "threadId"))
 
     async def begin(self) -> AsyncGenerator[bytes]:
         """Store what is new in the request, and return the run's events."""
-        message = self._last_message()
         await self._allow("read")
         try:
             await self._open()
         except AgentNotFound:
-            if self._given.resume or (message and self._exposed.task not in (..., None)):
+            texts = self._types.new_texts(self._messages, {})
+            if self._given.resume or (texts and self._exposed.task not in (..., None)):
                 raise
-            if message is None:
+            if not texts:
                 return self._stream(self._no_turn())
             await self._allow("call", self._topic)
             await self._allow("start")
             await self.start(self._url_id, None)
             await self._open()
         try:
-            await self._submit(message)
+            await self._submit()
         except BaseException:
             await self._run.close()
             raise
-        return self._stream(self._run.events(self.limits._seconds("stream_time")))
+        client = ClientMessages(each.id for each in self._messages)
+        self._messages.clear()  # they would keep the whole body in memory until the run ends
+        return self._stream(self._run.events(client, self.limits._seconds("stream_time")))
 
     async def _stream(self, events: AsyncGenerator[ag.BaseEvent]) -> AsyncGenerator[bytes]:
         ids: dict[str, Any] = {"thread_id": self._url_id, "run_id": self._given.run_id}
@@ -143,21 +116,6 @@ class ChatRequest(CallerAgents):
             detail = f"authorize must return the same caller for {verb!r} as for 'chat'"
             raise RequestRefused(403, "Forbidden", detail)
 
-    def _last_message(self) -> tuple[str, Any] | None:
-        """Its id and payload, if it is the user's and the client has named it."""
-        last = next(reversed(self._given.messages), None)
-        if last is None or last.role != "user" or last.id.startswith(OWN_ID):
-            return None
-        place = "body", "messages", len(self._given.messages) - 1
-        if not 0 < len(last.id) <= _LONGEST_ID:
-            raise invalid([{"loc": ["id"], "msg": f"use 1 to {_LONGEST_ID} characters"}], *place)
-        if not (text := _text_of(last.content)).strip():
-            raise invalid([{"loc": ["content"], "msg": "send a text, without files"}], *place)
-        payload = self._types.text.parse(msgspec.json.encode(text), *place, "content").stored
-        if self._exposed.is_graph:
-            payload = {"messages": [{"role": "user", "content": payload, "id": last.id}]}
-        return last.id, payload
-
     async def _open(self) -> None:
         """The inbox is read before the state, so a message is in at least one of them."""
 
@@ -174,26 +132,40 @@ class ChatRequest(CallerAgents):
             self._run.unread = list(messages_of(self._inbox))
             await self._in_time(self._run.open())
 
-    async def _submit(self, message: tuple[str, Any] | None) -> None:
-        run, abandoned = self._run, self._abandoned()
-        calls = list(self._new_answers())
-        for topic in {each[0] for each in calls}:
+    async def _submit(self) -> None:
+        abandoned, answers, texts = self._abandoned(), list(self._new_answers()), self._new_texts()
+        for topic in {each.topic for each in answers}:
             await self._allow("answer", topic)
-        if message is not None:
-            key = f"{CHAT_KEY}{self._key()[-12:]}:{message[0]}"
-            queued = {id_in_key(each.key) for each in run.unread}  # perhaps by another caller
-            if (known := id_of_key(self._inbox, key)) is not None:
-                run.calls.append(known)
-            elif message[0] not in run.conversation.ids and message[0] not in queued:
-                await self._allow("call", self._topic)
-                calls.append((self._topic, self._topic, key, message[1]))
+        if texts:
+            await self._allow("call", self._topic)
         if abandoned is not None:
             await self._allow("stop")
             self._note_sent(
                 await self.stop_turn(self._url_id, None, abandoned), STOP_TOPIC, "", None
             )
-        for _, topic, key, payload in calls:
-            await self._send(topic, key, payload)
+        for _, question, key, payload in answers:
+            try:
+                self._run.answers[question] = await self._send(question, key, payload)
+            except (AgentFailed, CallFailed):  # the agent has ended meanwhile
+                self._run.closed.append(question)
+        for key, payload in texts.items():
+            self._run.texts.append(await self._send(self._topic, key, payload))
+
+    def _new_texts(self) -> dict[str, Any]:
+        """By their keys. Of the messages that were sent before, only the last can be this run's:
+        an earlier one has no answer because its turn has failed or was stopped.
+        """
+        run, prefix = self._run, f"{CHAT_KEY}{self._key()[-12:]}:"
+        known = run.conversation.digests(run.document, run.unread)
+        new = self._types.new_texts(self._messages, known)
+        for number in unanswered(self._messages)[-1:]:
+            if repeated := id_of_key(self._inbox, prefix + self._messages[number].id):
+                run.repeated.append(repeated)
+        return {
+            prefix + id_: _graph_input(id_, payload) if self._exposed.is_graph else payload
+            for id_, payload in new.items()
+            if id_of_key(self._inbox, prefix + id_) is None
+        }
 
     def _abandoned(self) -> TurnPlace | None:
         """The turn to stop, if the request cancels an open question."""
@@ -212,25 +184,28 @@ class ChatRequest(CallerAgents):
                 return INTERRUPT
         return next((e for e in self._types.answers if asks(self._run.state, e, question)), None)
 
-    def _new_answers(self) -> Iterator[tuple[str, str, str, Any]]:
-        """Topic, question, key and payload of each. The keys are those of :meth:`answer`."""
-        cursor = InboxCursor.of(runtime_of(self._run.document))
+    def _new_answers(self) -> Iterator[_Answer]:
+        """The keys are those of :meth:`answer`."""
+        run = self._run
         for number, entry in enumerate(self._given.resume or ()):
+            question, topic = entry.interrupt_id, self._topic_of(entry.interrupt_id)
             if entry.status == "cancelled":
-                continue
-            question, text = entry.interrupt_id, msgspec.json.encode(entry.payload)
-            if (topic := self._topic_of(question)) is None:
+                if topic is None and not was_stopped(run.document):
+                    run.closed.append(question)
+            elif topic is None:
                 sent = (self._last_sent(e, question, entry.payload)[0] for e in self._types.answers)
-                if not (known := list(filter(None, sent))):
-                    raise question_closed()
-                self._run.calls += known
-                continue
-            body = self._types.answers[topic].parse(text, "body", "resume", number, "payload")
-            last, key = self._last_sent(topic, question, entry.payload)
-            if last and cursor.is_unread(last):
-                self._run.calls.append(last)
+                if last := max(sent, default=0):
+                    run.answers[question] = last
+                else:
+                    run.closed.append(question)
             else:
-                yield topic, question, key, body.stored
+                text, place = msgspec.json.encode(entry.payload), ("resume", number, "payload")
+                body = self._types.answers[topic].parse(text, "body", *place)
+                last, key = self._last_sent(topic, question, entry.payload)
+                if last and InboxCursor.of(runtime_of(run.document)).is_unread(last):
+                    run.answers[question] = last
+                else:
+                    yield _Answer(topic, question, key, body.stored)
 
     def _last_sent(self, topic: str, question: str, answer: Any) -> tuple[int, str]:
         """The id under which this answer was last sent, or 0; and its next key."""
@@ -239,8 +214,8 @@ class ChatRequest(CallerAgents):
             last, key = known, self._key(key)
         return last, key
 
-    async def _send(self, topic: str, key: str, payload: Any) -> None:
-        """A call that does not wait. The run reads its reply from the state."""
+    async def _send(self, topic: str, key: str, payload: Any) -> int:
+        """The id of a call that does not wait. The run reads its reply from the state."""
         end, self._deadline_s = self._run.state.next_offset, self._new_deadline_s()
         call = self._hw.client._call(self._name, Stored(payload), topic, key, 0, end)
         try:
@@ -249,8 +224,8 @@ class ChatRequest(CallerAgents):
         except (AgentFailed, CallFailed, ReplyExpired):
             if not call.message_id:
                 raise
-        self._run.calls.append(call.message_id)
         self._note_sent(call.message_id, topic, key, payload)
+        return call.message_id
 
     def _note_sent(self, message_id: int, topic: str, key: str, payload: Any) -> None:
         self._run.unread.append(StoredMessage(message_id, topic, pack(payload), key, "", 0))

@@ -20,10 +20,19 @@ class ClientMessages:
         self._open: set[str] = set()
         """The texts that have started, and not ended."""
         self._calls: set[str] = set()
+        self._last_snapshot: list[ChatMessage] | None = None
 
-    def begin(self, messages: list[ChatMessage], drafts: Collection[str]) -> _Events:
-        """Replace the client's history, which may end with a part of a draft."""
-        return self.snapshot([each for each in messages if each["id"] not in drafts])
+    def begin(
+        self, messages: list[ChatMessage], drafts: Collection[str], *, will_change: bool
+    ) -> _Events:
+        """Replace the client's history, which may end with a part of a draft. If the client has
+        all messages and they ``will_change``, the snapshot at the end is enough.
+        """
+        finished = [each for each in messages if each["id"] not in drafts]
+        if will_change and list(self._has) == [each["id"] for each in finished]:
+            self._replace(finished)
+        else:
+            yield from self.snapshot(finished)
 
     def update(self, messages: list[ChatMessage], drafts: Collection[str]) -> _Events:
         """A draft is withdrawn if its call begins again, or its text is not kept."""
@@ -49,19 +58,24 @@ class ClientMessages:
     def finish(self) -> _Events:
         """No text may be open when a run ends."""
         yield from self._end_texts(self._open)
-        yield from self.snapshot(list(self._has.values()))
+        if (messages := list(self._has.values())) != self._last_snapshot:
+            yield from self.snapshot(messages)
 
     def snapshot(self, messages: list[Any]) -> _Events:
         """A client leaves the messages that it knows in their places, and appends the others. So
         a first snapshot removes any that have to move.
         """
-        new = {each["id"]: each for each in messages}
+        new = dict.fromkeys(each["id"] for each in messages)
         pairs = zip((id_ for id_ in self._has if id_ in new), new, strict=False)
         if (moved := next((n for n, (a, b) in enumerate(pairs) if a != b), None)) is not None:
             yield ag.MessagesSnapshotEvent(messages=messages[:moved])
-        self._has = new
-        self._calls = {call["id"] for each in messages for call in each.get("toolCalls", ())}
+        self._replace(messages)
+        self._last_snapshot = messages
         yield ag.MessagesSnapshotEvent(messages=messages)
+
+    def _replace(self, messages: list[ChatMessage]) -> None:
+        self._has = {each["id"]: each for each in messages}
+        self._calls = {call["id"] for each in messages for call in each.get("toolCalls", ())}
 
     def _text(self, id_: str, text: str) -> _Events:
         sent = len(self._has[id_]["content"]) if id_ in self._open else 0

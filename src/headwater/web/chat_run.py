@@ -7,6 +7,7 @@ import logging
 import math
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import suppress
+from itertools import filterfalse
 from typing import Any, cast
 
 from ag_ui import core as ag
@@ -27,7 +28,7 @@ from headwater.state.journal import RECORDS, journal_of
 from headwater.state.json_patch import json_value
 from headwater.state.life import StoredWait, wait_of
 from headwater.state.model import Document
-from headwater.state.replies import UNDONE, reply_to
+from headwater.state.replies import CLOSED_QUESTION, UNDONE, reply_to
 from headwater.state.runtime import runtime_of
 from headwater.state.stopping import STOP_TOPIC, STOPPED_REPLY, was_stopped
 from headwater.state.values import unpack
@@ -43,6 +44,7 @@ log = logging.getLogger("headwater.web")
 _QUIET_S, _HALTED = 5.0, (RouteStatus.STOPPED, RouteStatus.PAUSED)
 _PAUSE_MS = 30_000
 """A function that waits so briefly for another message has yet to answer the last one."""
+_UNUSED = "the answer was not used, because its question has timed out or was answered before"
 RECONNECT = ag.RunErrorEvent(code="Reconnect", message="the turn continues; repeat the request")
 
 
@@ -64,8 +66,14 @@ class ChatRun:
         self.conversation = Conversation(str(exposed.chat), show_tools=exposed.show_tools)
         self.unread: list[StoredMessage] = []
         """What the inbox had when the run began, and what the run has sent."""
-        self.calls: list[int] = []
-        """The ids of the request's own messages."""
+        self.texts: list[int] = []
+        """The ids of the texts that the request has sent."""
+        self.repeated: list[int] = []
+        """The id of its last text, if an earlier request has sent that."""
+        self.answers: dict[str, int] = {}
+        """The ids of its answers, by their questions."""
+        self.closed: list[str] = []
+        """The questions that were closed before an answer could be sent."""
         self.is_live = False
         """Whether it has sent something, or seen the agent work."""
         self._states = cast("AsyncGenerator[WatchedState]", hw.watch(agent_id, until_finished=True))
@@ -94,12 +102,11 @@ class ChatRun:
         if self._arriving is None or not self._arriving.cancel():
             await self._states.aclose()
 
-    async def events(self, limit_s: float) -> AsyncGenerator[ag.BaseEvent]:
+    async def events(self, client: ClientMessages, limit_s: float) -> AsyncGenerator[ag.BaseEvent]:
         """All that follow ``RUN_STARTED``."""
-        client = ClientMessages(each.id for each in self._given.messages)
         ends_s = asyncio.get_running_loop().time() + limit_s
         try:
-            for event in client.begin(*self._shown()):
+            for event in client.begin(*self._shown(), will_change=self.is_live):
                 yield event
             while True:
                 for event in client.update(*self._shown()):
@@ -112,7 +119,7 @@ class ChatRun:
                         break
             for event in client.finish():
                 yield event
-            yield last
+            yield self._with_unused(last)
         except (TimeoutError, RetryableError, SessionClosed, StateTooNew):
             yield RECONNECT
         except HeadwaterError as error:
@@ -201,7 +208,7 @@ class ChatRun:
             return self._finished(ag.RunFinishedCancelledOutcome())
         if ended.status != "done":
             return self._error("AgentFailed", f"the agent's status is {ended.status}", ended.error)
-        if any(each.id in self.calls for each in self.unread):
+        if any(each.id in self.texts + self.repeated for each in self.unread):
             return self._error("AgentFinished", "the agent has finished without the message")
         return self._finished(ag.RunFinishedSuccessOutcome(), tagged(ended.value))
 
@@ -216,7 +223,7 @@ class ChatRun:
         if interrupts := self._interrupts():
             return self._finished(ag.RunFinishedInterruptOutcome(interrupts=interrupts))
         if not is_idle:
-            return self._waiting(wait) if self.is_live else None
+            return self._waiting(wait) if self.is_live or self._unused() else None
         due_in_ms = (wait.due_at or math.inf) - self._hw.client._context.now_ms()
         if due_in_ms < _PAUSE_MS and [e["role"] for e in self._shown()[0][-1:]] == ["user"]:
             return None
@@ -231,7 +238,7 @@ class ChatRun:
     def _replies(self) -> tuple[Any, list[str]]:
         """The last reply to the request's messages, and the reasons of any refusals."""
         runtime, result, refusals = runtime_of(self.document), None, []
-        for id_ in sorted(self.calls):
+        for id_ in sorted(self._own_calls() + self.repeated):
             if str(id_) in runtime.get(UNDONE, ()) or id_ in InboxCursor.of(runtime).aside:
                 refusals.append("the message was set aside, or undone by a restore")
             elif (reply := reply_to(runtime, id_)) and reply.is_refusal:
@@ -239,6 +246,34 @@ class ChatRun:
             elif reply and self._exposed.sends_results:
                 result = json_value(unpack(reply.value))
         return None if isinstance(result, dict) and "__interrupt__" in result else result, refusals
+
+    def _own_calls(self) -> list[int]:
+        return [*self.texts, *filterfalse(self._is_late, self.answers.values())]
+
+    def _is_late(self, answer_id: int) -> bool:
+        """Whether a question was closed while this answer was on its way."""
+        runtime = runtime_of(self.document)
+        if self.state.outcome is not None and InboxCursor.of(runtime).is_unread(answer_id):
+            return True
+        reply = reply_to(runtime, answer_id)
+        return bool(reply and reply.is_refusal and CLOSED_QUESTION in unpack(reply.value))
+
+    def _unused(self) -> list[str]:
+        return self.closed + [name for name, id_ in self.answers.items() if self._is_late(id_)]
+
+    def _with_unused(self, last: ag.BaseEvent) -> ag.BaseEvent:
+        """A client forgets a question only at ``RUN_FINISHED``, and sends no text until then. So a
+        run that has only unused answers puts any error in its result.
+        """
+        if not (unused := self._unused()):
+            return last
+        result = {"unusedAnswers": unused, "detail": _UNUSED}
+        if isinstance(last, ag.RunFinishedEvent):
+            return self._finished(last.outcome, result | {"reply": last.result})
+        if self._own_calls():
+            return last
+        error = cast("ag.RunErrorEvent", last).message
+        return self._finished(ag.RunFinishedSuccessOutcome(), result | {"error": error})
 
     def _interrupts(self) -> list[ag.Interrupt]:
         return [

@@ -7,6 +7,7 @@ reasoning and anything unknown stay on the server.
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -18,6 +19,7 @@ from headwater.state.inbox import StoredMessage
 from headwater.state.journal import COVERED, MESSAGE_IDS, NOTES, RECORDS, REPLACED, journal_of
 from headwater.state.json_patch import json_value
 from headwater.state.model import Document
+from headwater.state.stopping import STOP_REPORT, STOP_REPORT_PARTS
 from headwater.state.values import unpack
 
 ChatMessage = dict[str, Any]
@@ -29,6 +31,7 @@ _ROLES = {
     **dict.fromkeys(("assistant", "ai", "AIMessageChunk", "response"), "assistant"),
 }
 _TEXTS = "text", "input_text", "output_text", "user-prompt"
+_STOP_REPORTS = tuple(f"{STOP_REPORT} {each}: " for each in STOP_REPORT_PARTS)
 
 
 class Conversation:
@@ -39,17 +42,20 @@ class Conversation:
         self._finished: list[ChatMessage] = []
         self._source: object = None
         self._stored: tuple[object, list[ChatMessage]] = None, []
-        self.ids: Container[str] = ()
-        """Of the messages that the agent has, including the hidden ones."""
+        self._sent: Mapping[str, str] = {}
+        """By id, the digest of each text that the agent has taken from a browser."""
+        self._thread_ids: Container[str] = ()
 
     def read_graph(self, document: Document, thread: list[Any]) -> None:
         """The input of a new turn may not be in the thread yet."""
-        self.ids = ids = {field_of(each, "id") for each in thread}
+        self._thread_ids = ids = {str(field_of(each, "id")) for each in thread}
         match document["data"].get("input"):
             case {"messages": [{"id": str(id_)} as given]} if id_ not in ids:
                 thread = [*thread, given]
                 ids.add(id_)
-        self._finished = _numbered(each for each in self._converted(thread) if each["role"])
+        self._sent = {own: id_.split(":")[1] for id_ in ids if (own := id_in_key(id_))}
+        found = (each for each in self._converted(thread) if each["role"])
+        self._finished = _numbered(e | {"id": id_in_key(e["id"]) or e["id"]} for e in found)
 
     def read_function(self, document: Document) -> None:
         """The stored messages, the turn's own, and the inputs that it has yet to append."""
@@ -58,7 +64,7 @@ class Conversation:
             return
         if self._stored[0] is not stored:
             self._stored = stored, self._converted(map(json_value, stored))
-        self._source, self.ids = source, (digests := journal.get(MESSAGE_IDS, {}))
+        self._source, self._sent = source, (digests := journal.get(MESSAGE_IDS, {}))
         new = _with_roles(self._converted(map(json_value, turn_messages(document))), digests)
         [covered] = journal[NOTES][COVERED] if any(e["role"] == "user" for e in new) else [0]
         inputs = list(self._received(journal, covered))
@@ -88,7 +94,7 @@ class Conversation:
     ) -> tuple[list[ChatMessage], set[str]]:
         """All messages, and the ids of the drafts among them."""
         journal, messages, drafts = journal_of(document), list(self._finished), set()
-        replaced = journal.get(NOTES, {}).get(REPLACED, ()) if journal else self.ids
+        replaced = journal.get(NOTES, {}).get(REPLACED, ()) if journal else self._thread_ids
         for key, draft in document["data"].get(STREAM, {}).items():
             if key in replaced or draft.get("internal"):
                 continue
@@ -100,15 +106,38 @@ class Conversation:
             if not (said and (text.endswith(said) if is_own else said.startswith(text))):
                 drafts.add(id_ := f"{OWN_ID}{len(messages)}" if journal else key)
                 messages.append({"id": id_, "role": "assistant", "content": text})
-        queued = [e for e in self._inputs(unread) if e["id"] and e["id"] not in self.ids]
+        queued = [e for e in self._inputs(unread) if e["id"] and e["id"] not in self._sent]
         return messages + queued, drafts
+
+    def digests(self, document: Document, inbox: list[StoredMessage]) -> dict[str, set[str]]:
+        """For each id in use, the digests of a user's text as it was sent and as it is shown."""
+        found = defaultdict(set, {id_: {digest} for id_, digest in self._sent.items()})
+        for each in inbox:
+            if id_ := id_in_key(each.key):
+                found[id_].add(text_digest(unpack(each.payload)))
+        for message in self.shown(document, inbox)[0]:
+            digests = found[known_as(message["id"])]
+            if message["role"] == "user":
+                digests.add(text_digest(message["content"]))
+        return found
 
     def _converted(self, stored: Iterable[Any]) -> list[ChatMessage]:
         found = [each for message in stored for each in _messages_in(message)]
         if self._show_tools:
             return found
         texts = (each for each in found if each["role"] != "tool" and each["content"])
-        return [{key: each[key] for key in ("id", "role", "content")} for each in texts]
+        return list(map(_without_calls, texts))
+
+
+def known_as(id_: str) -> str:
+    """Positions change when a history is trimmed, so all ids that have one count as the same."""
+    return OWN_ID if id_.startswith(OWN_ID) else id_
+
+
+def _without_calls(message: ChatMessage) -> ChatMessage:
+    role, text = message["role"], message["content"]
+    is_report = role == "assistant" and text.startswith(_STOP_REPORTS)
+    return {"id": message["id"], "role": role, "content": STOP_REPORT if is_report else text}
 
 
 def _numbered(messages: Iterable[ChatMessage]) -> list[ChatMessage]:

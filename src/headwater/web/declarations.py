@@ -90,7 +90,8 @@ class Exposed:
 
     ``chat`` is the topic on which a function receives its user's texts, or "input" for a graph
     with ``follow_up``. Callers can then start a conversation, read it and stop its turns, through
-    AG-UI. Without ``show_tools``, they see neither tool calls nor their results.
+    AG-UI. Without ``show_tools``, they see neither tool calls nor their results, and a stop names
+    no function.
 
     ``name`` begins the URLs, and is part of the agents' ids. It defaults to the kind's name, so
     pass the old one when you rename a kind.
@@ -99,8 +100,10 @@ class Exposed:
     - By default, Pydantic drops a body's unknown fields.
     - A class asks no questions, so it takes its approvals as calls.
     - A chat's first message starts its agent, unless that needs a task.
-    - An AG-UI run uses only ``resume``, and the last message if that is the user's and has a new
-      id. A long chat can leave out its history, state and tools to stay within ``body_bytes``.
+    - An AG-UI run delivers the answers in ``resume``, and up to 100 new messages of the user that
+      follow the assistant's last answer. A known id with another text gets a 409.
+    - If a question is closed, the run's ``result`` lists it in ``unusedAnswers``, and has any
+      ``reply`` or ``error`` beside that.
     - A run lasts until the agent waits for its user again. Its outcome is ``success`` with any
       reply as ``result``, ``interrupt`` with each question's name as ``reason``, or ``cancelled``
       after a stop or a cancellation.
@@ -193,6 +196,10 @@ def owner_of(agent_id: str) -> str | None:
     return unquote(found[1].replace("~", "%")) if found else None
 
 
+class _DefaultBytes(int):
+    """Differs from the same number if a user has set that, also after ``dataclasses.replace``."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WebLimits:
     """The limits of one app in one worker.
@@ -203,9 +210,12 @@ class WebLimits:
     request may first queue for as long again. A stream ends after ``stream_time``, so that its
     reconnection is authorized again. A request ends if its client takes longer than
     ``client_timeout`` to send a body or to accept an event.
+
+    A body can have ``body_bytes``, by default 1 MiB. Unless you set that, the body of an AG-UI run
+    can have 8 MiB, since clients upload their history.
     """
 
-    body_bytes: int = 1 << 20
+    body_bytes: int = _DefaultBytes(1 << 20)
     streams: int = 2000
     requests: int = 1000
     per_caller: int = 100
@@ -215,11 +225,15 @@ class WebLimits:
 
     def __post_init__(self) -> None:
         for name in ("body_bytes", "streams", "requests", "per_caller"):
-            if type(value := getattr(self, name)) is not int or value < 1:
+            if type(value := getattr(self, name)) not in (int, _DefaultBytes) or value < 1:
                 raise ConfigError(f"{name} must be a whole number from 1, not {describe(value)}")
         for name in ("timeout", "stream_time", "client_timeout"):
             if not self._seconds(name):
                 raise ConfigError(f"{name} must be longer than 0 s")
+
+    @property
+    def _run_bytes(self) -> int:
+        return 8 << 20 if isinstance(self.body_bytes, _DefaultBytes) else self.body_bytes
 
     def _seconds(self, name: str) -> float:
         return as_duration(getattr(self, name), name).total_seconds()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
@@ -17,6 +18,8 @@ from headwater.web.bodies import BodyType
 from headwater.web.declarations import Authorize, BearerCheck, Caller, Exposed, WebAction, WebLimits
 from headwater.web.responses import RequestRefused, refusal_for
 
+log = logging.getLogger("headwater.web")
+
 
 class RequestGate:
     """The arguments of ``app``, and the counts of its open requests."""
@@ -30,15 +33,25 @@ class RequestGate:
 
     async def caller(self, request: Request, action: WebAction) -> Caller:
         """Raises `RequestRefused` unless the application allows the action."""
+        try:
+            found = await self._ask(request, action)
+        except Exception as error:
+            if any(cls in request.app.exception_handlers for cls in type(error).__mro__):
+                raise
+            log.exception("authorize has failed for %r", action.verb)
+            raise RequestRefused(
+                500, "AuthorizeFailed", "the server's log has the reason"
+            ) from None
+        if not isinstance(found, Caller):
+            raise RequestRefused(401, "Unauthorized", f"{action.verb!r} is not authorized")
+        return found
+
+    async def _ask(self, request: Request, action: WebAction) -> object:
         if self.is_bearer or inspect.iscoroutinefunction(self._authorize):
             found = self._authorize(request, action)
         else:
             found = await run_in_threadpool(self._authorize, request, action)
-        if inspect.isawaitable(found):
-            found = await found
-        if not isinstance(found, Caller):
-            raise RequestRefused(401, "Unauthorized", f"{action.verb!r} is not authorized")
-        return found
+        return await found if inspect.isawaitable(found) else found
 
     def entry(
         self, exposed: Exposed, action: WebAction, body: BodyType | None, *, is_stream: bool

@@ -23,6 +23,8 @@ _outages = Throttle(5.0)
 
 # One URL names a different agent for each caller, so no cache may keep a response.
 HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+# A proxy that compresses a stream holds it back until it ends.
+STREAM_HEADERS = HEADERS | {"Cache-Control": "no-store, no-transform"}
 _HEADERS_BY_STATUS = {
     401: {"WWW-Authenticate": "Bearer"},
     429: {"Retry-After": "2"},
@@ -167,5 +169,5 @@ async def error_response(request: Request, error: Exception) -> Response:
     is_resuming = "last-event-id" in request.headers and request.headers.get("accept") == _STREAM
     if is_resuming and request.method == "GET" and refusal.status in (429, 503):
         # After an error status, a browser's EventSource would never reconnect.
-        return Response(f": {refusal.problem.error}\nretry: 2000\n\n", 200, HEADERS, _STREAM)
+        return Response(f": {refusal.problem.error}\nretry: 2000\n\n", 200, STREAM_HEADERS, _STREAM)
     return respond(refusal.problem, refusal.status)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from importlib.util import find_spec
 from typing import Annotated, Any
@@ -63,6 +63,9 @@ class WebCancellation(BaseModel, extra="forbid"):
 
 
 class _EventStream(EventSourceResponse):
+    def __init__(self, events: AsyncIterator[Any], timeout_s: float) -> None:
+        super().__init__(events, headers=web.STREAM_HEADERS, sep="\n", send_timeout=timeout_s)
+
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         with suppress(SendTimeoutError):  # the reader has stalled, and can resume later
             await super().__call__(scope, receive, send)
@@ -72,7 +75,7 @@ class _RunStream(_EventStream):
     """Ends with ``cut_short`` if the server stops before the last event."""
 
     def __init__(self, events: AsyncGenerator[bytes], cut_short: bytes, timeout_s: float) -> None:
-        super().__init__(self._all(events), headers=web.HEADERS, sep="\n", send_timeout=timeout_s)
+        super().__init__(self._all(events), timeout_s)
         self._last = cut_short
 
     async def _all(self, events: AsyncGenerator[bytes]) -> AsyncGenerator[bytes]:
@@ -137,8 +140,7 @@ async def _events(
     continues after the version in `Last-Event-ID` or `after`, or else begins with a reset.
     """
     events = await agents.events(url_id, after if last == NO_VERSION else last)
-    timeout_s = agents.limits._seconds("client_timeout")
-    return _EventStream(events, headers=web.HEADERS, sep="\n", send_timeout=timeout_s)
+    return _EventStream(events, agents.limits._seconds("client_timeout"))
 
 
 async def _waited(work: Awaitable[BaseModel]) -> Response:
@@ -174,20 +176,22 @@ class _KindRoutes:
     def _add_chat(self) -> None:
         if not find_spec("ag_ui"):
             raise ConfigError(f"chat= needs ag-ui-protocol: {install_hint('web')}")
-        from headwater.web.chat import ChatRequest, ChatType
+        from headwater.web.chat import CUT_SHORT, ChatRequest
+        from headwater.web.chat_input import ChatType
 
-        types, gate, kind = ChatType(self._exposed), self._api.gate, self._exposed.name
+        gate, kind = self._api.gate, self._exposed.name
+        types = ChatType(self._exposed, gate.limits)
 
         async def ag_ui(request: Request, agents: _Agents, body: _Body) -> Response:
-            """Send any new message or answers, and follow the turn as AG-UI events."""
+            """Send any new messages or answers, and follow the turn as AG-UI events."""
 
             async def authorize(verb: Verb, topic: str | None) -> Caller:
                 return await gate.caller(
                     request, WebAction(verb, kind, body.stored.thread_id, topic)
                 )
 
-            events = await ChatRequest(agents, types, body.stored, authorize).begin()
-            return _RunStream(events, types.cut_short, gate.limits._seconds("client_timeout"))
+            events = await ChatRequest(agents, types, body, authorize).begin()
+            return _RunStream(events, CUT_SHORT, gate.limits._seconds("client_timeout"))
 
         self._add("POST /ag-ui", "chat", ag_ui, {}, types)
         nothing = BodyType(self._exposed, WebStop | None, is_optional=True)

@@ -71,7 +71,7 @@ from headwater.state.ids import prefixed_id
 from headwater.state.journal import STOPPED
 from headwater.state.ledger import unknown_effects
 from headwater.state.model import Document
-from headwater.state.replies import CALLER
+from headwater.state.replies import CALLER, CLOSED_QUESTION
 from headwater.state.stopping import STOP_TOPIC, STOPPED_REPLY, TURN_INPUT, named_input
 from headwater.text import Content, error_text
 
@@ -581,7 +581,7 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
 def _take_late_answers(state: Any) -> bool:
     late = state.inbox.take(*ids) if (ids := _ids(state, is_open=False)) else ()
     for message in late:
-        reason = "the question was answered before, or is no longer asked"
+        reason = f"{CLOSED_QUESTION}, or is no longer asked"
         _report_unused(state, message.topic, message.payload, reason)
         if message.sender == CALLER:
             state.inbox.reply(message, Failed(reason))

@@ -25,6 +25,7 @@ from headwater.state import chat_messages as sdk
 from headwater.state.inbox import Message
 from headwater.state.journal import ATTEMPTS, MODEL, is_refusal
 from headwater.state.ledger import RecordedEffect
+from headwater.state.stopping import STOP_REPORT, STOP_REPORT_PARTS
 
 _STOPPED = "The user stopped the turn."
 _UNKNOWN = "This call has no result; if it had begun, it may have taken effect."
@@ -108,15 +109,10 @@ class StopReport:
                 undos.append(call.name)
             elif is_new and self._may_pay(call.plan):
                 made.append(call.name)
-        parts = {
-            "These calls had finished": made,
-            "Its transaction was rolled back by": undos,
-            "These calls have no result, and may have taken effect": [
-                each.name for each in self._planned if self._is_unsettled(each.plan)
-            ],
-        }
-        text = "".join(f" {what}: {', '.join(names)}." for what, names in parts.items() if names)
-        return [{"role": "assistant", "content": f"The turn was stopped.{text}"}] if text else []
+        unsettled = [each.name for each in self._planned if self._is_unsettled(each.plan)]
+        parts = zip(STOP_REPORT_PARTS, (made, undos, unsettled), strict=True)
+        text = "".join(f" {what}: {', '.join(names)}." for what, names in parts if names)
+        return [{"role": "assistant", "content": STOP_REPORT + text}] if text else []
 
     def _unreported_tools(self, name: str) -> list[str]:
         """What has taken effect within an interrupted call. The function cannot learn of it."""
