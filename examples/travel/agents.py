@@ -33,18 +33,23 @@ async def arrange(ctx: AsyncFunctionContext, city: str) -> str:
         return "No supplier made an offer in time."
     if not await ctx.ask("approval", offers, timeout="1d", default=False, answer_type=bool):
         return "The trip was not approved."
-    bookings = []
+    trip, paid = {ctx.uuid(): offer for offer in offers}, 0
+    ctx.messages.append(model.tool_calls(trip))  # no result is certain until the saga has ended
     try:
         async with ctx.saga() as saga:
-            for offer in offers:
+            for reference, offer in trip.items():
                 booking = await ctx.run(
-                    suppliers.book, ctx.uuid(), offer, raises=SoldOut, check=suppliers.find_booking
+                    suppliers.book, reference, offer, raises=SoldOut, check=suppliers.find_booking
                 )
                 saga.undo(suppliers.refund, booking, check=suppliers.find_refund)
-                bookings.append(booking)
+                paid += 1
     except SoldOut as error:
+        ctx.messages.extend(model.tool_results(trip, ["refunded"] * paid + ["sold out"]))
         return f"The {error} is sold out, so all other bookings were refunded."
-    ctx.messages.extend(model.as_tool_calls(bookings))
+    except headwater.Cancelled:
+        ctx.messages.extend(model.tool_results(trip, ["refunded"] * paid))
+        raise
+    ctx.messages.extend(model.tool_results(trip, ["booked"] * paid))
     return f"Booked for {city}: {', '.join(offer.item for offer in offers)}."
 
 

@@ -2,13 +2,15 @@
 
 import json
 import os
-from collections.abc import Iterator
+from dataclasses import asdict
+from itertools import zip_longest
+from uuid import UUID
 
 from openai import AsyncOpenAI
-from openai.types.chat import ChatCompletionMessageParam
+from openai.types.chat import ChatCompletionMessageFunctionToolCallParam, ChatCompletionMessageParam
 from pydantic import BaseModel
 
-from examples.travel.suppliers import Receipt
+from examples.travel.suppliers import Offer
 from headwater import AsyncFunctionContext
 
 MODEL = os.getenv("OPENAI_MODEL") or "gpt-4o-mini"
@@ -40,10 +42,22 @@ async def answer(ctx: AsyncFunctionContext, messages: Messages, outcome: str) ->
     return text
 
 
-def as_tool_calls(bookings: list[Receipt]) -> Iterator[ChatCompletionMessageParam]:
-    """The messages that show bookings to the model and to the page."""
-    for each in bookings:
-        function = {"name": "book", "arguments": json.dumps({"item": each.item, "city": each.city})}
-        call = {"id": each.reference, "type": "function", "function": function}
-        yield {"role": "assistant", "content": None, "tool_calls": [call]}
-        yield {"role": "tool", "tool_call_id": each.reference, "content": f"paid {each.euros} EUR"}
+def tool_calls(trip: dict[UUID, Offer]) -> ChatCompletionMessageParam:
+    """The message that shows a trip's bookings to the model and to the page."""
+    calls: list[ChatCompletionMessageFunctionToolCallParam] = [
+        {
+            "id": str(reference),
+            "type": "function",
+            "function": {"name": "book", "arguments": json.dumps(asdict(offer))},
+        }
+        for reference, offer in trip.items()
+    ]
+    return {"role": "assistant", "content": None, "tool_calls": calls}
+
+
+def tool_results(trip: dict[UUID, Offer], states: list[str]) -> Messages:
+    """How the first bookings have ended. Any others were not made."""
+    return [
+        {"role": "tool", "tool_call_id": str(reference), "content": state}
+        for reference, state in zip_longest(trip, states, fillvalue="not booked")
+    ]

@@ -43,26 +43,31 @@ def ask(harness, city):
     return question
 
 
+def results(harness):
+    return [each["content"] for each in harness.state("chat-1").messages if each["role"] == "tool"]
+
+
 def ledger(suppliers):
     return [f"{action} {receipt['item']}" for action, receipt in suppliers.ledger]
 
 
 @pytest.mark.parametrize(
-    ("city", "is_approved", "answer", "calls"),
+    ("city", "answer", "calls", "states"),
     [
-        ("Lisbon", True, "Booked for Lisbon: flight, hotel, car.", BOOKED),
-        ("Lisbon", False, "The trip was not approved.", []),
-        ("Venice", True, SOLD_OUT, REFUNDED),
+        ("Lisbon", "Booked for Lisbon: flight, hotel, car.", BOOKED, ["booked"] * 3),
+        ("Lisbon", "The trip was not approved.", [], []),
+        ("Venice", SOLD_OUT, REFUNDED, ["refunded", "refunded", "sold out"]),
     ],
     ids=["booked", "declined", "sold out"],
 )
-def test_a_trip_is_booked_whole_or_not_at_all(kinds, suppliers, city, is_approved, answer, calls):
+def test_a_trip_is_booked_whole_or_not_at_all(kinds, suppliers, city, answer, calls, states):
     with Harness(*kinds) as harness:
-        assert harness.hw.call("chat-1", is_approved, topic=ask(harness, city)["id"]) == answer
+        assert harness.hw.call("chat-1", bool(calls), topic=ask(harness, city)["id"]) == answer
         assert harness.hw.call("chat-1", "Thanks.", topic="user") == "A trip needs a destination."
-        bookings = ["assistant", "tool"] * 3 if calls == BOOKED else []
+        bookings = ["assistant", "tool", "tool", "tool"] if calls else []
         roles = [each["role"] for each in harness.state("chat-1").messages]
         assert roles == ["user", *bookings, "assistant", "user", "assistant"]
+        assert results(harness) == states
     assert ledger(suppliers) == calls
 
 
@@ -97,6 +102,7 @@ def test_accounts_are_exact_wherever_the_node_dies(kinds, suppliers):
         suppliers.ledger.clear()
         assert harness.hw.call("chat-1", True, topic=ask(harness, "Venice")["id"]) == SOLD_OUT
         assert ledger(suppliers) == REFUNDED
+        assert results(harness) == ["refunded", "refunded", "sold out"]
 
     assert crash_at_every_point(scenario, *kinds) > 30
 

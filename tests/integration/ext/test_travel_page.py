@@ -23,7 +23,12 @@ pytestmark = pytest.mark.kafka
 
 PATIENCE_S = 90
 BOOKED = ["book flight", "book hotel", "book car"]
+SUGGESTION = "Take me to Lisbon."
+LOG = "#log > *"
 MARKUP = "<img src=x onerror=document.title=1><b>&amp;</b></script>"
+NOTE_WELCOME = """new MutationObserver(() => {
+    window.hasWelcomed ||= document.getElementById("welcome")?.hidden === false;
+}).observe(document, { subtree: true, childList: true, attributes: true })"""
 
 
 class TravelSite(MockSuppliers):
@@ -132,34 +137,37 @@ def say(tab, text):
     tab.click("#send")
 
 
+def cards(city, states):
+    pairs = zip(EUROS.items(), states, strict=True)
+    return [f"{item}{city}{euros} EUR{state}" for (item, euros), state in pairs]
+
+
 def conversation(city, end="."):
-    calls = [
-        f"book {json.dumps({'item': item, 'city': city})} → paid {euros} EUR"
-        for item, euros in EUROS.items()
-    ]
-    return [city, *calls, f"Booked for {city}: flight, hotel, car{end}"]
+    return [city, *cards(city, ["booked"] * 3), f"Booked for {city}: flight, hotel, car{end}"]
 
 
 def test_a_trip_continues_over_reloads_and_markup_stays_text(site, visit):
     site.hold("answer")
     say(tab := visit(site.url), MARKUP)
-    offers = [f"{item}, {MARKUP}: {euros} EUR" for item, euros in EUROS.items()]
-    shows(tab, "#offers li", offers)
+    shows(tab, "#offers > *", offers := cards(MARKUP, [""] * 3))
+    tab.add_init_script(NOTE_WELCOME)
     tab.reload()
-    shows(tab, "#offers li", offers)
-    shows(tab, "#log p", [MARKUP])
+    shows(tab, "#offers > *", offers)
+    shows(tab, "#total", "Total 1,010 EUR")
+    shows(tab, LOG, [MARKUP])
+    assert not tab.evaluate("window.hasWelcomed")
 
     stranger = visit(tab.url)
-    stranger.wait_for_selector("#send:enabled")
-    assert (stranger.url, stranger.inner_text("main"), site.calls()) == (tab.url, "", [])
+    stranger.wait_for_selector("#welcome")
+    assert (stranger.url, stranger.inner_text("#log"), site.calls()) == (tab.url, "", [])
 
     tab.click("#approve")
-    shows(tab, "#log p", conversation(MARKUP, end=""))
+    shows(tab, LOG, conversation(MARKUP, end=""))
     tab.reload()
-    shows(tab, "#log p", conversation(MARKUP, end=""))
+    shows(tab, LOG, conversation(MARKUP, end=""))
     site.release()
     shows(tab, "#status", "")
-    shows(tab, "#log p", conversation(MARKUP))
+    shows(tab, LOG, conversation(MARKUP))
     assert (tab.title(), tab.locator("img, b").count()) == ("Travel agency", 0)
     assert site.calls() == BOOKED
 
@@ -170,15 +178,39 @@ def test_requests_need_a_cookie_and_a_local_host(site):
         assert http.get("/", headers={"Host": "other.test"}).status_code == 400
 
 
-def test_a_stop_in_mid_answer_keeps_the_bookings(site, visit):
+def test_the_suggestion_books_a_trip_which_a_stop_in_mid_answer_keeps(site, visit):
     site.hold("answer")
-    say(tab := visit(site.url), "Rome")
+    (tab := visit(site.url)).click("#suggestion")
+    assert tab.is_hidden("#welcome")
     tab.click("#approve")
-    shows(tab, "#log p", conversation("Rome", end=""))
+    shows(tab, LOG, conversation(SUGGESTION, end=""))
     tab.click("#stop")
     shows(tab, "#status", "Stopped.")
-    shows(tab, "#log p", conversation("Rome")[:-1])
+    shows(tab, LOG, conversation(SUGGESTION)[:-1])
     assert site.calls() == BOOKED
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_stopped", [False, True], ids=["answered", "stopped"])
+def test_no_card_of_a_sold_out_trip_says_booked(site, visit, is_stopped):
+    site.hold("answer")
+    site.hold("refund flight")
+    say(tab := visit(site.url), "Venice")
+    tab.click("#approve")
+    assert site.is_held.wait(PATIENCE_S) and "refund hotel" in site.calls()
+    shows(tab, ".card", cards("Venice", ["booking…"] * 3))
+    tab.reload()
+    shows(tab, ".card", cards("Venice", ["booking…"] * 3))
+    if is_stopped:
+        with tab.expect_response("**/stop-turn"):
+            tab.click("#stop")
+        site.gates.pop("refund flight").set()
+    else:
+        site.release()
+    shows(tab, "#status", "Stopped." if is_stopped else "")
+    shows(tab, ".card", ended := cards("Venice", ["refunded", "refunded", "sold out"]))
+    tab.reload()
+    shows(tab, ".card", ended)
 
 
 @pytest.mark.long
@@ -199,8 +231,12 @@ def test_a_stop_during_a_booking_leaves_the_whole_trip_or_nothing(site, visit, i
         [] if site.calls() == BOOKED else [each.replace("book", "refund") for each in booked[::-1]]
     )
     assert f"book {item}" in booked and site.calls() == booked + refunds
-    report = re.compile("^The turn was stopped.* book.* rolled back by: refund")
-    shows(tab, "#log p", ["Rome", report] if refunds else conversation("Rome")[:-1])
+    report = re.compile("^The turn was stopped.* rolled back by: refund")
+    states = ["refunded" if each in booked else "not booked" for each in BOOKED]
+    ended = ["Rome", *cards("Rome", states), report] if refunds else conversation("Rome")[:-1]
+    shows(tab, LOG, ended)
+    tab.reload()
+    shows(tab, LOG, ended)
 
 
 @pytest.mark.long
@@ -209,14 +245,17 @@ def test_a_stopped_or_rejected_question_books_nothing(site, visit):
     tab.wait_for_selector("#question")
     tab.click("#stop")
     shows(tab, "#status", "Stopped.")
-    say(tab, "Bern")
+    with tab.expect_request("**/ag-ui") as sent:
+        say(tab, "Bern")
+    assert [each["role"] for each in sent.value.post_data_json["messages"]] == ["known", "user"]
     tab.wait_for_selector("#question")
     (late := visit(tab.url, beside=tab)).wait_for_selector("#question")
     for each, button in ((tab, "#reject"), (late, "#approve")):
         each.click(button)
         each.wait_for_selector("#send:enabled")
-        shows(each, "#log p", ["Rome", "Bern", "The trip was not approved."])
-    assert late.inner_text("#status").startswith("Error: ") and not site.calls()
+        shows(each, LOG, ["Rome", "Bern", "The trip was not approved."])
+    assert late.inner_text("#status").startswith("Your answer was not used")
+    assert (tab.inner_text("#status"), site.calls()) == ("", [])
 
 
 @pytest.mark.long
@@ -225,16 +264,16 @@ def test_the_page_reconnects_to_a_new_worker(site, visit, end):
     site.hold("answer")
     say(tab := visit(site.url), "Rome")
     tab.click("#approve")
-    shows(tab, "#log p", conversation("Rome", end=""))
+    shows(tab, LOG, conversation("Rome", end=""))
     site.worker.send_signal(end)
     site.worker.wait()
     shows(tab, "#status", "Reconnecting…")
     site.start_worker()
     shows(tab, "#status", "Working…")
-    shows(tab, "#log p", conversation("Rome", end=""))
+    shows(tab, LOG, conversation("Rome", end=""))
     site.release()
     shows(tab, "#status", "")
-    shows(tab, "#log p", conversation("Rome"))
+    shows(tab, LOG, conversation("Rome"))
     assert site.calls() == BOOKED
 
 
@@ -246,7 +285,7 @@ def test_one_command_serves_the_page(visit, tmp_path):
     with programs(headwater.Config(bootstrap_servers="unused", partitions=1), tmp_path) as run:
         example = run.start("all", "examples.travel", ["--serve"], **env)
         example.await_logged(url := f"http://127.0.0.1:{env['PORT']}")
-        say(tab := visit(url), "Take me to Lisbon.")
+        (tab := visit(url)).click("#suggestion")
         tab.click("#approve")
         shows(tab, "#log .assistant", conversation("Lisbon")[-1:])
         children = psutil.Process(example.pid).children(recursive=True)
