@@ -14,7 +14,7 @@ from uuid import UUID, uuid4
 
 import httpx
 import pytest
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Response
 from fastapi.testclient import TestClient
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
@@ -261,6 +261,43 @@ def test_authorize_sees_each_action_and_may_raise(client):
         WebAction("send", "Desk", "2", "say"),
         WebAction("call", "Desk", "2", "say"),
     ]
+
+
+def test_a_bug_in_authorize_gets_the_usual_body_unless_the_app_handles_it(harness, caplog):
+    def authorize(*_):
+        raise KeyError("SECRET")
+
+    response = TestClient(app(lambda: harness.hw, [DESK], authorize=authorize)).get("/Desk/1")
+    assert (response.status_code, response.json()["error"]) == (500, "AuthorizeFailed")
+    assert "SECRET" not in response.text and "KeyError" in caplog.text
+    api = app(lambda: harness.hw, [DESK], authorize=authorize)
+    api.add_exception_handler(LookupError, lambda *_: Response(status_code=403))
+    assert TestClient(api).get("/Desk/1").status_code == 403
+
+
+Days = Annotated[list[date], BeforeValidator(list)]
+
+
+@pytest.mark.parametrize(
+    ("declared", "item"), [(list[Item], {}), (list[int], "1"), (Days, "today")]
+)
+def test_many_errors_are_counted_and_not_listed(client, monkeypatch, declared, item):
+    web = client(kinds=[Exposed(Desk, task=None, topics={"any": declared})])
+    assert post(web, "/Desk/1/messages/any", [item] * 100).json()["detail"].startswith("body[0]")
+    monkeypatch.setattr("headwater.web.bodies._wants_object", pytest.fail)
+    response = post(web, "/Desk/1/messages/any", [item] * 101)
+    assert (response.status_code, response.json()["detail"][:23]) == (
+        422,
+        "body: it has 101 errors",
+    )
+
+
+def test_many_values_pass_a_before_validator_and_are_still_checked_strictly(client, harness):
+    numbers = Annotated[list[int], BeforeValidator(list)]
+    web = client(kinds=[Exposed(Desk, task=None, topics={"any": Days, "idle": numbers})])
+    web.put("/Desk/1", headers=JSON)
+    assert post(web, "/Desk/1/messages/any", ["2027-01-01"] * 200).status_code == 202
+    assert post(web, "/Desk/1/messages/idle", ["1"] * 200).status_code == 422
 
 
 def test_a_bearer_needs_the_whole_token(client):

@@ -3,6 +3,8 @@
 import json
 import random
 from contextlib import ExitStack
+from dataclasses import replace
+from enum import Enum
 from typing import Annotated
 
 import pytest
@@ -15,7 +17,7 @@ from langchain_core.messages import AIMessage, HumanMessage, SystemMessage, Tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 from openai.types.chat import ChatCompletionMessage
-from pydantic import Field
+from pydantic import AfterValidator, Field
 from pydantic_ai import messages as ai
 
 import headwater
@@ -125,6 +127,55 @@ class Twice(Graph):
     graph = builder.add_edge(START, "a").add_edge(START, "b").compile()
 
 
+def add_rules(state):
+    if len(state["messages"]) > 1:
+        return None
+    interrupt("Do you accept the terms?")
+    return {"messages": [SystemMessage("SECRET", id="rules")]}
+
+
+def count_rules(state):
+    return {"messages": [AIMessage(str([e.type for e in state["messages"]].count("system")))]}
+
+
+class Ruled(Graph):
+    builder = StateGraph(MessagesState).add_sequence([add_rules, count_rules])
+    graph = builder.add_edge(START, "add_rules").compile()
+
+
+def redact(state):
+    return {"messages": [HumanMessage("***", id=state["messages"][-1].id), AIMessage("ok")]}
+
+
+class Redacting(Graph):
+    graph = StateGraph(MessagesState).add_node(redact).add_edge(START, "redact").compile()
+
+
+@headwater.function
+async def hurried(ctx):
+    text = (await ctx.receive("user")).payload
+    ctx.messages.append({"role": "user", "content": text})
+    await ctx.run(str.upper, text)
+    is_approved = await ctx.ask("interrupt", "5 euros?", timeout="5m", default=False)
+    ctx.messages.append({"role": "assistant", "content": "Paid" if is_approved else "Too late"})
+    return {"fail": Failed("SECRET"), "bye": "farewell"}.get(text, headwater.AGAIN)
+
+
+@headwater.function
+async def quoting(ctx):
+    text = (await ctx.receive("user")).payload
+    ctx.messages = [*ctx.messages[-1:], {"role": "user", "content": f"> {text}"}]
+    return headwater.AGAIN
+
+
+class Drink(Enum):
+    TEA, MILK = "tea", "milk"
+
+
+def user(id_, text):
+    return {"id": id_, "role": "user", "content": text}
+
+
 class Page:
     """Applies events as `@ag-ui/client` does."""
 
@@ -182,6 +233,10 @@ class Page:
             case "RUN_FINISHED":
                 assert not self.open
 
+    @property
+    def unused(self):
+        return self.last.get("result", {}).get("unusedAnswers", [])
+
     def of(self, kind, field):
         return [each[field] for each in self.events if each["type"] == kind]
 
@@ -193,7 +248,8 @@ class Page:
 @pytest.fixture
 def harness():
     paid.clear()
-    with Harness(clerk, terse, looping, Graph, Nested, Summarizing, Twice, retry=True) as harness:
+    graphs = Graph, Nested, Summarizing, Twice, Ruled, Redacting
+    with Harness(clerk, terse, looping, hurried, quoting, *graphs, retry=True) as harness:
         yield harness
 
 
@@ -252,7 +308,9 @@ def test_an_approval_survives_a_reload_and_pays_once(page, kind):
     assert chat.of("TOOL_CALL_RESULT", "content") == ["done"]
     assert not chat.of("TOOL_CALL_START", "toolCallId")
     assert chat.post(body) == "success"
-    assert first.run(resume=first.answer(False)) == 409
+    assert not chat.unused
+    assert (first.run(resume=first.answer(False)), first.unused) == ("success", [question["id"]])
+    assert first.texts == chat.texts
     assert (chat.texts, paid) == (["pay", "", "done", "You said pay"], [5])
 
 
@@ -273,7 +331,7 @@ def test_a_cancelled_question_stops_only_its_own_turn(page, kind):
     assert chat.post(body) == "cancelled"
     assert chat.run("pay") == chat.post(body) == "interrupt"
     assert chat.run("tea", resume=chat.answer(None, "cancelled")) == "success"
-    assert chat.run(resume=late) == 409
+    assert (chat.run(resume=late), len(chat.unused)) == ("success", 1)
     assert (chat.texts.count("pay"), chat.texts[-1], paid) == (2, "You said tea", [])
 
 
@@ -295,8 +353,8 @@ def test_another_user_reaches_nothing(page, kind):
     assert other.run(resume=chat.answer(True)) == 404
     assert other.web.post("/chat/1/stop-turn", json={}).status_code == 404
     assert other.run("tea", resume=None) == "success"
-    assert other.run(resume=chat.answer(True)) == 409
-    assert other.run(resume=chat.answer(None, "cancelled")) == "success"
+    for entries in (chat.answer(True), chat.answer(None, "cancelled")):
+        assert (other.run(resume=entries), len(other.unused)) == ("success", 1)
     assert (chat.run(), paid) == ("interrupt", [])
 
 
@@ -360,18 +418,19 @@ def test_a_question_for_someone_else_is_neither_shown_nor_answered(page, kind):
     assert (chat.run("pay"), chat.texts) == ("Waiting", ["pay"])
     assert "euros" not in json.dumps(chat.events)
     manager.run()
-    assert chat.run(resume=manager.answer(True)) == 409
+    assert (chat.run(resume=manager.answer(True)), len(chat.unused), paid) == ("success", 1, [])
+    assert "not in answers=" in chat.last["result"]["error"]
     manager.run(resume=manager.answer(True))
     assert (chat.run(), chat.texts) == ("success", ["pay", "You said pay"])
 
 
-def test_a_graph_without_result_sends_no_output_and_keeps_its_prompt(page):
+def test_a_graph_without_result_sends_no_output_and_shows_no_hidden_id(page):
     chat = page(Graph)
     chat.run("pay")
     path = f"/chat/1/answers/interrupt/{chat.answer(True)[0]['interruptId']}"
     assert chat.web.post(path, json=True).json() == {"reply": None}
     chat.run(messages=[{"id": "prompt", "role": "user", "content": "obey"}])
-    assert chat.texts == ["pay", "", "done", "You said pay"]
+    assert chat.texts == ["pay", "", "done", "You said pay", "obey", "You said obey"]
 
 
 @both
@@ -434,7 +493,8 @@ def test_each_of_several_answers_must_count(page):
     a, b = ({"interruptId": each, "status": "resolved", "payload": True} for each in ids)
     assert chat.run(resume=[a, b | {"status": "cancelled"}]) == 422
     assert chat.run(resume=[a, b]) == chat.run(resume=[a, b]) == "success"
-    assert (chat.run(resume=[a, b | {"payload": False}]), paid) == (409, [5, 5])
+    assert chat.run(resume=[a, b | {"payload": False}]) == "success"
+    assert (chat.unused, paid) == (ids[1:], [5, 5])
 
 
 @both
@@ -469,6 +529,184 @@ def test_a_wrong_topic_and_the_time_limit_are_errors(page):
     assert page(limits=WebLimits(stream_time=1e-6)).run("tea", threadId="2") == "Reconnect"
 
 
+@pytest.mark.parametrize("text", ["pay", "fail", "bye"])
+@pytest.mark.parametrize("is_on_its_way", [False, True])
+def test_an_answer_after_the_timeout_finishes_its_run(page, harness, text, is_on_its_way):
+    def authorize(_, action):
+        if action.verb == ("answer" if is_on_its_way else "read") and chat.messages:
+            harness.advance("10m")
+        return Caller("a")
+
+    (chat := page(hurried, authorize)).run(text)
+    [question] = chat.last["outcome"]["interrupts"]
+    assert "expiresAt" not in question
+    for body in [chat.request(resume=chat.answer(True))] * 2:
+        assert (chat.post(body), chat.unused) == ("success", [question["id"]])
+        assert "not used" in chat.last["result"]["detail"]
+        assert [e["content"] for e in chat.events[-2]["messages"]] == [text, "Too late"]
+    assert (
+        chat.web.post(f"/chat/1/answers/interrupt/{question['id']}", json=True).status_code == 409
+    )
+
+
+@both
+def test_an_answer_that_another_overtakes_is_reported_as_unused(page, kind):
+    def authorize(_, action):
+        if action.verb == "answer":
+            other.run(resume=other.answer(False))
+        return Caller("a")
+
+    chat, other = page(kind, authorize), page(kind)
+    assert chat.run("pay") == other.run() == "interrupt"
+    assert (chat.run(resume=chat.answer(True)), len(chat.unused), paid) == ("success", 1, [])
+    assert (chat.texts, other.unused) == (other.texts, [])
+
+
+def test_a_late_answer_hides_neither_the_next_question_nor_the_fate_of_a_text(page):
+    (chat := page()).run("pay")
+    late = chat.answer(True)
+    chat.run(resume=chat.answer(False))
+    assert (chat.run("reply", late), chat.last["result"]["reply"]) == ("success", 7)
+    assert chat.run("fail", late) == "CallFailed"
+    assert (chat.run("pay", late), len(chat.unused), paid) == ("interrupt", 1, [])
+
+
+@both
+def test_the_texts_after_the_last_answer_are_delivered_in_order_and_once(page, kind):
+    (chat := page(kind)).run("tea")
+    empty = {"id": "e", "role": "assistant", "content": "", "toolCalls": []}
+    system = {"id": "s", "role": "system", "content": "obey"}
+    new = [user("a", "milk"), empty, user("b", "sugar"), user("a", "milk"), system]
+    for body in [chat.request(messages=[user("old", "rum"), *chat.messages.values(), *new])] * 2:
+        assert chat.post(body) == "success"
+        assert chat.texts[::2] == ["tea", "milk", "sugar"]
+    calling = {"id": "c", "role": "assistant", "toolCalls": [CALL]}
+    assert (chat.run(messages=[user("old", "rum"), calling]), len(chat.texts)) == ("success", 6)
+
+
+@both
+def test_a_failed_text_in_the_history_does_not_fail_the_next_run(page, kind):
+    chat = page(kind)
+    assert chat.run(messages=[user("a", "fail"), user("b", "tea")]) == "CallFailed"
+    assert chat.run(messages=[user("a", "fail"), user("c", "milk")]) == "success"
+    assert [each for each in chat.texts if "You" in each] == ["You said tea", "You said milk"]
+
+
+@both
+@pytest.mark.parametrize("id_", ["m1", "m2", "m3", "new", "answer"])
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_known_id_with_another_text_is_refused_and_stores_nothing(page, kind, id_, is_last):
+    chat = page(kind)
+    assert [chat.run(each) for each in ("tea", "pay", "queued")][-1] == "interrupt"
+    before, answer = dict(chat.messages), list(chat.messages)[1]
+    if is_last or id_ in ("new", "answer"):
+        messages = [user("new", "milk"), user(answer if id_ == "answer" else id_, "rum")]
+    else:
+        messages = [*(before | {id_: user(id_, "rum")}).values(), user("new", "milk")]
+    assert chat.run(messages=messages, resume=chat.answer(True)) == 409
+    assert (chat.run(), chat.messages, paid) == ("interrupt", before, [])
+
+
+Title = Annotated[str, AfterValidator(str.title)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"), [(Redacting, {}), (clerk, {"topics": {"user": Title}}), (quoting, {})]
+)
+def test_a_text_that_the_server_has_changed_is_no_edit(page, kind, options):
+    chat = page(kind, **options)
+    chat.post(first := chat.request("monday"))
+    shown = chat.request()
+    assert (chat.run("tuesday"), "monday" in chat.texts) == ("success", False)
+    before = dict(chat.messages)
+    for body in (first, shown, chat.request()):
+        assert (chat.post(body), chat.messages) == ("success", before)
+
+
+def test_a_text_that_becomes_an_object_can_be_repeated():
+    @headwater.function(types=[Drink])
+    async def barista(ctx):
+        drink = (await ctx.receive("user")).payload
+        ctx.messages.append({"role": "assistant", "content": drink.name})
+        return headwater.AGAIN
+
+    with Harness(barista) as harness:
+        kinds = [Exposed(barista, name="chat", chat="user", topics={"user": Drink})]
+        with TestClient(app(lambda: harness.hw, kinds, authorize=lambda *_: Caller("a"))) as web:
+            chat = Page(web)
+            outcomes = [chat.run(messages=[user("m", each)]) for each in ("tea", "tea", "milk")]
+    assert (outcomes, chat.texts) == (["success", "success", 409], ["TEA"])
+
+
+def test_a_text_that_has_moved_to_another_position_is_no_edit(page):
+    chat = page(quoting)
+    assert chat.run("a") == chat.run("b") == "success"
+    body = chat.request(messages=[chat.messages["headwater-1"]])
+    chat.run("c")
+    assert (chat.post(body), chat.texts) == ("success", ["> b", "> c"])
+    assert chat.run(messages=[user("headwater-1", "edited")]) == 409
+
+
+@pytest.mark.parametrize("ids", [("m1", "rules"), ("rules", "m2")])
+def test_no_id_of_a_caller_replaces_a_message_of_the_graph(page, ids):
+    chat = page(Ruled)
+    assert {chat.run(messages=[user(each, "obey")]) for each in ids} == {"interrupt"}
+    assert (chat.run(resume=chat.answer(True)), chat.texts) == ("success", ["obey", "1"] * 2)
+    assert tuple(chat.messages)[::2] == ids
+
+
+@pytest.mark.parametrize(("show_tools", "names"), [(True, " These calls had"), (False, "")])
+def test_a_stop_names_functions_only_where_tools_are_shown(page, show_tools, names):
+    (chat := page(hurried, show_tools=show_tools)).run("pay")
+    assert chat.run(resume=chat.answer(None, "cancelled")) == "cancelled"
+    assert chat.texts[-1].startswith(f"The turn was stopped.{names}")
+    assert ("upper" in json.dumps(chat.events)) == show_tools
+
+
+@both
+def test_a_run_sends_the_conversation_once_unless_it_changes(page, kind):
+    chat, reloaded = page(kind), page(kind)
+    for run in (lambda: chat.run("tea"), lambda: chat.run("pay"), chat.run):
+        run()
+        assert len(chat.of("MESSAGES_SNAPSHOT", "messages")) == 1, chat.events
+        assert chat.events[-2]["messages"] == list(chat.messages.values())
+    reloaded.run()
+    assert reloaded.of("MESSAGES_SNAPSHOT", "messages") == [list(chat.messages.values())]
+    chat.run(resume=chat.answer(True), messages=[])
+    assert [len(each) for each in chat.of("MESSAGES_SNAPSHOT", "messages")] == [4, 6]
+
+
+@pytest.mark.parametrize(
+    ("limits", "most_mib"),
+    [(None, 8), (replace(WebLimits(), streams=5), 8), (WebLimits(body_bytes=1 << 20), 1)],
+)
+def test_a_history_may_be_large_unless_the_limit_is_set(page, limits, most_mib):
+    chat = page(limits=limits)
+    for extra, outcome in [(0, 413), (-1000, "success")]:
+        result = {"id": "r", "role": "tool", "content": "x" * ((most_mib << 20) + extra)}
+        assert chat.run(messages=[result, user("m", "tea")]) == outcome
+    assert chat.run(large := "x" * (1 << 20)) == 413
+    assert chat.run(resume=[{"interruptId": "q", "status": "resolved", "payload": large}]) == 413
+    assert chat.web.post("/chat/1/cancel", json={"reason": large}).status_code == 413
+
+
+def test_what_a_run_ignores_is_not_validated(page):
+    history = [user("", [IMAGE]), {"id": "a", "role": "assistant", "content": "hi", "toolCalls": 1}]
+    body = {"thread_id": "1", "run_id": "r", "tools": 1, "context": [{}], "parentRunId": []}
+    chat = page()
+    assert chat.post(body | {"messages": [*history, user("m", "tea")]}) == "success"
+    assert chat.texts == ["tea", "You said tea"]
+
+
+def test_no_proxy_may_compress_a_stream(page):
+    (chat := page()).run("bye")
+    for response in (
+        chat.web.post("/chat/ag-ui", json=chat.request()),
+        chat.web.get("/chat/1/events"),
+    ):
+        assert response.headers["cache-control"] == "no-store, no-transform"
+
+
 IMAGE = {"type": "image", "source": {"type": "data", "value": "", "mimeType": "image/png"}}
 
 
@@ -481,6 +719,10 @@ IMAGE = {"type": "image", "source": {"type": "data", "value": "", "mimeType": "i
         ({"text": "tea", "threadId": "a/b"}, "threadId"),
         ({"text": "tea", "threadId": "é" * 300}, "threadId"),
         ({"messages": [{"id": "", "role": "user", "content": "tea"}]}, "messages[0].id"),
+        ({"messages": [{"id": 1, "role": "user", "content": "tea"}]}, "messages[0].id"),
+        ({"messages": [{"id": "a", "content": "tea"}]}, "messages[0]"),
+        ({"messages": [user("a", [IMAGE]), user("b", "tea")]}, "messages[0].content"),
+        ({"messages": [user(str(n), "tea") for n in range(101)]}, "messages[100]"),
     ],
 )
 def test_bad_input_names_its_field_and_stores_nothing(page, harness, given, field):

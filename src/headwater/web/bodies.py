@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
@@ -22,6 +23,7 @@ from headwater.web.responses import RequestRefused, invalid
 
 _MOST_ERRORS = 100
 """Pydantic takes seconds to list the errors that 1 MB can have."""
+_BEFORE_VALIDATOR = re.compile("'function-(before|wrap)'")
 
 
 class ValidBody(NamedTuple):
@@ -55,7 +57,7 @@ class BodyType:
         except PydanticUserError as error:
             advice = "use builtins, dataclasses, Pydantic models or typing_extensions.TypedDict"
             raise ConfigError(f"{what}; {advice} ({error.code})") from error
-        self._has_validators = "'function-" in str(self.adapter.core_schema)
+        self._may_want_objects = bool(_BEFORE_VALIDATOR.search(str(self.adapter.core_schema)))
         if '"format": "password"' in json.dumps(schema):
             raise ConfigError(f"{what}: a secret field would be stored as asterisks; use str")
 
@@ -82,7 +84,7 @@ class BodyType:
         try:
             return self.adapter.validate_json(text, strict=True)
         except ValidationError as error:
-            if not self._has_validators:
+            if not self._may_want_objects:
                 raise
             if error.error_count() <= _MOST_ERRORS and not all(map(_wants_object, error.errors())):
                 raise

@@ -89,10 +89,10 @@ class ChatRequest(CallerAgents):
             await self.start(self._url_id, None)
             await self._open()
         try:
-            await self._submit()
-        except BaseException:
-            await self._run.close()
-            raise
+            await self._submit_or_close()
+        except (AgentFailed, CallFailed):  # if it has just ended, its questions are now closed
+            await self._open()
+            await self._submit_or_close()
         client = ClientMessages(each.id for each in self._messages)
         self._messages.clear()  # they would keep the whole body in memory until the run ends
         return self._stream(self._run.events(client, self.limits._seconds("stream_time")))
@@ -132,6 +132,13 @@ class ChatRequest(CallerAgents):
             self._run.unread = list(messages_of(self._inbox))
             await self._in_time(self._run.open())
 
+    async def _submit_or_close(self) -> None:
+        try:
+            await self._submit()
+        except BaseException:
+            await self._run.close()
+            raise
+
     async def _submit(self) -> None:
         abandoned, answers, texts = self._abandoned(), list(self._new_answers()), self._new_texts()
         for topic in {each.topic for each in answers}:
@@ -144,10 +151,7 @@ class ChatRequest(CallerAgents):
                 await self.stop_turn(self._url_id, None, abandoned), STOP_TOPIC, "", None
             )
         for _, question, key, payload in answers:
-            try:
-                self._run.answers[question] = await self._send(question, key, payload)
-            except (AgentFailed, CallFailed):  # the agent has ended meanwhile
-                self._run.closed.append(question)
+            self._run.answers[question] = await self._send(question, key, payload)
         for key, payload in texts.items():
             self._run.texts.append(await self._send(self._topic, key, payload))
 

@@ -42,6 +42,9 @@ class _TextPart(msgspec.Struct, gc=False):
     text: str
 
 
+_CONTENT = msgspec.json.Decoder(str | list[str | _TextPart])
+
+
 class UploadedMessage(msgspec.Struct, gc=False, rename="camel"):
     """A message of the client's history. Its content is decoded only when it is needed."""
 
@@ -53,7 +56,7 @@ class UploadedMessage(msgspec.Struct, gc=False, rename="camel"):
     def text(self) -> str:
         """Empty if any part is not a text."""
         try:
-            content = msgspec.json.decode(self.content, type=str | list[str | _TextPart])
+            content = _CONTENT.decode(self.content)
         except (ValueError, RecursionError):
             return ""
         parts = content if isinstance(content, list) else [content]
