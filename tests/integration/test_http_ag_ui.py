@@ -100,11 +100,13 @@ def test_a_reload_at_a_question_and_in_mid_answer(chat):
     assert (second.question(), second.messages) == (question, first.messages)
     second.answer(payload=True).await_draft("It is")
     second.disconnect()
-    assert "HTTP 409" in first.answer(payload=False).thrown()
+    first.answer(payload=False).await_draft("It is")
     (third := chat.tab().run()).await_draft("It is")
     assert third.texts() == [*chat.paid[:3], "It is"]
     release()
     assert (third.outcome(), third.texts(), chat.payments()) == ("success", chat.paid, ONE_PAYMENT)
+    assert (first.unused_answers(), first.texts()) == ([question["id"]], chat.paid)
+    chat.check_next_turn(first)
 
 
 def test_a_stop_in_mid_answer_interrupts_the_model(chat):
@@ -130,13 +132,24 @@ def test_a_stop_in_mid_payment_lets_it_finish(chat):
     assert chat.payments() == ONE_PAYMENT
 
 
-def test_a_stop_at_a_question_refuses_a_later_approval(chat):
-    (tab := chat.tab().say(chat.pay)).question()
+def test_an_approval_after_a_stop_is_not_used(chat):
+    question = (tab := chat.tab().say(chat.pay)).question()
     (late := chat.tab().run()).question()
     assert tab.answer("cancelled").outcome() == "cancelled"
-    assert "HTTP 409" in late.answer(payload=True).thrown()
-    chat.check_next_turn(tab)
+    assert late.answer(payload=True).unused_answers() == [question["id"]]
+    chat.check_next_turn(late)
     assert not chat.payments()
+
+
+def test_the_guides_subclass_approves_and_stops(chat):
+    chat.tab().say(chat.pay).question()
+    tab = chat.tab(client="HeadwaterAgent").run()
+    assert (tab.answer(payload=True).outcome(), tab.texts()) == ("success", chat.paid)
+    assert len(tab.values("MESSAGES_SNAPSHOT", "messages")) == 1
+    chat.hold("said")
+    tab.say(chat.say).await_draft("It is")
+    assert (tab.call("abortRun").outcome(), tab.texts()) == ("cancelled", [*chat.paid, chat.say])
+    chat.check_next_turn(tab)
 
 
 def test_a_second_user_with_the_same_thread_id_has_another_chat(chat):
@@ -149,7 +162,7 @@ def test_a_second_user_with_the_same_thread_id_has_another_chat(chat):
 
     other.run(message={"id": owner.sent_ids[0], "role": "user", "content": "Say mine"})
     assert (other.outcome(), other.texts()) == ("success", ["Say mine", "It is said"])
-    assert "HTTP 409" in other.run(resume=resume).thrown()
+    assert other.run(resume=resume).unused_answers() == [approval["interruptId"]]
     assert (chat.stop(OTHER_TOKEN), chat.stop("wrong"), chat.payments()) == (202, 401, [])
     assert "HTTP 401" in chat.tab("wrong").run().thrown()
     assert (owner.answer(payload=True).outcome(), owner.texts()) == ("success", chat.paid)

@@ -2,14 +2,14 @@
 
 import fcntl
 import json
-import os
+import re
 import shutil
 import subprocess
 import threading
 from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryDirectory, TemporaryFile
 from uuid import uuid4
 
 import pytest
@@ -20,17 +20,19 @@ from tests.support.processes import ROOT, eventually
 
 SOURCE = Path(__file__).with_name("ag_ui_client")
 
+GUIDE = (ROOT / "docs/http.md").read_text(encoding="utf-8")
 
-def installed_modules():
+
+def installed_modules(source):
     """Installs the locked packages beside the environments of `./dev`, once for each lock."""
     if not (shutil.which("node") and shutil.which("npm")):
         pytest.skip("no node and npm on PATH; on Debian: apt-get install npm")
-    key = sha256((SOURCE / "package-lock.json").read_bytes()).hexdigest()[:12]
+    key = sha256((source / "package-lock.json").read_bytes()).hexdigest()[:12]
     (folder := ROOT / ".envs" / f"npm-{key}").mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "installed").exists():
-            for each in SOURCE.glob("package*.json"):
+            for each in source.glob("package*.json"):
                 shutil.copy(each, folder)
             options = ["--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier"]
             subprocess.run(["npm", "ci", *options], cwd=folder, check=True)
@@ -38,8 +40,22 @@ def installed_modules():
     return folder / "node_modules"
 
 
+@contextmanager
+def npm_project(source):
+    """A folder with the scripts and packages of `source`, and the guide's blocks that begin with
+    `// NAME.js`.
+    """
+    modules = installed_modules(source)
+    with TemporaryDirectory() as name:
+        folder = shutil.copytree(source, Path(name) / "project")
+        (folder / "node_modules").symlink_to(modules)
+        for code, file in re.findall(r"(?ms)^```jsx?\n(// ([\w-]+\.jsx?)\n.*?)^```", GUIDE):
+            (folder / file).write_text(code, encoding="utf-8")
+        yield folder
+
+
 class AgUiTab:
-    """One `HttpAgent`, with its `messages`, and the `events` of its last run."""
+    """One client's agent, with its `messages`, and the `events` of its last run."""
 
     def __init__(self, write):
         self._write, self._resume = write, {}
@@ -61,9 +77,12 @@ class AgUiTab:
     def answer(self, status="resolved", **fields):
         return self.run(resume=[{"interruptId": self.question()["id"], "status": status, **fields}])
 
+    def call(self, method):
+        self._write({"method": method})
+        return self
+
     def disconnect(self):
-        self._write({"abort": True})
-        self.thrown()
+        self.call("abortRun").thrown()
 
     def thrown(self):
         """Waits for the end of `runAgent`; what it has thrown, or an empty text."""
@@ -72,10 +91,9 @@ class AgUiTab:
 
     def outcome(self):
         assert not self.thrown(), (self.error, self.events)
-        snapshot, last = self.events[-2:]
-        assert last["type"] == "RUN_FINISHED", self.events
+        assert (last := self.events[-1])["type"] == "RUN_FINISHED", self.events
         # The client merges snapshots by id, so its order can differ from the server's.
-        assert self.messages == snapshot["messages"], self.events
+        assert self.messages == self.values("MESSAGES_SNAPSHOT", "messages")[-1], self.events
         assert len(set(self.ids())) == len(self.messages), self.messages
         return last["outcome"]["type"]
 
@@ -83,6 +101,10 @@ class AgUiTab:
         assert self.outcome() == "interrupt", self.events
         [question] = self.events[-1]["outcome"]["interrupts"]
         return question
+
+    def unused_answers(self):
+        self.outcome()
+        return self.events[-1]["result"]["unusedAnswers"]
 
     def await_draft(self, text):
         def is_shown():
@@ -110,8 +132,8 @@ class CashierChat:
         self.pay, self.say = f"Pay {self.name}", f"Say {self.name}"
         self.paid = [self.pay, "Checking", "paid", "It is paid"]
 
-    def tab(self, token=TOKEN):
-        return self._open_tab(self.url, self.kind, self.name, token)
+    def tab(self, token=TOKEN, client="HttpAgent"):
+        return self._open_tab(self.url, self.kind, self.name, token, client)
 
     def hold(self, point):
         """Returns the function that lets the turn continue."""
@@ -140,9 +162,10 @@ class CashierChat:
 def ag_ui_tabs():
     """Yields a function that opens an `AgUiTab`. The client must print no warning."""
 
-    def open_tab(base_url, kind, thread_id, token=TOKEN):
+    def open_tab(base_url, kind, thread_id, token=TOKEN, client="HttpAgent"):
         def write(fields):
-            print(json.dumps({"tab": number, "options": options, **fields}), file=node.stdin)
+            line = json.dumps({"tab": number, "client": client, "options": options, **fields})
+            print(line, file=node.stdin)
             node.stdin.flush()
 
         number, headers = len(tabs), {"Authorization": f"Bearer {token}"}
@@ -159,10 +182,13 @@ def ag_ui_tabs():
             if "end" in report:
                 tab.error = report["end"]
 
-    tabs, command = [], ["node", "--no-warnings", SOURCE / "tabs.cjs"]
-    env = os.environ | {"NODE_PATH": str(installed_modules())}
+    tabs, command = [], ["node", "--no-warnings", "tabs.js"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "encoding": "utf-8"}
-    with TemporaryFile() as log, subprocess.Popen(command, env=env, stderr=log, **pipes) as node:
+    with (
+        npm_project(SOURCE) as folder,
+        TemporaryFile() as log,
+        subprocess.Popen(command, cwd=folder, stderr=log, **pipes) as node,
+    ):
         (reader := threading.Thread(target=read)).start()
         try:
             yield open_tab

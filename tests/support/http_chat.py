@@ -1,6 +1,7 @@
-"""A chat with a tool loop in the style of OpenAI's API. It takes "Pay NAME" and "Say NAME".
+"""A chat with a tool loop in the style of OpenAI's API. It takes "Say NAME", and the verbs in `PLANS`.
 
-While the file `$BANK/NAME.POINT` exists, a turn waits there: in its `payment`, or before a word.
+While the file `$BANK/NAME.POINT` exists, a turn waits there: in its `payment`, before a tool
+`call`, or before a word.
 """
 
 import asyncio
@@ -13,6 +14,15 @@ from headwater import web
 
 BANK = Path(os.environ.get("BANK", ""))
 PROMPT = "A secret prompt"
+PLANS = {
+    "Pay": ["pay"],
+    "Buy": ["buy"],
+    "Rush": ["rush"],
+    "Read": ["read"],
+    "Audit": ["look", "pay"],
+}
+"""The tools that the model calls for each verb. The graph has only `pay`."""
+REPORT = "read " + "x" * 250_000
 
 
 async def reach(name, point):
@@ -32,16 +42,17 @@ async def generate(messages):
     """The model's tokens, and then any tool call. Like OpenAI, it refuses calls without results."""
     calls = [call["id"] for each in messages for call in each.get("tool_calls", [])]
     assert calls == [each["tool_call_id"] for each in messages if each["role"] == "tool"], messages
-    verb, _, name = [each for each in messages if each["role"] == "user"][-1]["content"].partition(
-        " "
-    )
-    result = messages[-1]["content"] if messages[-1]["role"] == "tool" else None
-    if verb == "Pay" and not result:
-        yield "Checking"
-        function = {"name": "pay", "arguments": json.dumps({"invoice": name})}
+    start = max(number for number, each in enumerate(messages) if each["role"] == "user")
+    verb, _, name = messages[start]["content"].partition(" ")
+    results = [each["content"].split()[0] for each in messages[start:] if each["role"] == "tool"]
+    if tools := PLANS.get(verb, [])[len(results) :]:
+        if verb != "Audit":
+            yield "Checking"
+        await reach(name, "call")
+        function = {"name": tools[0], "arguments": json.dumps({"invoice": name})}
         yield {"id": f"call_{len(calls)}", "type": "function", "function": function}
         return
-    for word in ("It", " is", f" {result or 'said'}"):
+    for word in ("It", " is", f" {results[-1] if results else 'said'}"):
         await reach(name, word.strip())
         yield word
 
@@ -57,6 +68,16 @@ async def ask_model(ctx, messages):
     return reply
 
 
+async def use_tool(ctx, tool, invoice):
+    """`buy` needs no approval, and the question of `rush` times out."""
+    if tool in ("read", "look"):
+        return REPORT if tool == "read" else "found"
+    options = {"timeout": "3s", "default": False} if tool == "rush" else {}
+    if tool == "buy" or await ctx.ask("approval", f"Pay {invoice}?", answer_type=bool, **options):
+        return await ctx.run(transfer, invoice)
+    return "declined"
+
+
 @headwater.function
 async def cashier(ctx):
     message = await ctx.receive("user")
@@ -70,8 +91,7 @@ async def cashier(ctx):
             return headwater.AGAIN
         for call in reply["tool_calls"]:
             invoice = json.loads(call["function"]["arguments"])["invoice"]
-            is_approved = await ctx.ask("approval", f"Pay {invoice}?", answer_type=bool)
-            result = await ctx.run(transfer, invoice) if is_approved else "declined"
+            result = await use_tool(ctx, call["function"]["name"], invoice)
             ctx.messages.append({"role": "tool", "tool_call_id": call["id"], "content": result})
 
 
