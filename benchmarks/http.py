@@ -60,6 +60,9 @@ class _WebWorker(NamedTuple):
         _await_event(response)
         return response
 
+    def await_result(self, wait_s: float, name: str) -> None:
+        self._request("GET", f"/plain/Notepad/{name}/result?wait={wait_s}", status=202).read()
+
     def memory_mb(self) -> float:
         return float(self.process.memory_info().rss / 1e6)
 
@@ -72,11 +75,13 @@ class _WebWorker(NamedTuple):
             f"{when}_cpu_percent": 100 * (cpu_s(self.process) - before_s) / window_s,
         }
 
-    def _request(self, method: str, path: str, body: str | None = None) -> HTTPResponse:
+    def _request(
+        self, method: str, path: str, body: str | None = None, status: int = 200
+    ) -> HTTPResponse:
         headers = {"Content-Type": "application/json", "Idempotency-Key": uuid.uuid4().hex}
         connection = HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_S)
         connection.request(method, path, body, headers | {"Connection": "close"})
-        if (response := connection.getresponse()).status != 200:
+        if (response := connection.getresponse()).status != status:
             raise RuntimeError(f"{method} {path} gave {response.status}: {response.read()!r}")
         return response
 
@@ -99,6 +104,8 @@ def run(*, quick: bool, trace: bool = False) -> Report:
         _start_compactor(fleet)
         _count_trips(report, fleet, hw, rounds, trace=trace)
         report.add(**_hold_streams(fleet, hw, streams, window_s))
+        for _ in range(rounds):
+            report.add(**_await_results(fleet, streams // 10, window_s))
         report.add(**_stall_reader(fleet, hw, flood_mb))
     return report
 
@@ -154,6 +161,18 @@ def _hold_streams(
         for each in streams:
             each.close()
     return before | held
+
+
+def _await_results(fleet: Installation, size: int, wait_s: float) -> dict[str, float]:
+    """For agents of `_hold_streams`, which do not finish."""
+    say(f"waiting for {size} results")
+    names = [f"watched-{number}" for number in range(size)]
+    with _worker(fleet, fleet.config) as worker, ThreadPoolExecutor(size) as pool:
+        _for_each(partial(worker.await_result, 0), names)
+        idle_s = worker.idle("before", wait_s)["before_cpu_percent"] / 100 * wait_s
+        before_s = cpu_s(worker.process)
+        list(pool.map(partial(worker.await_result, wait_s), names))
+        return {"result_wait_cpu_ms": 1000 * (cpu_s(worker.process) - before_s - idle_s) / size}
 
 
 def _stall_reader(fleet: Installation, hw: headwater.Client, flood_mb: int) -> dict[str, float]:

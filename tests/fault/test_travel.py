@@ -152,7 +152,9 @@ class Agency:
             assert self.answers[trip].result() == text.format(trip)
             said = [each["content"] for each in self.hw.get(trip, level="strong").state.messages]
             assert (said[0], said[-1]) == (f"To {trip}", text.format(trip))
-            assert len(said) == 2 + 2 * sum(item in text.partition(":")[2] for item in EUROS)
+            booked = sum(item in text.partition(":")[2] for item in EUROS)
+            results = len(EUROS) if text == SOLD_OUT else booked
+            assert len(said) == 2 + bool(results) + results
 
     def owners(self, trips):
         return {each.agent_id: each.head.node_id for each in self.hw.recover_many(trips)}

@@ -23,6 +23,7 @@ from pydantic_ai import messages as ai
 import headwater
 from headwater import ConfigError, Failed, HostedAgent
 from headwater.ext.langgraph import HostedGraph
+from headwater.functions.chat.preview import text_digest
 from headwater.state.types import Types
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, WebLimits, app
@@ -636,6 +637,12 @@ def test_a_text_that_becomes_an_object_can_be_repeated():
             chat = Page(web)
             outcomes = [chat.run(messages=[user("m", each)]) for each in ("tea", "tea", "milk")]
     assert (outcomes, chat.texts) == (["success", "success", 409], ["TEA"])
+
+
+def test_an_id_that_an_older_worker_has_shown_with_its_prefix_is_known(page):
+    (chat := page(Graph)).run("tea")
+    assert chat.run(messages=[user(f"ag-ui:{text_digest('tea')}:m1", "tea")]) == "success"
+    assert chat.texts == ["tea", "You said tea"]
 
 
 def test_a_text_that_has_moved_to_another_position_is_no_edit(page):

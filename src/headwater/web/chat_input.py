@@ -112,12 +112,13 @@ class ChatType(BodyType):
         new: dict[str, Any] = {}
         known = {OWN_ID: set(), **known}
         for number, message in _candidates(messages, known):
-            digests, place = known.get(known_as(message.id), set()), ("body", "messages", number)
+            digests = known.get(name := known_as(message.id), set())
             if (digest := text_digest(message.text())) in digests:
                 continue
+            place = "body", "messages", number
             payload = self._payload(message, *place)
-            if known_as(message.id) not in known:
-                new[message.id], known[message.id] = payload, {digest}
+            if name not in known:
+                new[message.id], known[name] = payload, {digest}
             elif digests.isdisjoint(map(text_digest, (payload, self._types.load(payload)))):
                 detail = "its id has another text; reload the chat, and send a new message"
                 raise RequestRefused(409, "MessageEdited", f"body.messages[{number}]: {detail}")

@@ -130,8 +130,10 @@ class Conversation:
 
 
 def known_as(id_: str) -> str:
-    """Positions change when a history is trimmed, so all ids that have one count as the same."""
-    return OWN_ID if id_.startswith(OWN_ID) else id_
+    """Positions change when a history is trimmed, so all ids that have one count as the same.
+    A worker of 0.11.0 shows the ids of a graph's inputs with their prefix.
+    """
+    return OWN_ID if id_.startswith(OWN_ID) else id_in_key(id_) or id_
 
 
 def _without_calls(message: ChatMessage) -> ChatMessage:
