@@ -154,7 +154,8 @@ def test_a_run_is_repeated_until_it_finishes(open_chat):
         fail(chat.send(HELLO))
     chats[-1].check_silence()
     for chat in chats:
-        assert (request := chat.take()).body["messages"] == [HELLO]
+        request = chat.take()
+        assert request.body["messages"] == [HELLO]
         ending = {"type": "TEXT_MESSAGE_END", "messageId": "a1"}
         request.stream(*draft("It is said"), ending, snapshot(HELLO, ANSWER), finished())
         assert (chat.tab.outcome(), chat.tab.messages) == ("success", [HELLO, ANSWER])

@@ -1,4 +1,4 @@
-"""A chat with a tool loop in the style of OpenAI's API. It takes "Say NAME", and the verbs in `PLANS`.
+"""A chat with a tool loop in the style of OpenAI's API. It takes "VERB NAME"; see `PLANS`.
 
 While the file `$BANK/NAME.POINT` exists, a turn waits there: in its `payment`, before a tool
 `call`, or before a word.
@@ -21,7 +21,7 @@ PLANS = {
     "Read": ["read"],
     "Audit": ["look", "pay"],
 }
-"""The tools that the model calls for each verb. The graph has only `pay`."""
+"""The tools that the model calls for each verb; "Say" has none. The graph has only `pay`."""
 REPORT = "read " + "x" * 250_000
 
 

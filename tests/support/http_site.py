@@ -173,16 +173,16 @@ def start_node(run, name="node", *, graph=False, **env):
 
 
 @contextmanager
-def site(run, *, workers=1, env=None, graph=False, **limits):
+def site(run, *, workers=1, env=None, graph=False, port=None, **limits):
     """Yields a `DeskClient`. The server must log no traceback."""
-    port = str(choose_nodes(1)[0].port)
+    port = str(port or choose_nodes(1)[0].port)
     module, chats = ("http_graph", ["function", "graph"]) if graph else ("http_app", ["function"])
     words = [f"tests.support.{module}:api", "--port", port, "--workers", str(workers)]
     words += ["--no-access-log", "--timeout-keep-alive", "600"]
     words += ["--timeout-worker-healthcheck", "30"]
     limits.setdefault("timeout", "60s")
     env = {"LIMITS": json.dumps(limits), "XDG_DATA_HOME": str(run.directory), **(env or {})}
-    server = run.start(f"web-{port}", "uvicorn", words, **env)
+    server = run.start(f"web-{port}-{len(list(run))}", "uvicorn", words, **env)
     with DeskClient(server, f"http://127.0.0.1:{port}", chats) as client:
 
         def all_listen():
