@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from queue import Empty, Queue
 
@@ -46,7 +47,7 @@ class HeldRequest(BaseHTTPRequestHandler):
 
     def do_POST(self):
         self.body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        self.has_ended = threading.Event()
+        self.has_ended, self.began_s = threading.Event(), time.monotonic()
         self.server.held.append(self)
         self.server.requests.put(self)
         self.has_ended.wait()
@@ -152,10 +153,10 @@ def test_a_run_is_repeated_until_it_finishes(open_chat):
     chats = [open_chat() for _ in failures]  # at once, since each pauses for a second
     for chat, fail in zip(chats, failures, strict=True):
         fail(chat.send(HELLO))
-    chats[-1].check_silence()
     for chat in chats:
         request = chat.take()
         assert request.body["messages"] == [HELLO]
+        assert request.began_s - chat.held[0].began_s > 0.9
         ending = {"type": "TEXT_MESSAGE_END", "messageId": "a1"}
         request.stream(*draft("It is said"), ending, snapshot(HELLO, ANSWER), finished())
         assert (chat.tab.outcome(), chat.tab.messages) == ("success", [HELLO, ANSWER])
