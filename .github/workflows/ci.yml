@@ -63,6 +63,8 @@ jobs:
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/kubernetes" --override-channels \
             --channel conda-forge etcd kubernetes-server=1.34 kubernetes-client=1.34
           echo "$RUNNER_TEMP/kubernetes/bin" >> "$GITHUB_PATH"
+      - name: Install nginx
+        run: command -v nginx || (sudo apt-get update -qq && sudo apt-get install -qq nginx-light)
       - name: Download the recorded agent runs
         working-directory: ${{ runner.temp }}
         run: |

@@ -300,7 +300,9 @@ def test_a_history_of_3_mb(chat, visit, proxied):
 
 
 @pytest.mark.parametrize("ends_meanwhile", [False, True], ids=["turn waits", "turn ends"])
-def test_a_killed_workers_half_answer_is_no_success(chat, visit, proxied, ends_meanwhile):
+def test_a_killed_workers_half_answer_is_no_success(
+    chat, visit, proxied, front_end, ends_meanwhile
+):
     release = chat.hold("paid")
     page = visit().shows("idle").say(chat.pay).shows("asking", *asked(chat))
     page.click("approve").shows("running", *paid(chat, "It is"))
@@ -309,7 +311,8 @@ def test_a_killed_workers_half_answer_is_no_success(chat, visit, proxied, ends_m
         if ends_meanwhile:
             release()
     if not ends_meanwhile:
-        page.shows("running", *paid(chat)[:-1])
+        lines = paid(chat, "It is")
+        page.shows("running", *(lines[:-1] if front_end == "assistant-ui" else lines))
         release()
     page.shows("idle", *paid(chat)).check_next_turn(*paid(chat))
     assert chat.payments() == ONE_PAYMENT

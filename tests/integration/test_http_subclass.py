@@ -160,7 +160,7 @@ def test_a_run_is_repeated_until_it_finishes(open_chat):
         ending = {"type": "TEXT_MESSAGE_END", "messageId": "a1"}
         request.stream(*draft("It is said"), ending, snapshot(HELLO, ANSWER), finished())
         assert (chat.tab.outcome(), chat.tab.messages) == ("success", [HELLO, ANSWER])
-        assert chat.tab.values("TEXT_MESSAGE_CONTENT", "delta") in ([], ["It"], ["It is said"])
+        assert chat.tab.values("TEXT_MESSAGE_CONTENT", "delta")[-1] == "It is said"
 
 
 def test_a_stop_waits_for_its_message_and_is_repeated_with_one_key(chat):
