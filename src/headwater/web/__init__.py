@@ -38,6 +38,7 @@ def app(
     ``connection`` returns the worker's open connection, since a mounted app has no lifespan.
     ``authorize(request, action)``, plain or async, runs before a request's body is read. It returns
     a :class:`Caller`; anything else gives 401. It may raise an ``HTTPException``, such as a 403.
+    Any other exception is logged and gives 500, unless you have added a handler for it to this app.
 
     Notes:
     - A start returns 201, or 200 if the agent exists, which then keeps its first task. Messages,

@@ -80,13 +80,12 @@ class BodyType:
             raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}]) from None
 
     def _validated(self, text: bytes) -> Any:
-        """The strict errors are listed only if they may all be harmless."""
+        """Many strict errors are listed only if a body is otherwise valid, and may need that."""
         try:
             return self.adapter.validate_json(text, strict=True)
         except ValidationError as error:
-            if not self._may_want_objects:
-                raise
-            if error.error_count() <= _MOST_ERRORS and not all(map(_wants_object, error.errors())):
+            has_few = error.error_count() <= _MOST_ERRORS
+            if not (all(map(_wants_object, error.errors())) if has_few else self._may_want_objects):
                 raise
             value = self.adapter.validate_json(text)
             if not all(map(_wants_object, error.errors(include_url=False, include_context=False))):

@@ -39,9 +39,8 @@ class RequestGate:
             if any(cls in request.app.exception_handlers for cls in type(error).__mro__):
                 raise
             log.exception("authorize has failed for %r", action.verb)
-            raise RequestRefused(
-                500, "AuthorizeFailed", "the server's log has the reason"
-            ) from None
+            detail = "the server's log has the reason"
+            raise RequestRefused(500, "AuthorizeFailed", detail) from None
         if not isinstance(found, Caller):
             raise RequestRefused(401, "Unauthorized", f"{action.verb!r} is not authorized")
         return found
