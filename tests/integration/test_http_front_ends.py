@@ -109,9 +109,9 @@ class ChatPage:
         self.tab.reload()
         return self
 
-    def check_next_turn(self, *lines):
+    def check_next_turn(self, *lines, failure=""):
         lines = *lines, "Say more", "It is said"
-        self.say("Say more").shows("idle", *lines).reload().shows("idle", *lines)
+        self.say("Say more").shows("idle", *lines, failure=failure).reload().shows("idle", *lines)
 
 
 @pytest.fixture(scope="module")
@@ -233,9 +233,24 @@ def test_an_approval_of_a_question_that_has_timed_out(chat, visit, proxied):
         "the question times out",
         0.5,
     )
-    lines = text, "Checking", "rush: declined", "It is declined"
-    page.click("approve").shows("idle", *lines).check_next_turn(*lines)
+    lines, late = (
+        (text, "Checking", "rush: declined", "It is declined"),
+        "Your answer came too late.",
+    )
+    page.click("approve").shows("idle", *lines, failure=late).check_next_turn(*lines, failure=late)
     assert not chat.payments()
+
+
+def test_a_message_at_an_open_question_is_not_lost(chat, visit, front_end):
+    page = visit().shows("idle").say(chat.pay).shows("asking", *asked(chat))
+    if front_end == "copilotkit":
+        page.say("Say more").shows("asking", *asked(chat), "Say more")
+        page.reload().shows("asking", *asked(chat), "Say more").click("approve")
+    else:
+        page.tab.fill("#text", "Say more")
+        page.tab.press("#text", "Enter")
+        page.click("approve").shows("idle", *paid(chat)).click("send")
+    page.shows("idle", *paid(chat), "Say more", "It is said")
 
 
 @pytest.mark.parametrize("has_joined", [False, True], ids=["own turn", "joined turn"])

@@ -330,6 +330,7 @@ def test_a_cancelled_question_stops_only_its_own_turn(page, kind):
     chat.run("pay")
     late, body = chat.answer(True), chat.request(resume=chat.answer(None, "cancelled"))
     assert chat.post(body) == "cancelled"
+    assert (chat.post(body), chat.unused) == ("success", [])
     assert chat.run("pay") == chat.post(body) == "interrupt"
     assert chat.run("tea", resume=chat.answer(None, "cancelled")) == "success"
     assert (chat.run(resume=late), len(chat.unused)) == ("success", 1)
@@ -563,6 +564,17 @@ def test_an_answer_that_another_overtakes_is_reported_as_unused(page, kind):
     assert (chat.texts, other.unused) == (other.texts, [])
 
 
+@both
+def test_an_answer_that_its_agent_has_never_taken_is_reported_as_unused(page, kind, harness):
+    (chat := page(kind)).run("pay")
+    [answer] = chat.answer(True)
+    harness.stop("web:chat:a:1")
+    path = f"/chat/1/answers/interrupt/{answer['interruptId']}?wait=0"
+    assert chat.web.post(path, json=True).status_code == 202
+    harness.cancel("web:chat:a:1")
+    assert (chat.run(resume=[answer]), len(chat.unused), paid) == ("cancelled", 1, [])
+
+
 def test_a_late_answer_hides_neither_the_next_question_nor_the_fate_of_a_text(page):
     (chat := page()).run("pay")
     late = chat.answer(True)
@@ -635,8 +647,11 @@ def test_a_text_that_becomes_an_object_can_be_repeated():
         kinds = [Exposed(barista, name="chat", chat="user", topics={"user": Drink})]
         with TestClient(app(lambda: harness.hw, kinds, authorize=lambda *_: Caller("a"))) as web:
             chat = Page(web)
-            outcomes = [chat.run(messages=[user("m", each)]) for each in ("tea", "tea", "milk")]
-    assert (outcomes, chat.texts) == (["success", "success", 409], ["TEA"])
+            chat.run("tea")
+            harness.advance("3d")
+            harness.send("web:chat:a:1", Drink.MILK, topic="user")  # the inbox forgets the first
+            outcomes = [chat.run(messages=[user("m1", each)]) for each in ("tea", "milk")]
+    assert (outcomes, chat.texts) == (["success", 409], ["TEA", "MILK"])
 
 
 def test_an_id_that_an_older_worker_has_shown_with_its_prefix_is_known(page):
