@@ -30,11 +30,15 @@ class ChatInputMessage(BaseModel):
 
 
 class ChatInput(ag.RunAgentInput):
-    """Only `threadId`, `runId`, `resume` and the user's `messages` are used."""
+    """Only `threadId`, `runId`, `resume` and the user's `messages` are used and validated."""
 
     thread_id: str = Field(max_length=512, pattern=URL_ID)
-    messages: list[ChatInputMessage]  # type: ignore[assignment]
+    messages: list[ChatInputMessage] = Field(max_length=_MOST_MESSAGES)  # type: ignore[assignment]
     resume: list[ag.ResumeEntry] | None = Field(None, max_length=100)
+    protocol_version: Any = None
+    parent_run_id: Any = None
+    tools: Any = None
+    context: Any = None
 
 
 class _TextPart(msgspec.Struct, gc=False):
