@@ -57,7 +57,7 @@ class BodyType:
         except PydanticUserError as error:
             advice = "use builtins, dataclasses, Pydantic models or typing_extensions.TypedDict"
             raise ConfigError(f"{what}; {advice} ({error.code})") from error
-        self._may_want_objects = bool(_BEFORE_VALIDATOR.search(str(self.adapter.core_schema)))
+        self._has_before_validator = bool(_BEFORE_VALIDATOR.search(str(self.adapter.core_schema)))
         if '"format": "password"' in json.dumps(schema):
             raise ConfigError(f"{what}: a secret field would be stored as asterisks; use str")
 
@@ -80,17 +80,16 @@ class BodyType:
             raise invalid([{"loc": error.path[:8], "msg": "cannot be stored"}]) from None
 
     def _validated(self, text: bytes) -> Any:
-        """Many strict errors are listed only if a body is otherwise valid, and may need that."""
         try:
             return self.adapter.validate_json(text, strict=True)
         except ValidationError as error:
-            has_few = error.error_count() <= _MOST_ERRORS
-            if not (all(map(_wants_object, error.errors())) if has_few else self._may_want_objects):
-                raise
-            value = self.adapter.validate_json(text)
+            if error.error_count() > _MOST_ERRORS:
+                if not self._has_before_validator:
+                    raise
+                self.adapter.validate_json(text)  # refuses most bad bodies without a list of errors
             if not all(map(_wants_object, error.errors(include_url=False, include_context=False))):
                 raise
-            return value
+        return self.adapter.validate_json(text)
 
     def _stored(self, value: Any, text: bytes) -> Any:
         if self._keeps_objects:

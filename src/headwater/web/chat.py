@@ -90,8 +90,10 @@ class ChatRequest(CallerAgents):
             await self._open()
         try:
             await self._submit_or_close()
-        except (AgentFailed, CallFailed):  # if it has just ended, its questions are now closed
-            await self._open()
+        except (AgentFailed, CallFailed):
+            if not self._given.resume:
+                raise
+            await self._open()  # if the agent has just ended, its questions are now closed
             await self._submit_or_close()
         client = ClientMessages(each.id for each in self._messages)
         self._messages.clear()  # they would keep the whole body in memory until the run ends
