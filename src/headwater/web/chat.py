@@ -38,7 +38,7 @@ def _encoded(event: ag.BaseEvent) -> bytes:
 
 
 CUT_SHORT = _encoded(RECONNECT)
-"""A client would take a stream that merely ends for a success."""
+"""Ends an interrupted stream, which a client would otherwise treat as a success."""
 
 
 class _Answer(NamedTuple):
@@ -69,7 +69,7 @@ class ChatRequest(CallerAgents):
     ) -> None:
         super().__init__(agents._hw, agents._exposed, agents._caller, agents.limits)
         self._types, self._authorize = types, authorize
-        self._given, self._messages = body
+        self._given, self._messages = body.stored, body.given
         self._url_id, self._topic = self._given.thread_id, str(self._exposed.chat)
         self._name = self._agent_id(self._url_id, ("body", "threadId"))
 
@@ -158,8 +158,8 @@ class ChatRequest(CallerAgents):
             self._run.texts.append(await self._send(self._topic, key, payload))
 
     def _new_texts(self) -> dict[str, Any]:
-        """By their keys. Of the messages that were sent before, only the last can be this run's:
-        an earlier one has no answer because its turn has failed or was stopped.
+        """The payloads to send, by key. If the last message was sent before, the run reports its
+        reply. It ignores the replies to earlier ones, whose turns may have failed or been stopped.
         """
         run, prefix = self._run, f"{CHAT_KEY}{self._key()[-12:]}:"
         known = run.conversation.digests(run.document, run.unread)

@@ -67,12 +67,12 @@ class UploadedMessage(msgspec.Struct, gc=False, rename="camel"):
         return "\n".join(each if isinstance(each, str) else each.text for each in parts)
 
     def is_answer(self) -> bool:
-        """A front end leaves an empty message of the assistant behind a failed request."""
+        """False for the empty assistant message that a front end adds after a failed request."""
         return self.role == "assistant" and (b"{" in bytes(self.tool_calls) or bool(self.text()))
 
 
 class _UsedFields(msgspec.Struct, omit_defaults=True):
-    """The decoder skips all others. AG-UI's models take both spellings of a name."""
+    """The decoder skips all other fields. AG-UI accepts names in camel case and in snake case."""
 
     messages: Annotated[list[UploadedMessage], msgspec.Meta(max_length=_MOST_MESSAGES)]
     resume: Raw = Raw()
@@ -93,7 +93,7 @@ class ChatType(BodyType):
         self.schemas = {topic: each.adapter.json_schema() for topic, each in self.answers.items()}
 
     async def read(self, request: Request, limits: WebLimits) -> ValidBody:
-        """Returns a `ChatInput` without messages as ``stored``, and those as ``given``."""
+        """``stored`` is a `ChatInput` without messages, and ``given`` the list of messages."""
         text = await read_json(request, limits, limits._run_bytes)
         try:
             fields = msgspec.json.decode(text, type=_UsedFields)
@@ -149,7 +149,7 @@ def unanswered(messages: Sequence[UploadedMessage]) -> list[int]:
 def _candidates(
     messages: Sequence[UploadedMessage], known: Mapping[str, set[str]]
 ) -> Iterator[tuple[int, UploadedMessage]]:
-    """Those that may be new, and those before them that may be edited."""
+    """The unanswered messages, and the earlier user messages that need a check for edits."""
     latest = set(unanswered(messages))
     for number, each in enumerate(messages):
         if number in latest or (each.role == "user" and each.content and each.id in known):

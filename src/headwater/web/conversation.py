@@ -110,7 +110,7 @@ class Conversation:
         return messages + queued, drafts
 
     def digests(self, document: Document, inbox: list[StoredMessage]) -> dict[str, set[str]]:
-        """For each id in use, the digests of a user's text as it was sent and as it is shown."""
+        """By message id, the digests of the sent and the displayed text. Only a user's has any."""
         found = defaultdict(set, {id_: {digest} for id_, digest in self._sent.items()})
         for each in inbox:
             if id_ := id_in_key(each.key):
@@ -130,8 +130,8 @@ class Conversation:
 
 
 def known_as(id_: str) -> str:
-    """Positions change when a history is trimmed, so all ids that have one count as the same.
-    A worker of 0.11.0 shows the ids of a graph's inputs with their prefix.
+    """The key of an id in `Conversation.digests`. All positional ids share one, since trimming
+    renumbers them. A graph's prefix is removed, since workers of 0.11.0 send it to clients.
     """
     return OWN_ID if id_.startswith(OWN_ID) else id_in_key(id_) or id_
 

@@ -102,8 +102,8 @@ class Exposed:
     - A chat's first message starts its agent, unless that needs a task.
     - An AG-UI run delivers the answers in ``resume``, and up to 100 new messages of the user that
       follow the assistant's last answer. A known id with another text gets a 409.
-    - If a question is closed, the run's ``result`` lists it in ``unusedAnswers``, and has any
-      ``reply`` or ``error`` beside that.
+    - If a question is closed, the run's ``result`` lists it in ``unusedAnswers``. Any reply or
+      error is then in the result's ``reply`` or ``error``.
     - A run lasts until the agent waits for its user again. Its outcome is ``success`` with any
       reply as ``result``, ``interrupt`` with each question's name as ``reason``, or ``cancelled``
       after a stop or a cancellation.
@@ -197,7 +197,7 @@ def owner_of(agent_id: str) -> str | None:
 
 
 class _DefaultBytes(int):
-    """Differs from the same number if a user has set that, also after ``dataclasses.replace``."""
+    """Marks ``body_bytes`` as not set by the user. The mark survives ``dataclasses.replace``."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
