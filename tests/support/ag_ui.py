@@ -91,10 +91,10 @@ class AgUiTab:
 
     def outcome(self):
         assert not self.thrown(), (self.error, self.events)
-        last = self.events[-1]
+        snapshot, last = self.events[-2:]
         assert last["type"] == "RUN_FINISHED", self.events
         # The client merges snapshots by id, so its order can differ from the server's.
-        assert self.messages == self.values("MESSAGES_SNAPSHOT", "messages")[-1], self.events
+        assert self.messages == snapshot["messages"], self.events
         assert len(set(self.ids())) == len(self.messages), self.messages
         return last["outcome"]["type"]
 
