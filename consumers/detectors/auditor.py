@@ -448,9 +448,7 @@ class StateAuditor:
         began_ms = wall_ms()
         why = self._unproved(agent_id)
         if why:
-            self._report(
-                corrupt_state(agent_id, self._mark(agent_id), why, began_ms, self._kind(agent_id))
-            )
+            self._report_corrupt(agent_id, why, began_ms)
             return
         (each,) = tuple(verify(self._recovery, [agent_id])) or (None,)
         if each is None or _is_unknown(each):
@@ -458,11 +456,17 @@ class StateAuditor:
         if isinstance(each, Failed):
             if is_undecided(each):
                 raise each.error
-            self._report(corrupt_state(agent_id, self._mark(agent_id), str(each.error), began_ms))
+            self._report_corrupt(agent_id, str(each.error), began_ms)
         elif each.ok:
             self._mark_correct(agent_id, "snapshots")
+        elif each.has_damaged_snapshots:  # the index has moved on since the first read
+            self._report_corrupt(agent_id, each.problems[0], began_ms)
         else:
             self._report(snapshots_differ(agent_id, each.version, each.problems, began_ms))
+
+    def _report_corrupt(self, agent_id: str, why: str, at_ms: int) -> None:
+        mark, kind = self._mark(agent_id), self._kind(agent_id)
+        self._report(corrupt_state(agent_id, mark, why, at_ms, kind))
 
     def _unproved(self, agent_id: str) -> str:
         """Why an agent's snapshots do not prove its state; empty if they do."""

@@ -25,6 +25,7 @@ from headwater.recovery.rehearse import Rehearsed, rehearse
 from headwater.recovery.verify import Verified, verify
 from streams.snapshots.partition import Timing
 from streams.snapshots.strategy import ChainLength
+from tests.support.audited import spoil
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.stage import Stage, compacting
 
@@ -200,6 +201,23 @@ def test_a_log_that_ends_early_is_damage_only_if_that_lasts(stage, monkeypatch):
         assert audit._wrong(0, ["idle"], {}) == ["idle"]
         audit._judge("idle")
     assert len(audit.findings(FailureType.STATE_CORRUPTION)) == 1
+
+
+def test_damage_between_two_reads_of_the_audit_is_corruption(stage, monkeypatch):
+    def spoil_and_verify(*arguments):
+        assert spoil(stage.config, 1, "idle")
+        return verify(*arguments)
+
+    monkeypatch.setattr(auditor, "verify", spoil_and_verify)
+    audit = auditor.StateAuditor(stage.config, 1, lambda _: None)
+    with closing(audit._recovery):
+        audit._judge("idle")
+        assert audit.findings(FailureType.DATA_INCONSISTENCY) == []
+        (first,) = audit.findings(FailureType.STATE_CORRUPTION)
+        audit._judge("idle")
+    (again,) = audit.findings(FailureType.STATE_CORRUPTION)
+    assert "checksum" in first.description
+    assert again.failure_id == first.failure_id
 
 
 @pytest.mark.long

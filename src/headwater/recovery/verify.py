@@ -40,7 +40,8 @@ class Verified:
     deleted events led to. ``unreplayed`` events are kept, but the head or state that they applied
     to is not. ``outcomes`` counts its events by outcome, as in
     :class:`~headwater.recovery.replay.Entry`; ``snapshots`` those that were compared. ``problems``
-    is empty if all agree. Hashes are the replay's, 32 bytes. ``invalid`` as in
+    is empty if all agree. ``has_damaged_snapshots`` says that the chain of snapshots failed its own
+    proof. Hashes are the replay's, 32 bytes. ``invalid`` as in
     :class:`~headwater.recovery.recover.Recovered`.
     """
 
@@ -56,6 +57,7 @@ class Verified:
     warnings: tuple[str, ...] = ()
     invalid: InvalidState | None = None
     unreplayed: int = 0
+    has_damaged_snapshots: bool = False
 
     @property
     def replayed(self) -> int:
@@ -325,6 +327,7 @@ class _PartitionCheck:
             warnings=found.warnings if isinstance(found, _Recovery) else (),
             invalid=found.invalid if isinstance(found, _Recovery) else None,
             unreplayed=check.events - check.outcomes.total(),
+            has_damaged_snapshots=key in self._problems,
         )
 
 
