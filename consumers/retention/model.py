@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from headwater.backup.pin import BackupPin
+from headwater.log.checkpoints import id_by_policy
 from headwater.log.deletions import Deletion
 from headwater.log.notes import CheckpointType
 from headwater.log.snapshots import FULL, INCREMENTAL
@@ -16,6 +17,14 @@ HELD = "HELD"
 """The kind of a full snapshot that belongs to checkpoints only."""
 UNREADABLE = "UNREADABLE"
 """The kind of an undecodable record. It is never deleted."""
+
+_RANKS = {
+    CheckpointType.AUTOMATIC.value: 0,
+    CheckpointType.EMERGENCY.value: 2,
+    CheckpointType.MANUAL.value: 3,
+    CheckpointType.MILESTONE.value: 3,
+}
+_TRIGGERED_MILESTONE_RANK = 1
 
 
 class Stored(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -77,6 +86,13 @@ class Marked(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     deleted: bool = False
     self_contained: bool = False
 
+    @property
+    def rank(self) -> int:
+        """Of too many checkpoints, those with the lowest rank are deleted first."""
+        if self.checkpoint_id == id_by_policy(CheckpointType.MILESTONE.value, self.version):
+            return _TRIGGERED_MILESTONE_RANK
+        return _RANKS[self.type]
+
 
 class State(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The record that refers to a checkpoint's own snapshot."""
@@ -111,12 +127,3 @@ class PartitionRecords:
     events_start: int = 0
     young: int = 0
     backup: BackupPin | None = None
-
-
-# The order in which checkpoints are deleted if there are too many.
-GOING_ORDER = {
-    CheckpointType.AUTOMATIC.value: 0,
-    CheckpointType.EMERGENCY.value: 1,
-    CheckpointType.MANUAL.value: 2,
-    CheckpointType.MILESTONE.value: 2,
-}

@@ -26,7 +26,7 @@ from headwater.config.tables import with_own_policy
 from headwater.errors import ConfigError
 
 from .chains import Range, StoredChain, chains_of, count, held, minus, redundant, union
-from .model import GOING_ORDER, HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored
+from .model import HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored
 
 SNAPSHOTS, CHECKPOINTS = "snapshots", "checkpoints"
 
@@ -210,8 +210,9 @@ def _is_older(checkpoint: Marked, age: timedelta, now_ms: int) -> bool:
 def staying(checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int) -> list[Marked]:
     """The checkpoints of one agent that are kept, oldest first.
 
-    Deletes expired ones. If there are still too many, deletes automatic ones first, manual ones and
-    milestones last, and of one type the oldest first, but never the newest checkpoint.
+    Deletes expired ones. If there are still too many, deletes automatic ones first, then the
+    milestones of triggers, then emergency ones, and manual ones and requested milestones last. Of
+    one rank it deletes the oldest first, but never the newest checkpoint.
     """
     live = [
         c
@@ -220,7 +221,7 @@ def staying(checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int
     ]
     surplus = len(live) - policy.max_kept
     if surplus > 0:
-        going = sorted(live[:-1], key=lambda c: GOING_ORDER[c.type])[:surplus]
+        going = sorted(live[:-1], key=lambda c: c.rank)[:surplus]
         gone = {c.key for c in going}
         live = [c for c in live if c.key not in gone]
     return live

@@ -21,7 +21,7 @@ from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedForma
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import header_pairs
 from headwater.log.chain import partition_of
-from headwater.log.checkpoints import POLICY_KEY, mark, noted
+from headwater.log.checkpoints import POLICY_KEY, id_by_policy, mark, noted
 from headwater.log.deadletters import DeadLetter, Header, dead_letter
 from headwater.log.deletions import ERASES, deletion_mark
 from headwater.log.fold import (
@@ -325,7 +325,7 @@ class Ledger:
 
     def _mark_by_policy(self, agent: Tracked, type_: CheckpointType, now_ms: int) -> None:
         head = agent.head
-        name = f"{type_.value}-{head.version}"
+        name = id_by_policy(type_.value, head.version)
         agent.mark(mark(head, name, type_.value, created_at=now_ms))
         self._set_dirty(agent)
 

@@ -1174,7 +1174,7 @@ class Client:
 
         Notes:
         - If an agent has too many checkpoints, retention deletes the type "automatic" first, then
-          "emergency", and "milestone" and "manual" last.
+          the milestones that a trigger made, then "emergency", and "milestone" and "manual" last.
         - ``metadata`` takes built-in values, but no objects, subclasses of builtins, ``timedelta``,
           ``time`` or dict keys other than text. A datetime must be naive, or have a ``timezone`` or
           ``ZoneInfo``.

@@ -85,6 +85,13 @@ def noted(note: Note) -> dict[str, Any]:
     return fields
 
 
+def id_by_policy(type_: str, version: int) -> str:
+    """The id of a checkpoint that the compactor makes by a policy, in every release. A requested
+    checkpoint's id ends with a random part, and its caller cannot choose it.
+    """
+    return f"{type_}-{version}"
+
+
 def checkpoint_key(agent_id: str, checkpoint_id: str) -> bytes:
     """Key of a Checkpoint record."""
     return f"{agent_id}\0{checkpoint_id}".encode()

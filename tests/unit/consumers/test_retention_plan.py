@@ -25,6 +25,7 @@ from consumers.retention.model import (
     Stored,
 )
 from consumers.retention.plan import Deleted, count_losses, staying
+from headwater.agent.notes import new_note
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import ConfigError, UndecodableRecord
@@ -206,6 +207,27 @@ def test_which_checkpoints_go_first() -> None:
     ]  # fmt: skip
     old = marked("x", 9, at=NOW - 8 * 24 * HOUR, type_="milestone")
     assert staying([old], CheckpointPolicy(), NOW) == []
+
+
+@pytest.mark.parametrize("knows_version", [True, False])
+def test_milestones_of_triggers_go_before_requested_checkpoints(knows_version: bool) -> None:
+    """The ids are spelled out, because stored checkpoints of all releases have this form."""
+    requested = [
+        marked(new_note(kind, "", None, n if knows_version else None).id, n, type_=kind)
+        for n, kind in enumerate(["milestone", "manual", "emergency"])
+    ]
+    by_policy = [
+        marked(f"{kind}-{n}", n, type_=kind)
+        for n, kind in enumerate(["milestone", "automatic", "milestone", "milestone"], 3)
+    ]
+
+    def left(most: int) -> str:
+        kept = staying([*requested, *by_policy], CheckpointPolicy(max_kept=most), NOW)
+        return "".join(str(each.version) for each in kept)
+
+    assert [left(most) for most in range(6, 0, -1)] == [
+        "012356", "01256", "0126", "016", "16", "6",
+    ]  # fmt: skip
 
 
 def test_checkpoints_are_kept_by_the_policy_of_their_agent() -> None:
