@@ -2,16 +2,18 @@
 
 Instances find each other by a header of their heartbeats, since retention has no right to a
 consumer group. A share is only a preference: claims and seals decide between two expiries.
-Another header announces a pass, which the other instances do not interrupt.
+Another header announces a pass, which the other instances do not interrupt, whatever their keep
+times.
 
 Instances with the same ``finished_keep`` and ``idle_keep`` divide the partitions. Each still reads
 all partitions into its cache, so the gain is less than linear. The announcement protects a pass for
-10 to 15 minutes. A killed instance leaves claims on up to 640 agents and their belongings, which
+15 minutes. A killed instance leaves claims on up to 640 agents and their belongings, which
 the next one takes over at about 32 agents per lease.
 """
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,7 +29,9 @@ from .kafka import Broker
 
 _HEADER, _PASS_HEADER = "expiry", "pass"
 _STUCK_S = 900.0
-"""After so long without progress, an instance leaves its partitions and its pass to others."""
+"""An instance leaves its partitions to others after so long without progress in its expiries, and
+its pass so long after that began.
+"""
 
 
 class ExpiryShare:
@@ -41,15 +45,17 @@ class ExpiryShare:
         self._group = b"%d %d " % tuple(keeps_ms)
         self._member = self._group + secrets.token_hex(8).encode()
         self._moved_s, self._due_at = suspended_clock(), wall_ms()
-        self._is_in_pass = False
+        self._announced_until_s = -math.inf
         self.expired = 0
         """The agents that this instance has erased, without their belongings."""
 
     def headers(self) -> list[tuple[str, bytes]]:
         """For the instance's next heartbeat."""
-        is_working = self._keep_ms and suspended_clock() < self._moved_s + _STUCK_S
-        names = [_HEADER, _PASS_HEADER] if self._is_in_pass else [_HEADER]
-        return [(name, self._member) for name in names] if is_working else []
+        now_s = suspended_clock()
+        if now_s < self._announced_until_s:
+            return [(_HEADER, self._member), (_PASS_HEADER, self._member)]
+        is_expiring = self._keep_ms and now_s < self._moved_s + _STUCK_S
+        return [(_HEADER, self._member)] if is_expiring else []
 
     def partitions(self, broker: Broker, count: int) -> range:
         """Its present share of ``count`` partitions. Asking for more work counts as progress."""
@@ -63,13 +69,13 @@ class ExpiryShare:
         """Announce a pass, or raise :class:`Fenced` during that of another instance. Long passes
         would otherwise fence each other for ever.
         """
-        if self._keep_ms and any(self._others(broker).values()):
+        if any(self._others(broker).values()):
             raise Fenced("its pass is still under way")
         try:
-            self._is_in_pass = True
+            self._announced_until_s = suspended_clock() + _STUCK_S
             yield
         finally:
-            self._is_in_pass = False
+            self._announced_until_s = -math.inf
 
     def _others(self, broker: Broker) -> dict[bytes, bool]:
         """The other instances with a heartbeat in the last lease, and whether each is in a pass."""
