@@ -305,11 +305,13 @@ class Retention:
         return plan
 
     def _complete_erasures(self, done: PassResult, began_ms: int, now_ms: int) -> None:
-        """Remove traces, report erasures whose events are overdue, and end the work on others."""
+        """Remove traces and the text of closed letters, report erasures whose events are overdue,
+        and end the work on others.
+        """
         cache = self._cache
         numbers = [p for p in self._numbers if cache.header.partitions[p].has_erasures]
         erased = _CachedErasures(cache, self._recovery, began_ms) if cache.has_erasures() else None
-        is_traced = bool(numbers) and self._traces.run(erased, numbers, now_ms)
+        is_traced = self._traces.run(erased, numbers, now_ms)
         due_ms = now_ms - self.policy.events_ms - 4 * self.config.erase_step_ms
         for number in numbers:
             part, at = done.plan.partitions[number], cache.last_erasure(number, due_ms)

@@ -1,4 +1,5 @@
-"""Removes what erased agents have left outside of their snapshots and checkpoints.
+"""Removes what erased agents have left outside of their snapshots and checkpoints, and the text of
+closed dead letters.
 
 Dead letters hold their events; failures and the audit hold the text of their exceptions. Also,
 brokers delete and compact closed segments only, and close one only when a record arrives that is
@@ -11,6 +12,10 @@ minus ``snapshots_keep``, which is 48 hours by default.
   cannot start it again. A source also keeps timestamps and 8-bit checksums of a few hundred
   records.
 - Hashes of its labels, until the index's lists are merged. They can confirm a guess.
+- An open dead letter of a source that failed before its agent was known, unless the record's key is
+  the agent's id. Close it with ``headwater dead-letters redeliver``.
+- The hash, kind and timestamp of a dead letter that was skipped before the erasure. The hash can
+  confirm a guess.
 - Dead letters, failures and audit records that are written more than ``snapshots_keep`` + 1/4
   margin (36 hours) after the erasure.
 - The record of a node's failure, which lists its agents and says why one could not be moved.
@@ -26,12 +31,14 @@ brokers, which by default delete a file within six minutes.
 - Snapshots, checkpoints, labels, routes, failures, dead letters, and the texts in audit records,
   heartbeats and commands take 5/8 margin (30 hours). Those texts stay readable until then, and a
   plain deletion does not remove them.
+- A closed dead letter loses its key, value, headers and reason within 5/8 margin of its closing,
+  with or without an erasure.
 - The backup and the replica take 3/8 margin (18 hours).
 - A node's emergency files take 10 minutes, or 1/8 margin if that is less.
 - Retention's cache, which has no content, takes ``snapshots_keep`` + 5/8 margin (54 hours).
 
-A broker that is offline for longer than ``delete.retention.ms`` can miss tombstones for good. That
-was reported for Kafka 3.9 to 4.2, and has not been reproduced here.
+A broker that is offline for longer than ``delete.retention.ms`` can miss tombstones for good.
+Labels that return so are not read again, but they stay on that broker until their key is written.
 """
 
 from __future__ import annotations
@@ -58,7 +65,7 @@ from headwater.kafka.topics import find_problems
 from headwater.kafka.writer import Writer, open_writer
 from headwater.log.deadletters import MESSAGE_BYTES, decode_letter, encode_letter
 from headwater.log.records import READERS, Kind, encode_outside
-from headwater.log.redeliveries import NOTE_TOPIC, LetterTable
+from headwater.log.redeliveries import NOTE_TOPIC, LetterStage, LetterTable
 
 from .kafka import Broker
 
@@ -108,10 +115,15 @@ def _redact_command(erased: Erased, record: AuditRecord) -> bytes | None:
 
 
 def redact_letter(erased: Erased, table: LetterTable, number: int, value: bytes) -> bytes:
-    """A dead letter; an erased agent's without its content. A redelivery can name that agent."""
-    letter = decode_letter(value)
-    is_erased = any(at <= erased.get(name, -1) for name, at in table.agents_of(number, letter))
-    return encode_letter(letter.erased()) if is_erased else value
+    """A dead letter; without its content if it is closed, or an erased agent's. A redelivery can
+    name that agent.
+    """
+    letter = stored = decode_letter(value)
+    if any(at <= erased.get(name, -1) for name, at in table.agents_of(number, letter)):
+        letter = letter.erased()
+    if table.stage(number) is LetterStage.CLOSED:
+        letter = letter.redacted()
+    return value if letter == stored else encode_letter(letter)
 
 
 class TraceRemover:
@@ -123,9 +135,10 @@ class TraceRemover:
         self._due_ms = 0
 
     def run(self, erased: Erased | None, partitions: Iterable[int], now_ms: int) -> bool:
-        """Remove the traces of agents, which are in ``partitions``, unless that was done lately;
-        whether it was done now. Without ``erased``, only segments are closed. A topic that fails is
-        logged, and does not hold up the others.
+        """Redact closed letters, and remove the traces of agents, which are in ``partitions``,
+        unless that was done lately; whether it was done now. Without ``erased``, those partitions
+        only have their segments closed. A topic that fails is logged, and does not hold up the
+        others.
         """
         if now_ms < self._due_ms:
             return False
@@ -144,8 +157,10 @@ class TraceRemover:
     def _steps(
         self, writer: Writer, erased: Erased | None, partitions: list[int]
     ) -> Iterator[Callable[[], None]]:
+        yield partial(self._rewrite_letters, writer, erased or {})
+        if erased is None and not partitions:
+            return
         if erased is not None:
-            yield partial(self._rewrite_letters, writer, erased)
             yield partial(self._rewrite, writer, "audit", lambda _, v: redact_audit(erased, v))
         for topic in ("events", "snapshots", "checkpoints", "index"):
             yield partial(self._fill, writer, topic, partitions)

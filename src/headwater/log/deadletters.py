@@ -20,6 +20,7 @@ _KEY_BYTES = 1024
 _VALUE_BYTES = 64 << 10
 _HEADERS_BYTES = 8192
 _REASON_CHARACTERS = 1000
+_ERASED = "(erased)"
 _SOURCE_HEADER = "headwater.source"
 _SOURCE = re.compile(rb"(-?\d{1,19}) (.+)", re.DOTALL)
 
@@ -70,8 +71,16 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     def erased(self) -> DeadLetter:
         """The letter without the record's content."""
         return msgspec.structs.replace(
-            self, reason="(erased)", value=None, headers=(), sha256=None, kind="", timestamp_ms=-1
+            self, reason=_ERASED, value=None, headers=(), sha256=None, kind="", timestamp_ms=-1
         )
+
+    def redacted(self) -> DeadLetter:
+        """A closed letter without any text. It keeps the hash, the kind and the timestamp, by which
+        a repeat is found. Every release looks for repeats only among letters that `has_record`, so
+        the value becomes empty rather than None.
+        """
+        value = b"" if self.has_record else None
+        return msgspec.structs.replace(self, reason=_ERASED, key=None, value=value, headers=())
 
     @property
     def is_whole(self) -> bool:

@@ -10,6 +10,8 @@ Notes:
 - A letter leaves the list when it is delivered, when ``key`` shows that it is a duplicate, or when
   ``where`` or ``since`` now skips it. So to drop a letter, let ``decode`` accept it and ``where``
   reject it. An agent gets its letters oldest first, after the records that it already has.
+- Retention removes the key, value, headers and reason of a letter that has left the list, by
+  default within 30 hours. Its place, sizes, kind, timestamp and hash stay, and identify a repeat.
 - The command delivers no record twice, even if it runs twice at once. However, it cannot tell that
   a reset of the group's offsets has delivered the same record. If you use both, set the source's
   ``key``.

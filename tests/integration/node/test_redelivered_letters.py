@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 import headwater
+from consumers.retention import Retention
 from consumers.retention.kafka import Broker
 from consumers.retention.traces import TraceRemover
 from headwater import AgentNotFound, ConfigError
@@ -176,6 +177,50 @@ def test_an_erasure_reaches_the_letters_that_its_agent_was_given(hw, desk, monke
         assert TraceRemover(hw.config, broker).run({f"{desk.name}-a": later}, [], later)
     assert not any(b"secret" in m.value() for m in hw._recovery.scans.topic("dead-letters").scan(0))
     assert (desk.redeliver("b"), desk.unread("b"), desk.letters()) == (["delivered"], [2], [])
+
+
+def prune_next_day(hw):
+    """A pass of retention; returns what ``dead-letters`` then has."""
+    later = wall_ms() + 24 * 3_600_000
+    with pytest.MonkeyPatch.context() as patch, closing(Retention(hw.config, 1)) as retention:
+        patch.setattr("consumers.retention.traces.wall_ms", lambda: later)
+        retention.run(wall_ms())
+    return [(m.offset(), m.value()) for m in hw._recovery.scans.topic("dead-letters").scan(0)]
+
+
+@pytest.mark.parametrize("names_kind", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_closed_letters_lose_their_text_and_their_repeats_are_still_found(hw, desk, names_kind):
+    def add(*values):
+        """The first value is at offset 0. Each letter has its value in all of its texts."""
+        with closing(Writer(clients.producer(hw.config), 60)) as writer:
+            for offset, value in enumerate(values):
+                text = json.dumps(value).encode()
+                raw = RawRecord(desk.topic, 0, offset, text, text, ((value, text),), 1)
+                letter = dead_letter_of(raw, value * (offset % 2), value, wall_ms())
+                stored = encode_letter(letter.of_kind(desk.name * names_kind))
+                writer.put(hw.config.topic("dead-letters"), 0, None, stored)
+            writer.settle()
+
+    def redeliver():
+        def where(record):
+            return {"to-deliver": True, "to-skip": False}[record.value]
+
+        return [each.split(":")[0] for each in desk.redeliver(where=where)]
+
+    desk.create()
+    add("to-deliver", "to-skip", "stays-open")
+    add("to-deliver")
+    assert redeliver() == ["delivered", "skipped", "it cannot be mapped to an agent"]
+    still_open = desk.letters()
+
+    stored = prune_next_day(hw)
+    assert not [value for _, value in stored if b"to-deliver" in value or b"to-skip" in value]
+    assert desk.letters() == still_open and still_open[0].value == b'"stays-open"'
+    assert prune_next_day(hw) == stored, "nothing is left to redact"
+
+    add("to-deliver", "to-skip")
+    assert redeliver() == ["it cannot be mapped to an agent"]
+    assert (desk.unread(), desk.letters()) == (["to-deliver"], still_open)
 
 
 @pytest.mark.long
