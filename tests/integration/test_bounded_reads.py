@@ -205,7 +205,7 @@ def test_a_successor_gets_back_what_tombstones_removed(hw, other, monkeypatch):
     monkeypatch.setattr(hw._directory, "derive", overtaken)
     hw.delete("reused")
     assert read_routes(hw.config).get("reused").kind == "Unhosted"
-    assert other._directory.labels("reused") == {"user": "next"}
+    assert other._directory.labels("reused").labels == {"user": "next"}
 
 
 @pytest.fixture

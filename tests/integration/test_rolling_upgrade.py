@@ -218,8 +218,8 @@ def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, t
         def is_in_the_log():
             stops = ("early-stopped", "late-stopped", "by-format-4")
             return all(life_in_index(hw, name).status == "STOPPED" for name in stops) and all(
-                life_in_index(hw, name).labels == labels
-                for name, labels in hw._directory.recorded()[1].items()
+                life_in_index(hw, name).labels == recorded.labels
+                for name, recorded in hw._directory.recorded()[1].items()
             )
 
         eventually(is_in_the_log, 90, "labels and stops are in the log", 1)

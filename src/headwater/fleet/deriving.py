@@ -216,10 +216,12 @@ class RecordedRoutes:
 
     def _labels_act(self, agent_id: str, life: LifeEntry) -> _Act | None:
         act, record = self._acts.get(LABELS + agent_id), self._current.get(LABELS + agent_id)
-        if record is not None and not (act or life.labels_at or life.has_start):
+        is_derived = act is None
+        if is_derived and record is not None:
             act = _Act(record, record.updated_at)
-        is_new = act and act.at > life.labels_at and labels_in(act.record) != life.labels
-        return act if is_new else None
+        if act is None or labels_in(act.record) == life.labels:
+            return None
+        return act if life.lacks_labels(act.at, is_derived=is_derived) else None
 
     def unseen(self, life: LifeEntry, head: Head) -> list[LifeNote]:
         """The notes that bring the acts into the log which only ``routes`` has."""

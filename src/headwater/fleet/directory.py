@@ -21,9 +21,9 @@ from headwater.crash import crash_point
 from headwater.errors import AuthenticationFailed, HeadwaterError, Unavailable
 from headwater.fleet.deriving import DERIVED_HEADERS, labels_record, set_aside_record, status_note
 from headwater.fleet.deriving import route_without_node as route_without_node
-from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
+from headwater.fleet.feed import Sender, partition_for, partitions_of
 from headwater.fleet.records import Command, Route, RouteStatus
-from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
+from headwater.fleet.routes import LABELS, NO_LABELS, SET_ASIDE, RecordedLabels, RouteTable
 from headwater.kafka import clients
 from headwater.kafka.delivery import DeliveryReport
 from headwater.kafka.errors import UnprovenDelivery
@@ -218,11 +218,11 @@ class AgentDirectory:
         with copy.lock:
             return RecentRoute(copy.routes.get(agent_id), not copy.has_gap)
 
-    def recent_labels(self, agent_id: str) -> dict[str, str] | None:
+    def recent_labels(self, agent_id: str) -> RecordedLabels | None:
         """:meth:`labels` by the newest records; None if they do not tell."""
         copy = self._read(partition_for(_TOPIC, LABELS + agent_id), needs_all=False)
         with copy.lock:
-            return dict(copy.routes.labels.get(agent_id, ())) or (None if copy.has_gap else {})
+            return copy.routes.labels.get(agent_id, None if copy.has_gap else NO_LABELS)
 
     def possible_keys(self, agent_id: str) -> list[str]:
         """The keys of an agent's three records, unless a record is known not to exist."""
@@ -251,11 +251,11 @@ class AgentDirectory:
                 found.append(copy.routes.get(agent_id))
         return found
 
-    def labels(self, agent_id: str, max_age_s: float = 0.0) -> dict[str, str]:
+    def labels(self, agent_id: str, max_age_s: float = 0.0) -> RecordedLabels:
         """An agent's labels, if the topic still has them."""
         copy = self._read(partition_for(_TOPIC, LABELS + agent_id), max_age_s)
         with copy.lock:
-            return dict(copy.routes.labels.get(agent_id, ()))
+            return copy.routes.labels.get(agent_id, NO_LABELS)
 
     def records_of(self, agent_ids: Iterable[str]) -> list[tuple[Route | None, bool, bool]]:
         """:meth:`routes`, each with whether the agent has labels, and a message set aside."""
@@ -264,14 +264,14 @@ class AgentDirectory:
             with (copy := read(partition_for(_TOPIC, name))).lock:
                 route = copy.routes.get(name)
             with (copy := read(partition_for(_TOPIC, LABELS + name))).lock:
-                has_labels = bool(copy.routes.labels.get(name))
+                has_labels = name in copy.routes.labels
             with (copy := read(partition_for(_TOPIC, SET_ASIDE + name))).lock:
                 found.append((route, has_labels, name in copy.routes.set_aside))
         return found
 
-    def recorded(self) -> tuple[dict[str, Route], dict[str, dict[str, str]]]:
+    def recorded(self) -> tuple[dict[str, Route], dict[str, RecordedLabels]]:
         """All routes and all labels that the topic has, by agent."""
-        routes, labels = dict[str, Route](), dict[str, dict[str, str]]()
+        routes, labels = dict[str, Route](), dict[str, RecordedLabels]()
         for copy in map(self._read, range(len(self._copies))):
             with copy.lock:
                 routes |= {route.agent_id: route for route in copy.routes.all()}
@@ -299,16 +299,22 @@ class AgentDirectory:
             self.write(agent_id, {key: None})
 
     def set_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
-        """Replace an agent's labels. After a loss of the topic, it may have unlisted ones."""
-        if (known := self.recent_labels(agent_id)) != labels or not known:
-            record = labels_record(agent_id, labels)
-            note = LifeNote(at=record.updated_at if record else wall_ms(), labels=dict(labels))
-            self.write(agent_id, {LABELS + agent_id: record} if known != labels else {}, note)
+        """Replace an agent's labels. It always writes a note: the topic may lack the labels that
+        the log has, or have outdated ones.
+        """
+        record = labels_record(agent_id, labels)
+        note = LifeNote(at=record.updated_at if record else wall_ms(), labels=dict(labels))
+        records = {} if self._has_labels(agent_id, labels) else {LABELS + agent_id: record}
+        self.write(agent_id, records, note)
 
     def derive_labels(self, agent_id: str, labels: Mapping[str, str]) -> None:
         """Repeat the labels that the log has."""
-        if labels != self.recent_labels(agent_id):
+        if not self._has_labels(agent_id, labels):
             self.write(agent_id, {LABELS + agent_id: labels_record(agent_id, labels)})
+
+    def _has_labels(self, agent_id: str, labels: Mapping[str, str]) -> bool:
+        known = self.recent_labels(agent_id)
+        return known is not None and known.labels == labels
 
     def set_status(
         self, agent_id: str, kind: str, status: RouteStatus, epoch: int, reason: str = ""
@@ -437,9 +443,7 @@ class AgentDirectory:
                     copy.routes = RouteTable(with_labels=True)
                     copy.cursor = RoutesCursor(self._topic, self._readers, partition)
                 for message in copy.cursor.read(None if copy.keeps_all else copy.skip):
-                    route = decoded(Route, message)
-                    if route is not None or message.value() is None:
-                        copy.routes.take((message.key() or b"").decode(errors="replace"), route)
+                    copy.routes.take_message(message)
                 if not copy.cursor.is_doubted:
                     copy.read_s, copy.has_gap = now_s, copy.cursor.has_skipped
                     break

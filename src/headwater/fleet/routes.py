@@ -18,7 +18,7 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from itertools import groupby
 from operator import attrgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from confluent_kafka import Message
@@ -26,9 +26,10 @@ from confluent_kafka import Message
 from headwater.config import Config
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import HOLDS, Route, RouteStatus
-from headwater.kafka.outcomes import header_pairs
+from headwater.kafka.outcomes import header_pairs, headers_of
 from headwater.kafka.shared_consumer import SharedConsumer
 from headwater.kafka.topics import connect_fleet
+from headwater.log.lives import LifeEntry
 from headwater.threads import check_cancelled
 from headwater.wire import codec
 
@@ -58,6 +59,25 @@ def labels_in(record: Route | None) -> dict[str, str]:
     with suppress(msgspec.DecodeError):
         return msgspec.json.decode(record.reason, type=dict[str, str]) if record else {}
     return {}
+
+
+class RecordedLabels(NamedTuple):
+    """An agent's labels in ``routes``, from the time ``at``. They may be outdated: read them with
+    :meth:`current`.
+    """
+
+    labels: dict[str, str]
+    at: int = 0
+    is_derived: bool = False
+
+    def current(self, life: LifeEntry) -> dict[str, str]:
+        """The agent's labels: those of its life, unless the log has yet to get these."""
+        is_newer = life.lacks_labels(self.at, is_derived=self.is_derived)
+        return dict(self.labels if is_newer else life.labels)
+
+
+NO_LABELS = RecordedLabels({})
+"""Stands for a missing record, and is older than any life."""
 
 
 def _relabelled(message: Message) -> str:
@@ -94,7 +114,7 @@ class RouteTable:
         self._with_labels = with_labels
         self._most_finished = finished
         self._finished: OrderedDict[str, None] = OrderedDict()
-        self.labels: dict[str, dict[str, str]] = {}
+        self.labels: dict[str, RecordedLabels] = {}
         """The labels by agent, if they were asked for."""
         self.set_aside: dict[str, str] = {}
         """The kinds of the agents with a message that is set aside; empty if none is known."""
@@ -126,12 +146,14 @@ class RouteTable:
             self._kept.update(SET_ASIDE + name for name in self.set_aside)
         return list(self._kept) if now_s >= self._kept_until_s else []
 
-    def take(self, agent_id: str, route: Route | None) -> Route | None:
-        """Apply a record, or a tombstone for None; returns the route if it is the new one."""
+    def take(self, agent_id: str, route: Route | None, *, is_derived: bool = False) -> Route | None:
+        """Apply a record, or a tombstone for None; returns the route if it is the new one.
+        ``is_derived`` matters only for labels.
+        """
         is_kept = agent_id in self._kept
         self._kept.discard(agent_id)
         if agent_id.startswith(LABELS):
-            self._take_other(agent_id, route)
+            self._take_other(agent_id, route, is_derived=is_derived)
             return None
         known = self._routes.get(agent_id)
         if route is not None and known is not None and route.epoch < known.epoch and not is_kept:
@@ -155,7 +177,7 @@ class RouteTable:
         self._set_pending(agent_id, route if is_pending else None)
         return route
 
-    def _take_other(self, key: str, route: Route | None) -> None:
+    def _take_other(self, key: str, route: Route | None, *, is_derived: bool) -> None:
         if key.startswith(HOLDS):
             self.holds = {k: r for k, r in {**self.holds, key: route}.items() if r is not None}
         elif key.startswith(DRILLS):
@@ -166,8 +188,8 @@ class RouteTable:
                 self.set_aside[name] = route.kind
         else:
             self.labels.pop(name := key.removeprefix(LABELS), None)
-            if self._with_labels and (labels := labels_in(route)):
-                self.labels[name] = labels
+            if self._with_labels and route is not None and (labels := labels_in(route)):
+                self.labels[name] = RecordedLabels(labels, route.updated_at, is_derived)
 
     def _set_pending(self, agent_id: str, route: Route | None) -> None:
         if (before := self._pending.pop(agent_id, None)) is not None:
@@ -193,7 +215,8 @@ class RouteTable:
         """Apply a message of the topic; returns its route, even if a newer one is known."""
         route: Route | None = decoded(Route, message)
         if route is not None or message.value() is None:
-            self.take((message.key() or b"").decode(errors="replace"), route)
+            key = (message.key() or b"").decode(errors="replace")
+            self.take(key, route, is_derived=DERIVED in headers_of(message))
         return route
 
     def get(self, agent_id: str) -> Route | None:

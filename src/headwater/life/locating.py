@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import RouteStatus
+from headwater.fleet.routes import NO_LABELS
 from headwater.log.fold import Head
 from headwater.log.lives import LifeEntry
 from headwater.recovery import Recovery
@@ -30,9 +31,7 @@ def may_have_resumed(head: Head, life: LifeEntry) -> bool:
 
 def labels_of(recovery: Recovery, directory: AgentDirectory, agent_id: str) -> dict[str, str]:
     """An agent's labels."""
-    if labels := directory.recent_labels(agent_id):
-        return labels
-    life = noted_life(recovery, agent_id)
-    if labels is None and not stands_in(recovery, agent_id, life):
-        labels = directory.labels(agent_id)
-    return labels or dict(life.labels)
+    recorded, life = directory.recent_labels(agent_id), noted_life(recovery, agent_id)
+    if recorded is None:
+        recorded = NO_LABELS if stands_in(recovery, agent_id, life) else directory.labels(agent_id)
+    return recorded.current(life)

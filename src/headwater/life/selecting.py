@@ -45,6 +45,7 @@ from headwater.errors import ConfigError, RetryableError, TerminalError, describ
 from headwater.fleet.deriving import derived_routes, resting_route
 from headwater.fleet.directory import AgentDirectory
 from headwater.fleet.records import Route
+from headwater.fleet.routes import NO_LABELS, RecordedLabels
 from headwater.kafka.overlap import across_partitions, begun_together
 from headwater.life.locating import labels_of
 from headwater.log.fold import Head, genesis
@@ -82,7 +83,7 @@ _RESTING = (*_FINISHED, LifeStage.ASLEEP)
 
 _Term = Callable[[bytes, int], list[bytes]]
 """Returns so many of some ids, in order, from one on."""
-_Recorded = Callable[[], tuple[dict[str, Route], dict[str, dict[str, str]]]]
+_Recorded = Callable[[], tuple[dict[str, Route], dict[str, RecordedLabels]]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -317,11 +318,12 @@ class AgentFinder:
         left = {name for name in labels if self._recovery.partition_of(name) == partition}
         for entry, noted in agent_lives(self._recovery, partition, None, missing_ok=True):
             left.discard(name := entry.head.agent_id)
-            life = replace(noted, labels=labels.get(name, noted.labels))
+            life = replace(noted, labels=labels.get(name, NO_LABELS).current(noted))
             if (route := routes.get(name)) is not None and not life.kind:
                 life = replace(life, kind=route.kind, status=route.status.value)
             yield entry.head, life
-        yield from ((genesis(name), replace(NO_LIFE, labels=labels[name])) for name in left)
+        for name in left:
+            yield genesis(name), replace(NO_LIFE, labels=labels[name].current(NO_LIFE))
 
 
 def as_waits(topics: object) -> frozenset[str]:

@@ -18,6 +18,7 @@ from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.processes import HISTORY_S
 from headwater.fleet.recent_heartbeats import RecentHeartbeats
 from headwater.fleet.records import AgentReport, ProcessRole, Route
+from headwater.fleet.routes import NO_LABELS, RecordedLabels
 from headwater.fleet.status import (
     STATUSES,
     LifeStatus,
@@ -248,7 +249,7 @@ class StatusReader:
         is_imported: bool = True,
         needs_routes: bool = True,
     ) -> list[ListedAgent]:
-        recorded: dict[str, dict[str, str]] = {}
+        recorded: dict[str, RecordedLabels] = {}
         by_log: dict[str, Route | None] = {}
         unfinished = [(entry.head, life) for entry, life in found if not life.outcome]
         if is_imported and (needs_routes or any(life.damage for _, life in unfinished)):
@@ -285,7 +286,7 @@ class StatusReader:
                 situation, routes.get(name), live, places, is_by_log=name in by_log
             )
             status, is_gone = STATUSES[situation], head.owned and owner is None
-            labels = recorded.get(name) or life.labels
+            labels = recorded.get(name, NO_LABELS).current(life)
             rows.append(
                 ListedAgent(entry, status, is_gone, life, routes.get(name), labels, situation)
             )

@@ -294,6 +294,17 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         """With these duties done."""
         return replace(self, owed=tuple(each for each in self.owed if each not in duties))
 
+    def lacks_labels(self, at: int, *, is_derived: bool) -> bool:
+        """Whether labels that ``routes`` has from the time ``at`` may be newer than its own.
+
+        A broker that has missed a tombstone brings an old record back. So no record outranks a
+        later note or deletion, and a derived one counts only for an entry that has seen neither,
+        and no start.
+        """
+        if is_derived and (self.labels_at or self.has_start):
+            return False
+        return at > self.labels_at
+
     def has_epoch(self, epoch: int) -> bool:
         """Whether a claim of this epoch was made in this life."""
         return epoch > self.born_epoch or not self.born_epoch
