@@ -3,6 +3,10 @@
 An agent is free once its owner has released it, or its owner's lease has expired. Any number of
 agents is claimed at once: one reader follows all owners' heartbeats, the claims are sent together,
 and each partition is read once. An agent that is in memory does not wait until others are read.
+
+Silence counts only while heartbeats are read, so a wait that is shorter than the owner's lease can
+never take a dead owner's agent, however often it is repeated. A timeout of 10 s or more is
+therefore extended to two leases of an owner that has sent no heartbeat during the wait.
 """
 
 from __future__ import annotations
@@ -50,6 +54,8 @@ _NONCE_BYTES = INCARNATION_BYTES
 _OF_LIFE = b"\xa7\x1f\xe5"
 _CLOCK_DRIFT = 1.01
 """A clock may run this much faster than another one and a lease still be respected."""
+_LEAST_EXTENDED_S = 10.0
+"""A shorter timeout is never extended: its caller needs a quick answer."""
 _POLL_S = 0.01
 _RELEASE_S, _RELEASE_TRIPS = 0.05, 2
 """An owner that was asked usually releases so soon, and no heartbeat has to be read."""
@@ -265,6 +271,26 @@ class _Wanted:
 
 
 @dataclass(frozen=True, slots=True)
+class _ClaimTimeout:
+    """A wait for owners, and its start on the monotonic clock and on the lease's clock."""
+
+    timeout_s: float
+    began_s: float
+    began_for_lease_s: float
+
+    def deadline_s(self, wanted: Iterable[_Wanted], tracker: HeartbeatTracker | None) -> float:
+        """When the wait ends, unless a silent owner sends a heartbeat."""
+        if self.timeout_s < _LEAST_EXTENDED_S or tracker is None:
+            return self.began_s + self.timeout_s
+        silent_leases_s = (
+            w.head.lease_ms / 1000
+            for w in wanted
+            if tracker.is_silent_since(w.head.incarnation, self.began_for_lease_s)
+        )
+        return self.began_s + max(self.timeout_s, 2 * max(silent_leases_s, default=0.0))
+
+
+@dataclass(frozen=True, slots=True)
 class _Probe:
     """A record that this process wrote among the heartbeats."""
 
@@ -353,14 +379,14 @@ class Takeover:
         process owns by the log are claimed, anew and at once; with ``owner``, the incarnation of
         another process, only agents that this one still owns by the log.
         """
-        deadline = time.monotonic() + timeout_s
+        timeout = _ClaimTimeout(timeout_s, time.monotonic(), self._lease.clock.now())
         found: list[Recovered | Failed] = [replicas[name] for name in names if name in replicas]
         try:
             if missing := [name for name in names if name not in replicas]:
                 self._heartbeats()  # silence counts from now, not from when the agents were read
                 found += self._begin_reads(missing, is_all=not found)
             wanted: dict[str, _Wanted] = {}
-            for _ in self._rounds(wanted, deadline):
+            for _ in self._rounds(wanted, timeout):
                 for each in (*found, *self._ended_reads()):
                     if isinstance(each, Recovered):
                         wanted[each.agent_id] = _Wanted(whose(each), each)
@@ -413,19 +439,19 @@ class Takeover:
                 del wanted[w.who.agent_id]
                 yield Taken(who=w.who, error=error)
 
-    def _rounds(self, wanted: Mapping[str, _Wanted], deadline: float) -> Iterator[None]:
+    def _rounds(self, wanted: Mapping[str, _Wanted], timeout: _ClaimTimeout) -> Iterator[None]:
         """Yields whenever agents may have become free, until none is left or the time is up."""
         read_s = time.monotonic()
         explain_s = read_s + _EXPLAIN_AFTER_S
         while True:
             check_cancelled()
             yield
-            now_s = time.monotonic()
+            now_s, deadline = time.monotonic(), timeout.deadline_s(wanted.values(), self._tracker)
             if not self._reads and (not wanted or now_s >= deadline):
                 return
             if wanted and explain_s <= now_s < deadline:
                 _explain(wanted, deadline - now_s)
-                explain_s = deadline
+                explain_s = math.inf
             # A probe is read within moments, and the claims are not to wait for a read of the log.
             read_s = max(read_s, self._probes.written_s) if wanted else now_s
             with AgentWait(_claim_of(wanted), is_of_act=self._is_of_act).blocking():

@@ -51,6 +51,10 @@ class HeartbeatTracker:
         """
         return max(self._last.get(incarnation, -math.inf), self._since_s)
 
+    def is_silent_since(self, incarnation: bytes, since_s: float) -> bool:
+        """Whether no heartbeat of the process was read since then, on the lease's clock."""
+        return self._last.get(incarnation, -math.inf) < since_s
+
     def reached(self, partition: int, offset: int) -> bool:
         """Whether all heartbeats of a partition through ``offset`` were read."""
         return self._positions.get(partition, -1) > offset

@@ -214,8 +214,6 @@ class Cancellation:
                 return
             roots = [SelectedLife(*m) for p in parts if p.cancel for m in p.cancel.members.items()]
         self._survey.add(roots)
-        leases_ms = (each.lease_ms for each in self._survey.heads.values())
-        self._timeout_s += max(leases_ms, default=0) / 500
         self._complete(roots, progress)
 
     def _end_part(self, name: str, first: LifeEntry) -> None:
@@ -270,7 +268,7 @@ class Cancellation:
     def _cancel(self, batch: Sequence[SelectedLife]) -> None:
         """Cancel those of some agents that have not finished."""
         survey, now_s = self._survey, self._context.monotonic
-        deadline_s, is_last = now_s() + self._timeout_s, False
+        deadline_s, left_s, is_last = now_s() + self._timeout_s, self._timeout_s, False
         batch = [each for each in batch if each.agent_id not in self._ended]
         while batch:
             checked = survey.in_waves(self._needs_claim, survey.read(batch)[0])
@@ -278,15 +276,14 @@ class Cancellation:
                 return
             seen = {name: each.head for name, each in members.items()}
             patience = max(patience_s(self._context.config, each) for each in members.values())
-            owned = self._claim_and_end(
-                members, seen, max(0.0, min(deadline_s - now_s(), patience))
-            )
+            owned = self._claim_and_end(members, seen, min(left_s, patience))
             if is_last:
                 survey.errors |= owned
                 return
             # They may have moved, or another process has cancelled them.
             batch = [SelectedLife(name, seen[name].version) for name in owned]
-            is_last = now_s() >= deadline_s
+            left_s = max(0.0, deadline_s - now_s())
+            is_last = left_s == 0
 
     def _claim_and_end(
         self, members: Mapping[str, Recovered], seen: Mapping[str, Head], timeout_s: float

@@ -174,9 +174,8 @@ class AgentDeleter:
         seal = life.seal if how == Duty.EXPIRE else None
         if is_past != head.deleted or (seal is not None and not seal.allows(head.version)):
             return False
-        timeout = _COMPLETION_TIMEOUT + 2 * timedelta(milliseconds=head.lease_ms)
         with (
-            _FamilyDeletion(self._lives, how, timeout, actor, why) as deletion,
+            _FamilyDeletion(self._lives, how, _COMPLETION_TIMEOUT, actor, why) as deletion,
             suppress(AgentNotFound),
         ):
             stopped = alone(deletion.resume(found, seal, stops=head.epoch != life.deletion_epoch))

@@ -505,15 +505,15 @@ class AgentLives:
     def _steal(self, agent_id: str, timeout_s: float, seen: int | None) -> Session:
         """Ask each owner in turn, since the agent may move meanwhile."""
         context = self._context()
-        deadline_s = context.monotonic() + timeout_s
+        deadline_s, left_s = context.monotonic() + timeout_s, timeout_s
         while True:
             found = context.recovery.recover(agent_id)
             seen = found.version if seen is None else seen
-            left_s = min(deadline_s - context.monotonic(), patience_s(context.config, found))
+            wait_s = min(left_s, patience_s(context.config, found))
             try:
-                return own(context, same_session(found), "steal", left_s, seen, found)
+                return own(context, same_session(found), "steal", wait_s, seen, found)
             except AgentOwned:
-                if context.monotonic() >= deadline_s:
+                if (left_s := deadline_s - context.monotonic()) <= 0:
                     raise
 
 

@@ -158,7 +158,7 @@ def complete_undo(context: Context, found: Recovered, undo: UndoNote) -> None:
         return
     with suppress(PointNotFound, AgentNotFound):  # erased, or no longer kept
         target = at(context.recovery, found.agent_id, undo.target)
-        timeout_s = CLAIM_TIMEOUT.total_seconds() / 3 + found.head.lease_ms / 500
+        timeout_s = CLAIM_TIMEOUT.total_seconds() / 3
         session = own(context, same_session(target), "wait", timeout_s, found.version)
         with releasing(session):
             if session.version == undo.version:
