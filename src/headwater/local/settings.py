@@ -90,11 +90,15 @@ _FAST_FAILOVER = {
 
 
 def running_properties(brokers: int) -> dict[str, str]:
-    """Overrides for a cluster that runs for long: less periodic work than tests need."""
+    """Overrides for a cluster that runs for long: less periodic work than tests need, and more
+    patience with a single broker.
+    """
     quiet = {"log.cleaner.backoff.ms": "5000", "metric.reporters": ""}
     # Three brokers need both to fail over. Each no-op record is synced to the disk.
     alone = {"broker.heartbeat.interval.ms": "500", "metadata.max.idle.interval.ms": "0"}
     alone["group.consumer.heartbeat.interval.ms"] = "500"  # a third of the session
+    # On a starved machine, a broker with a shorter session is fenced by its own controller.
+    alone["broker.session.timeout.ms"] = "10000"
     return quiet | alone if brokers == 1 else quiet
 
 

@@ -83,6 +83,14 @@ def test_settings_for_running_keep_sessions_and_failover() -> None:
     assert 0 < idle_ms < int(three["controller.quorum.fetch.timeout.ms"])
 
 
+def test_a_single_broker_that_runs_for_long_has_a_longer_session_than_in_tests() -> None:
+    running, tested = (
+        server_properties(nodes(1)[0], nodes(1), "/data", each)["broker.session.timeout.ms"]
+        for each in (running_properties(1), {})
+    )
+    assert (running, tested) == ("10000", "2000")
+
+
 def test_overrides_win() -> None:
     """What the caller asks for replaces what Headwater would set."""
     (node,) = nodes(1)
