@@ -10,11 +10,40 @@ from collections.abc import Callable
 from pathlib import Path
 
 from headwater.config import Config
+from headwater.kafka.client_log import ClientLog
 from headwater.process.startup import prepare_process
 from headwater.process.supervise import connect_to_supervisor
 from headwater.text import log_to_stderr
 
 from .board import Windows
+
+log = logging.getLogger("headwater.insights")
+
+
+class SummarisingHandler(logging.Handler):
+    """Logs the first line of each kind, and then summaries, as for librdkafka's lines."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lines = ClientLog(log)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """A record with a traceback is always logged in full."""
+        if record.exc_info:
+            log.handle(record)
+        else:
+            self._lines.log(record.levelno, "%s: %s%s", record.name, "", record.getMessage())
+
+    def flush(self) -> None:
+        """Log the last summary; ``logging`` calls this at the exit."""
+        self._lines.flush()
+
+
+def summarise_client_logs() -> None:
+    """In an outage, each of aiokafka's clients logs ten attempts a second for each broker."""
+    logger = logging.getLogger("aiokafka")
+    logger.addHandler(SummarisingHandler())
+    logger.propagate = False
 
 
 def main() -> None:
@@ -28,8 +57,7 @@ def main() -> None:
     parser.add_argument("--strategy", default=Windows().strategy)
     options = parser.parse_args()
     log_to_stderr()
-    # It logs ten lines a second while a partition has no leader. Permanent errors are raised.
-    logging.getLogger("aiokafka.consumer.fetcher").setLevel(logging.CRITICAL)
+    summarise_client_logs()
     logging.getLogger("mode").setLevel(logging.ERROR)
     with contextlib.suppress(ImportError):
         import uvloop
