@@ -14,11 +14,14 @@ import pytest
 import yaml
 
 from compose.broker import host_listener
+from headwater import Config
 from headwater.cli import COMMANDS
 from headwater.cli.control import node
 from headwater.cli.services import compact, heal
 from headwater.cli.web import declarations
 from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.config.services import VARIABLES
+from headwater.config.sources import TABLES
 from headwater.demo.auditor import Auditor
 from headwater.local.paths import retention_dir
 from headwater.local.ports import FAVOURITE
@@ -64,7 +67,7 @@ def test_the_brokers() -> None:
         assert SERVICES[name]["command"][3:] == [str(number), *brokers]
         assert SERVICES[name]["volumes"] == [f"{name}:/data"]
     settings = SERVICES["node-1"]["environment"]
-    assert settings["HEADWATER_REPLICATION"] == str(len(brokers))
+    assert settings["HEADWATER_REPLICATION"] == f"${{HEADWATER_REPLICATION:-{len(brokers)}}}"
     addresses = ",".join(f"{name}:9092" for name in brokers)
     assert settings["HEADWATER_BOOTSTRAP_SERVERS"] == f"${{EXTERNAL_KAFKA:-{addresses}}}"
 
@@ -91,6 +94,19 @@ def test_settings_are_passed_on() -> None:
     environment = SERVICES["compactor-1"]["environment"]
     assert variables <= {name for name, value in environment.items() if value is None}
     assert any("HEADWATER_CONFIG" in volume for volume in SERVICES["compactor-1"]["volumes"])
+
+
+def test_every_setting_is_passed_on() -> None:
+    """Compose has no wildcards, so a new setting needs a line in compose.yaml."""
+    set_by_compose = {"bootstrap_servers", "metrics_listen", "node_id"}
+    names = {each.name for each in fields(Config) if each.init} - set_by_compose - set(TABLES)
+    environment = SERVICES["node-1"]["environment"]
+    passed = {
+        name
+        for name, value in environment.items()
+        if value is None or value.startswith(f"${{{name}:-")
+    }
+    assert (VARIABLES | {f"HEADWATER_{name.upper()}" for name in names}) - passed == set()
 
 
 def test_a_node_has_time_to_drain() -> None:
