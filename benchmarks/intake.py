@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from benchmarks.child import run_side
 from benchmarks.engines import ENGINES, POSTGRES, Engine, running
-from benchmarks.intake_load import PERMITS, TICKETS
+from benchmarks.intake_load import PERMITS, RESULTS, TICKETS
 from benchmarks.lives import by_role
 from benchmarks.report import Report, Target, say
 from headwater import Config
@@ -70,6 +70,7 @@ def run(*, quick: bool) -> Report:
         ours = results["headwater"]
         report.add(cpu_vs_dbos=ours["cpu_ms"] / results["dbos"]["cpu_ms"])
         report.add(conversation_cpu_vs_dbos=ours["conversation_cpu_ms"] / results["dbos"]["cpu_ms"])
+        report.add(produce_cpu_ms=ours["produce_cpu_ms"])
         report.add(**{field: ours[field] for field in TARGETS if field in ours})
     return report
 
@@ -90,6 +91,7 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
             agents = params["records"] // _RECORDS_OF_AGENT
             several = _load(engine, topics, "several", params["records"], agents)
             found |= {f"conversation_{key}": value for key, value in several.items()}
+            found |= _outputs(engine, topics, params["warm"], params["records"])
             found |= _limit_use(engine, topics, params["calls"])
             return found | _backlogs(engine, topics, params["backlogs"], params["max_agents"])
 
@@ -159,14 +161,34 @@ def _cost(engine: Engine, topics: _IntakeTopics, warm: int, count: int) -> dict[
 
 
 def _load(
-    engine: Engine, topics: _IntakeTopics, prefix: str, count: int, agents: int = 0
+    engine: Engine,
+    topics: _IntakeTopics,
+    prefix: str,
+    count: int,
+    agents: int = 0,
+    topic: str = TICKETS,
 ) -> dict[str, float]:
     before, began_s = engine.cpu_s(), time.monotonic()
-    topics.work_off(TICKETS, prefix, count, agents)
+    topics.work_off(topic, prefix, count, agents)
     took_s = time.monotonic() - began_s
     time.sleep(_SETTLE_S)  # the results, and work that is left to the background
     used = engine.cpu_s() - before
     return {**by_role("cpu_ms", used, 1000 / count), "records_per_s": count / took_s}
+
+
+def _outputs(engine: Any, topics: _IntakeTopics, warm: int, count: int) -> dict[str, float]:
+    """The turns of a function without and with ``ctx.produce``."""
+    topics.create(RESULTS)
+    found: dict[str, float] = {}
+    for kind in ("silent", "producing"):
+        topics.create(kind)
+        engine.start_node(f"worker-{kind}", kind)
+        topics.work_off(kind, f"warm_{kind}", warm, warm // _RECORDS_OF_AGENT)
+        time.sleep(_SETTLE_S)
+        load = _load(engine, topics, kind, count, count // _RECORDS_OF_AGENT, topic=kind)
+        found |= {f"{kind}_{key}": value for key, value in load.items()}
+        engine.stop_node(f"worker-{kind}")
+    return found | {"produce_cpu_ms": found["producing_cpu_ms"] - found["silent_cpu_ms"]}
 
 
 def _limit_use(engine: Any, topics: _IntakeTopics, count: int) -> dict[str, float]:

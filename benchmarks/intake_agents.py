@@ -6,7 +6,7 @@ import asyncio
 import time
 
 import headwater
-from benchmarks.intake_load import CALL_S, PERMITS, TICKETS, classify, note_call
+from benchmarks.intake_load import CALL_S, PERMITS, RESULTS, TICKETS, classify, note_call
 
 _model = headwater.Limit("model", concurrency=PERMITS)
 
@@ -28,6 +28,22 @@ class Ticket(headwater.HostedAgent):
             if not len(state.inbox):
                 state.then(headwater.Done(answer))
         return None
+
+
+@headwater.function(sources=[headwater.Source("silent")])
+async def silent(ctx: headwater.AsyncFunctionContext) -> object:
+    """A turn for each record, without a call."""
+    note_call((await ctx.receive("silent")).payload["id"], time.monotonic())
+    return headwater.AGAIN
+
+
+@headwater.function(sources=[headwater.Source("producing")])
+async def producing(ctx: headwater.AsyncFunctionContext) -> object:
+    """The same turn, which also writes the record's text to a topic."""
+    ticket = (await ctx.receive("producing")).payload
+    await ctx.produce(RESULTS, ticket["text"])
+    note_call(ticket["id"], time.monotonic())
+    return headwater.AGAIN
 
 
 class Limited(headwater.HostedAgent):

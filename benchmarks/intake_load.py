@@ -8,7 +8,7 @@ from functools import cache
 
 from benchmarks.engine_app import SETTINGS
 
-TICKETS = "tickets"
+TICKETS, RESULTS = "tickets", "results"
 PERMITS, CALL_S = 5, 0.2
 
 

@@ -5,7 +5,7 @@ import functools
 import headwater
 from headwater.functions.replay import at_once
 
-_AWAITED = "run", "read", "model", "sleep", "receive", "ask", "spawn", "gather", "stream"
+_AWAITED = "run", "read", "model", "produce", "sleep", "receive", "ask", "spawn", "gather", "stream"
 
 
 class SoldOut(Exception):

@@ -47,6 +47,7 @@ from headwater.errors import (
     HeadwaterError,
     InDoubt,
     RetryableError,
+    TopicMismatch,
     Unavailable,
     UndecodableRecord,
     Unprovable,
@@ -224,6 +225,7 @@ class TransactionWriters:
         self._numbers = itertools.count(1)
         self._idle: queue.SimpleQueue[NamedWriter] = queue.SimpleQueue()
         self._closed = False
+        self._found_topics: set[str] = set()
         self.gaps = InputGaps()
         self._lock = threading.Lock()
         self._turns: WeakValueDictionary[object, _CommitTurn] = WeakValueDictionary()
@@ -257,6 +259,27 @@ class TransactionWriters:
             threading.Thread(
                 target=named.writer.close, name="headwater-transaction", daemon=True
             ).start()
+
+    def require(self, topic: str) -> None:
+        """Raise if a topic is missing or hidden from this client. A transaction would wait for it
+        until its timeout, and hold up the readers of `events` meanwhile.
+        """
+        if topic in self._found_topics:
+            return
+        named = self.take()
+        try:
+            refusal = named.writer.refusal_of(topic)
+        except BaseException:
+            self.discard(named)
+            raise
+        self.give_back(named)
+        if refusal is not None:
+            raise refusal
+        self._found_topics.add(topic)
+
+    def forget_topics(self) -> None:
+        """A transaction has failed, perhaps because a topic was deleted."""
+        self._found_topics.clear()
 
     def end(self, name: str) -> None:
         """See :func:`end_transaction`."""
@@ -328,6 +351,8 @@ class Transaction:
         self._timeout_s = context.config.send_timeout.total_seconds()
         self._members: dict[str, tuple[Member, StateView]] = {}
         self._outputs: list[_Output] = []
+        self._required_topics: set[str] = set()
+        """Those of its outputs that must exist before it begins."""
         self._input: TransactionInput | None = None
         self._unchanged: list[Member] = []
         """The agents that were only read, or set to the values that they had."""
@@ -459,6 +484,7 @@ class Transaction:
             self._ended, self.committed = True, False
         contended = None
         try:
+            self._require_topics()
             patches, turns = self._pack(), self._turns()
             with span("transaction"), ExitStack() as held:
                 for turn in turns:
@@ -483,6 +509,18 @@ class Transaction:
         for member, _ in self._members.values():
             if self.committed and member._has_follow_up:
                 member._follow_up()
+
+    def _require_topics(self) -> None:
+        try:
+            for topic in self._required_topics:
+                self._writers.require(topic)
+        except TopicMismatch:
+            raise self._refused("the brokers report an unknown topic") from None
+
+    def _refused(self, cause: object) -> Unavailable:
+        topics = ", ".join(sorted({output.topic for output in self._outputs}))
+        advice = f". Check that its output topics exist: {topics}" if topics else ""
+        return Unavailable(f"a transaction was refused, and changed nothing: {cause}{advice}")
 
     def _pack(self) -> Patches:
         patches = []
@@ -567,16 +605,13 @@ class Transaction:
         except BaseException as error:
             # No commit was sent, and none will be.
             self._writers.discard(named)
+            self._writers.forget_topics()
             self._conclude(committed=False)
             # It took so long that a reader aborted it, or its writer is unreliable.
             if isinstance(error, NEEDS_NEW_WRITER):
                 return False
             if isinstance(error, Unavailable):
-                topics = ", ".join(sorted({output.topic for output in self._outputs}))
-                advice = f". Check that its output topics exist: {topics}" if topics else ""
-                raise Unavailable(
-                    f"a transaction was refused, and changed nothing: {error}{advice}"
-                ) from error
+                raise self._refused(error) from error
             raise
         if not ready:
             (self._writers.give_back if clean else self._writers.discard)(named)

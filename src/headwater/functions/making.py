@@ -10,10 +10,12 @@ from typing import Any
 
 from headwater.agent.effect_blocks import running_call
 from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
+from headwater.client import Client
 from headwater.errors import ConfigError, EffectUnknown, Unavailable
 from headwater.functions.chat.drafts import TurnDrafts
 from headwater.functions.chat.stopping import TurnStop
 from headwater.functions.doubts import TurnDoubts
+from headwater.functions.outputs import OutputWriter, produce
 from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
 from headwater.functions.results import as_refusal, call_plain, stored_form
@@ -28,13 +30,26 @@ class CallMaker:
     """For one run. Each action leaves a record, from which `next_action` decides again."""
 
     def __init__(
-        self, replay: Replay, doubts: TurnDoubts, stop: TurnStop, drafts: TurnDrafts
+        self, replay: Replay, doubts: TurnDoubts, stop: TurnStop, drafts: TurnDrafts, client: Client
     ) -> None:
         self._replay, self._journal = replay, replay.journal
         self._doubts, self._stop, self._drafts = doubts, stop, drafts
+        self._outputs = OutputWriter(replay, client)
 
     async def make(self, call: PlannedCall) -> None:
         """Store what must precede a call, make it, and record its result."""
+        await (self._produce if call.bound.func is produce else self._call)(call)
+
+    async def _produce(self, call: PlannedCall) -> None:
+        """A restore may have led to a turn whose records are gone, as for any other effect."""
+        self._doubts.note_start(call)
+        entries, journal = self._replay.writer.entries(), self._journal
+        if entries.may_have_expired(journal.key(call.name), (entries.rounds.current, journal.turn)):
+            await self.doubt(call)
+        else:
+            await self._outputs.commit(call)
+
+    async def _call(self, call: PlannedCall) -> None:
         replay, journal, control = self._replay, self._journal, self._replay.control
         self._stop.note_call(call)
         formats = control.recovery.formats
@@ -91,6 +106,8 @@ class CallMaker:
             self._doubts.require_person(call, intent)
             error = unknown_effects(self._replay.session.agent_id, [intent])
             text = f"{error}; check= at {call.site.where} can decide it"
+            if call.bound.func is produce:
+                text = f"{error}; look in {call.bound.args[0]} for the record of {call.site.where}"
             if self._journal.get(DOUBTED.of(call.name)) == list(intent.token):
                 text += ". Before a restore, it may have been made, perhaps with other arguments"
             raise EffectUnknown(text, error.effects)

@@ -319,6 +319,13 @@ class TransactionalWriter(Writer):
         time.sleep(_CONNECT_S)
         return took_s
 
+    def refusal_of(self, topic: str) -> HeadwaterError | None:
+        """The brokers' error for a topic, as for one that is missing. Raises without an answer."""
+        doing = f"looking up {topic}"
+        with mapped(doing):
+            error = self.producer.list_topics(topic, timeout=self._timeout_s).topics[topic].error
+        return None if error is None else to_headwater(error, doing)
+
     def begin(self) -> None:
         """Begin a transaction."""
         with mapped(f"{self._doing}: beginning a transaction"):

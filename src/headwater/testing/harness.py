@@ -332,7 +332,7 @@ class Harness:
         return self._own.inbox(agent_id)
 
     def sent(self, topic: str) -> list[SentRecord]:
-        """The records that committed transactions have sent to a Kafka topic, oldest first."""
+        """The committed records of ``ctx.produce`` and ``tx.send`` for a topic, oldest first."""
         return list(self._cluster.sent.get(topic, ()))
 
     def timeline(self, agent_id: IdLike) -> list[Activity]:

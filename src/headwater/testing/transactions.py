@@ -16,7 +16,9 @@ _NAME = "headwater.harness"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SentRecord:
-    """A record of ``tx.send``. Text has become UTF-8; ``partition`` is -1 unless one was given."""
+    """A record of ``ctx.produce`` or ``tx.send``. Text has become UTF-8; ``partition`` is -1 unless
+    one was given.
+    """
 
     value: bytes | None
     key: bytes | None
@@ -48,6 +50,9 @@ class _MemoryWriters(TransactionWriters):
     def take(self) -> NamedWriter:
         writer: Any = _MemoryWriter(self._process)
         return NamedWriter(_NAME, writer)
+
+    def require(self, topic: str) -> None:
+        """Every topic exists."""
 
     def discard(self, named: NamedWriter) -> None:
         """Nothing was written before the commit."""

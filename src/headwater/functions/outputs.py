@@ -1,0 +1,123 @@
+"""``ctx.produce``: an effect whose record for a user's topic commits with its entry in the ledger.
+
+It needs no intent, since a crash leaves both or neither. The run's other edits go into an ordinary
+change before it. A failed transaction would take them back, and parallel calls rely on them.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from headwater.agent.async_transaction import AsyncTransaction
+from headwater.agent.ledger_writer import OutcomeId
+from headwater.agent.transaction import Transaction
+from headwater.client import Client
+from headwater.config import Config
+from headwater.errors import AuthenticationFailed, ConfigError, TopicMismatch, Unavailable, describe
+from headwater.functions.planned import PlannedCall, StatedCall, state_call
+from headwater.functions.replay import Halt, Replay
+from headwater.kafka.topic_specs import ALL, FLEET, KEYS
+from headwater.state.draft import StateView
+from headwater.state.journal import EFFECT
+from headwater.state.ledger import LedgerEntries
+from headwater.state.ledger_notes import StepCall
+
+RecordData = bytes | str | None
+RecordHeaders = Mapping[str, RecordData] | Iterable[tuple[str, RecordData]] | None
+
+_is_topic = re.compile(r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}").fullmatch
+
+
+def produce(*_: object) -> None:
+    """Stands for the called function, whose name is stored data. `OutputWriter` makes the call."""
+
+
+def state_output(
+    config: Config,
+    topic: str,
+    value: RecordData,
+    *,
+    key: RecordData = None,
+    headers: RecordHeaders = None,
+) -> StatedCall:
+    """The call for the arguments of ``ctx.produce``. Raises :class:`ConfigError` for wrong ones."""
+    if not (isinstance(topic, str) and _is_topic(topic)):
+        raise ConfigError(f"a topic's name has letters, digits and ._-, not {describe(topic)}")
+    if topic in (config.topic(each.name) for each in (*ALL, *FLEET, KEYS)):
+        raise ConfigError(f"the topic {topic!r} is Headwater's; produce to a topic of your own")
+    pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
+    parts = _as_bytes(value, "value"), _as_bytes(key, "key"), list(map(_as_header, pairs))
+    return state_call(EFFECT, produce, [str.__str__(topic), *parts], {}, is_async=False)
+
+
+def _as_header(pair: object) -> tuple[str, bytes | None]:
+    match pair:
+        case (str(name), value):
+            return name, _as_bytes(value, f"header {name!r}")
+    raise ConfigError("headers must be a dict, or pairs of a name and a value")
+
+
+def _as_bytes(data: object, what: str) -> bytes | None:
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    if isinstance(data, str):
+        return data.encode()
+    if data is not None:
+        raise ConfigError(
+            f"a record's {what} must be bytes or text, not {type(data).__name__}; serialize it "
+            "first, for example with json.dumps()"
+        )
+    return None
+
+
+class OutputWriter:
+    """For one run."""
+
+    def __init__(self, replay: Replay, client: Client) -> None:
+        self._replay, self._writer, self._client = replay, replay.writer, client
+
+    async def commit(self, call: PlannedCall) -> None:
+        """Write the record of a call, and its entry."""
+        replay = self._replay
+        await replay.write(replay.journal.write, expires=True)
+        try:
+            sent = await self._transact(call)
+        except (AuthenticationFailed, TopicMismatch) as error:  # an administrator can mend these
+            raise Unavailable(f"producing to {call.bound.args[0]}: {error}") from None
+        self._writer.mine.writes += 1
+        self._writer.local.forget(*sent)
+        replay.note_progress()
+
+    async def _transact(self, call: PlannedCall) -> list[OutcomeId]:
+        transaction = self._client.transaction()
+        session: Any = self._replay.session
+        if self._replay.is_async:
+            async with AsyncTransaction(transaction) as block:
+                return self._draft(call, transaction, await block.change(session))
+        with transaction:
+            return self._draft(call, transaction, transaction.change(session))
+
+    def _draft(
+        self, call: PlannedCall, transaction: Transaction, state: StateView
+    ) -> list[OutcomeId]:
+        if self._replay.is_outdated:  # the new claim may have dropped the run's edits
+            self._replay.stop(Halt.GIVES_WAY)
+        topic, value, key, headers = call.bound.args
+        if key is None:  # not among the arguments, or a fork would miss its original's records
+            key = self._replay.session.agent_id.encode()
+        transaction.send(topic, value, key, headers=headers)
+        transaction._required_topics.add(topic)
+        return self._writer.draft(state, partial(self._record, call.name), expires=False)
+
+    def _record(self, name: str, entries: LedgerEntries, _: StateView) -> None:
+        begun = self._replay.intent_of(name)
+        made = replace(begun, ended_at=begun.began_at)
+        if self._writer.mine.cleans_up:
+            entries.note_clean_up(made)
+        entries.put(made, StepCall(entries.rounds.current, False))
+        self._writer.attempt().count_rounds()
+        self._writer.schedule_expiry(entries, made)
