@@ -13,6 +13,7 @@ from headwater.fleet.records import (
     FailureEvent,
     FailureType,
     RecoveryItem,
+    RecoveryResult,
     Severity,
 )
 
@@ -33,6 +34,7 @@ __all__ = [
     "NodeFailureStrategy",
     "RecoveryContext",
     "RecoveryItem",
+    "RecoveryResult",
     "RecoveryService",
     "ServiceSettings",
     "Severity",

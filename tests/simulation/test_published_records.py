@@ -112,7 +112,7 @@ def test_an_outside_reader_decodes_the_stored_fixture():
 def test_the_reader_in_the_readme_decodes_the_stored_fixture(monkeypatch):
     monkeypatch.chdir(ROOT)
     example, fixture = {}, read_fixture(4)
-    exec((SCHEMAS / "README.md").read_text().partition("```python")[2].partition("```")[0], example)
+    exec((SCHEMAS / "README.md").read_text().split("```python")[2].partition("```")[0], example)
     found = {
         key: example["decode"](value)
         for name in ("whole", "pruned", "acts")

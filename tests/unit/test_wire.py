@@ -86,7 +86,7 @@ def test_fingerprints_are_published() -> None:
 def test_the_published_reader_decodes_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(schemas_root().parent)
     example: dict[str, Any] = {}
-    exec(README.partition("```python")[2].partition("```")[0], example)
+    exec(README.split("```python")[2].partition("```")[0], example)
     change = codec("StateChange")
     value = change.encode(fastavro.utils.generate_one(change.schema))
     assert example["decode"](value) == change.decode(value)
