@@ -19,6 +19,7 @@ from headwater.recovery import Recovery
 from headwater.recovery.calibrate import Predictor
 from headwater.recovery.predict import TYPICAL, Rates
 
+from .caches import CACHE_BYTES
 from .compactor import Compactor, to_json
 from .monitoring import CompactorMetrics
 from .partition import Timing
@@ -31,6 +32,7 @@ def run(
     config: Config,
     *,
     commit_interval_ms: int | None = None,
+    cache_bytes: int = CACHE_BYTES,
     strategy: str = "outweigh",
     rto_ms: float | None = None,
     chain: Mapping[str, float | None] = MappingProxyType({}),
@@ -47,7 +49,7 @@ def run(
     if rto_ms is not None:
         chosen = make_strategy(strategy, rto_ms=rto_ms, rates=measured_rates(config))
     timing = Timing(commit_s=None if commit_interval_ms is None else commit_interval_ms / 1000)
-    compactor = Compactor(config, strategy=chosen, timing=timing)
+    compactor = Compactor(config, strategy=chosen, timing=timing, cache_bytes=cache_bytes)
     try:
         serve(config, ProcessRole.COMPACTOR, compactor.run, monitor_of(compactor, config), stop)
     finally:

@@ -41,6 +41,7 @@ from headwater.log.lists import LifeStage
 from headwater.recovery.chains import SnapshotCache
 from headwater.text import Throttle
 
+from .caches import CACHE_BYTES, CacheShares
 from .commit import CommitSettings, Counts
 from .idle import QUIET_S, EventWatch
 from .isolation import IsolatedNodes
@@ -105,6 +106,7 @@ class Compactor:
     """Follows events and updates snapshots and index, exactly once.
 
     ``run`` blocks until its ``stop`` event is set; ``stats`` may be called from any thread.
+    ``cache_bytes`` is the memory for all of its caches together.
     """
 
     def __init__(
@@ -114,7 +116,7 @@ class Compactor:
         strategy: SnapshotStrategy | None = None,
         timing: Timing | None = None,
         bounds: Bounds | None = None,
-        cache_bytes: int = 128 << 20,
+        cache_bytes: int = CACHE_BYTES,
     ) -> None:
         self._config = config
         self._timing = timing or Timing()
@@ -123,11 +125,12 @@ class Compactor:
             self._timing = replace(self._timing, commit_s=SHORT_S)
         self._turns = CommitTurns(min(LONGEST_S, config.max_compactor_lag.total_seconds() / 3))
         self._bounds = bounds
+        self._cache_bytes = cache_bytes
         self._survey = OffsetSurvey(config, soon_s=_OFFSETS_S)
         self._isolated = IsolatedNodes(config)
         self._writing = CommitSettings(
             strategy=strategy or Outweigh(),
-            cache=SnapshotCache(cache_bytes),
+            cache=SnapshotCache(CacheShares.of(cache_bytes, 1).snapshot_bytes),
             limits=Limits(
                 # Clients may be configured for larger states than this process.
                 full_bytes=MOST_STATE_BYTES,
@@ -183,7 +186,8 @@ class Compactor:
         config = self._config
         self._partitions = connect_topics(config)
         parts.callback(self._survey.close)
-        self._readers = parts.enter_context(closing(Readers(config, self._partitions)))
+        readers = Readers(config, self._partitions, self._cache_bytes)
+        self._readers = parts.enter_context(closing(readers))
         self._pool = parts.enter_context(ThreadPoolExecutor(2 * self._partitions + 4, "compactor"))
         # The first request connects the client, so that later ones are fast.
         self._start_places(range(self._partitions))
@@ -425,7 +429,7 @@ class Compactor:
                 self._writing,
                 self._pool,
                 self._timing,
-                self._bounds or Bounds.shared_by(self._partitions),
+                self._bounds or Bounds.shared_by(self._partitions, self._cache_bytes),
                 self._turns,
             )
         log.info("assigned: events%s", [tp.partition for tp in assigned])

@@ -33,7 +33,7 @@ from headwater.log.fold import (
     genesis,
     is_in_parts,
 )
-from headwater.log.inboxes import is_inbox
+from headwater.log.inboxes import inbox_id, is_inbox
 from headwater.log.large import decode_large
 from headwater.log.life_table import LifeTable
 from headwater.log.lists import (
@@ -58,7 +58,7 @@ from headwater.log.lives import (
 )
 from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
-from headwater.log.snapshots import IndexEntry, decode_entry
+from headwater.log.snapshots import IndexEntry, Pointer, decode_entry
 from headwater.text import Content, Throttle, suggested
 
 from .noted import NotedCheckpoints
@@ -72,7 +72,9 @@ log = logging.getLogger("headwater.compactor")
 
 _SWEEP = 100
 _SWEEP_MS = 100
-_DUE_AT_ONCE = 1000
+_LISTED_AT_ONCE = 1000
+_DUE_A_COMMIT = 250
+"""After an outage, all checkpoints may be due. Their agents are in memory until the commit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +93,7 @@ class _Pending:
     dead_letters: list[DeadLetter] = field(default_factory=list)
     events: int = 0
     refused: int = 0
+    due: int = 0
     size_bytes: int = 0
     is_awaited: bool = False
     began_at: int = 0
@@ -158,7 +161,7 @@ class Ledger:
     def listed(self, prefix: bytes) -> Iterator[bytes]:
         """The agents with a row of this prefix, as of the last commits. Any thread may ask."""
         older, start = self.index.older, prefix
-        while older is not None and (rows := older.rows(prefix, start, _DUE_AT_ONCE)):
+        while older is not None and (rows := older.rows(prefix, start, _LISTED_AT_ONCE)):
             yield from map(key_in, rows)
             start = rows[-1] + b"\0"
 
@@ -183,6 +186,11 @@ class Ledger:
         return len(self._pending.agents)
 
     @property
+    def holds_back_due(self) -> bool:
+        """Whether further checkpoints by time have to wait for the next harvest."""
+        return self._pending.due >= _DUE_A_COMMIT
+
+    @property
     def is_awaited(self) -> bool:
         """Whether something takes effect only with the next commit: a checkpoint, a deletion, a
         due time, a dead letter, complete lists, or the position of a parked partition.
@@ -199,7 +207,8 @@ class Ledger:
         pending = self._pending
         has_changed = bool(pending.agents or self.index.before or self.waits.needs_commit)
         is_completed = self.is_complete != self._was_complete and pending.start > 0
-        return self._position.next_offset > pending.start or has_changed or is_completed
+        has_read = self._position.next_offset > pending.start
+        return has_read or has_changed or is_completed or self.holds_back_due
 
     def take(self, messages: Sequence[Message]) -> None:
         """Process records in order, until one parks the partition."""
@@ -283,9 +292,10 @@ class Ledger:
         if not self._is_swept and now_ms - self._swept_ms >= _SWEEP_MS:
             self._swept_ms = now_ms
             self._sweep(now_ms)
-        if due := list(islice(self._schedule.due(now_ms), _DUE_AT_ONCE)):
+        if due := list(islice(self._schedule.due(now_ms), _DUE_A_COMMIT - self._pending.due)):
             self.index.load(due)
-        self.has_more_due = has_more or not self._is_swept or len(due) == _DUE_AT_ONCE
+        self._pending.due += len(due)
+        self.has_more_due = has_more or not self._is_swept or self.holds_back_due
         for key in due:
             agent = self._agents.get(key) or self._load(key)
             if agent is not None and agent.head.exists:
@@ -394,16 +404,29 @@ class Ledger:
         before, agent.listed = agent.listed, facts_of(agent.head, agent.marked_version, own)
         return before or unborn, agent.listed
 
-    def committed(self, batch: Batch, kept: int) -> None:
-        """The last harvest is committed. Forgets all but ``kept`` agents, if pages have them."""
+    def committed(self, batch: Batch, kept: int) -> list[Pointer]:
+        """The last harvest is committed. Forgets finished agents, and all but ``kept`` others, as
+        far as the pages have them. Returns their snapshots, which need not stay cached either.
+        """
         self.committed_offset = batch.position.next_offset
         self.lives.committed(batch.rows)
         if self._needs_pages and self.index.older is not None:
             self.index.older.invalidate()
-        self._noted.trim(self._pending.agents)
-        agents = self._agents
-        for key in self.index.forget(kept, lambda key: key in agents and agents[key].dirty):
-            agents.pop(key, None)
+        self._noted.trim(self._pending.agents, kept)
+        changed = {agent.key for agent in self._pending.agents}
+        gone = self.index.forget(kept, changed, self._finished_with)
+        agents = filter(None, [self._agents.pop(key, None) for key in gone])
+        return [pointer for agent in agents for pointer in agent.chain.pointers]
+
+    def _finished_with(self, key: bytes) -> tuple[bytes, ...]:
+        """A loaded agent and its inbox, if it is deleted, or finished and released; else none."""
+        agent = self._agents.get(key)
+        if agent is None or (head := agent.head).owned:
+            return ()
+        if not (head.deleted or self.lives.get(key).is_finished):
+            return ()
+        uncached = inbox_id.__wrapped__  # its cache would fill with finished agents
+        return key, uncached(head.agent_id, self._partitions).encode()
 
     def _take_slowly(
         self, message: Message, offset: int, key: bytes | None, value: bytes | None

@@ -9,7 +9,7 @@ from headwater.log.records import StateChange
 
 from .tracked import Tracked
 
-_MOST_ADDED = 50_000
+_LEAST_ADDED, _ADDED_AN_AGENT = 500, 4
 
 
 class NotedCheckpoints:
@@ -40,9 +40,9 @@ class NotedCheckpoints:
         self._added.add(key)
         return True
 
-    def trim(self, pending: Iterable[Tracked]) -> None:
+    def trim(self, pending: Iterable[Tracked], kept_agents: int) -> None:
         """Limit memory. All checkpoints are stored, except those of the ``pending`` agents."""
-        if len(self._added) > _MOST_ADDED:
+        if len(self._added) > max(_LEAST_ADDED, _ADDED_AN_AGENT * kept_agents):
             marks = (each for agent in pending for each in agent.marks)
             self._added = {hash(checkpoint_key(m.agent_id, m.checkpoint_id)) for m in marks}
             self._stored = None

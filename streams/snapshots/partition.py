@@ -19,6 +19,7 @@ from headwater.errors import Fenced, HeadwaterError
 from headwater.log.large import PART_BYTES
 from headwater.text import Throttle
 
+from .caches import CACHE_BYTES, CacheShares
 from .commit import Commit, CommitSettings, Counts
 from .ledger import Ledger
 from .store import Committed, SnapshotStore
@@ -44,7 +45,6 @@ _BACKLOG = 1000
 _PENDING_BYTES = 96 << 20
 # A transaction for less would cost more than its records.
 _LEAST_BYTES = 1 << 20
-_KEPT_AGENTS = 50_000
 
 
 class Phase(Enum):
@@ -83,23 +83,23 @@ class Bounds:
 
     ``commit_bytes``: commit when so much is pending. ``pause_bytes``: then stop reading until the
     next commit has ended; this keeps commits short during a backlog. ``segment_bytes``: the limit
-    for the patches in one increment. ``kept_agents``: how many idle agents stay in memory.
+    for the patches in one increment. ``kept_agents``: how many idle agents of the usual size stay
+    in memory.
     """
 
     commit_bytes: int
     pause_bytes: int
     segment_bytes: int = PART_BYTES
-    kept_agents: int = _KEPT_AGENTS
+    kept_agents: int = CacheShares.of(CACHE_BYTES, 1).agents
 
     @classmethod
-    def shared_by(cls, partitions: int) -> Bounds:
+    def shared_by(cls, partitions: int, cache_bytes: int = CACHE_BYTES) -> Bounds:
         """Defaults for a log with so many partitions: as much memory for all together, unless there
         are very many. The more changes an agent has in a commit, the less each of them costs.
         """
         share = max(_PENDING_BYTES // partitions, _LEAST_BYTES)
-        return cls(
-            commit_bytes=share, pause_bytes=2 * share, kept_agents=_KEPT_AGENTS // partitions
-        )
+        kept = CacheShares.of(cache_bytes, partitions).agents
+        return cls(commit_bytes=share, pause_bytes=2 * share, kept_agents=kept)
 
 
 class CommitTurns:
@@ -335,7 +335,8 @@ class Partition:
             return
         if self._slot is None:
             self._slot = now if empty else self._next_slot(now, earliest)
-        if now < self._commit_due and ledger.pending_bytes < self._bounds.commit_bytes:
+        is_large = ledger.pending_bytes >= self._bounds.commit_bytes or ledger.holds_back_due
+        if now < self._commit_due and not is_large:
             return
         self._due, self._slot = now + (self._timing.parked_s if empty else self._commit_s), None
         self._committing, self._began = ledger.harvest(wall_ms()), now
@@ -355,7 +356,10 @@ class Partition:
         self.failures = 0
         batch, self._committing = self._committing, None
         if batch is not None and self._ledger is not None:
-            self._ledger.committed(batch, self._bounds.kept_agents)
+            unused = self._ledger.committed(batch, self._bounds.kept_agents)
+            with self._writing.cache.batch():
+                for pointer in unused:
+                    self._writing.cache.drop(self.number, pointer.offset)
             self.committed_offset = batch.position.next_offset
         return True
 

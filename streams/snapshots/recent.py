@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from itertools import islice
+from collections.abc import Callable, Collection, Container, Iterable
+from itertools import chain, filterfalse, islice
 from typing import Protocol
 
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.inboxes import is_inbox
 from headwater.log.lives import LIFE_KEY, SLEEPER_KEY
+
+from .caches import AGENT_BYTES
+
+_OBJECTS_BYTES = 1900
+"""The memory of a loaded agent, besides the bytes of its keys and values."""
 
 
 class OlderIndex(Protocol):
@@ -51,6 +56,12 @@ class RecentIndex:
         self._agents: dict[bytes, None] = {}
         """Those that are loaded, the least recently used first."""
         self._unclaimed = set(values) if older else set()
+        self._unpaged = set(self._unclaimed)
+        """The keys that were written after the root. The pages have outdated values for them."""
+        self._used: set[bytes] = set()
+        """The agents that were loaded or harvested since the last :meth:`forget`."""
+        self._finished: set[bytes] = set()
+        """Loaded agents to forget as soon as the pages have them."""
         self.before: dict[bytes, bytes] = {}
         """The former values of the keys that were put since the last harvest."""
 
@@ -64,6 +75,7 @@ class RecentIndex:
             self._values.update(dict.fromkeys(missing, b"") | self.older.values(missing))
         self._unclaimed.difference_update(keys)
         self._agents.update(dict.fromkeys(new))
+        self._used.update(new)
 
     def get(self, prefix: bytes, agent: bytes) -> bytes:
         """The value of one of an agent's records; empty if it has none."""
@@ -88,25 +100,56 @@ class RecentIndex:
         found = self.older.values(missing) if self.older and missing else {}
         return [value or found.get(key, b"") for key, value in held.items()]
 
-    def harvest(self, used: Iterable[bytes]) -> dict[bytes, bytes]:
-        """The records to commit. ``used`` are the agents to keep longest."""
-        for agent in used if self.older else ():
-            self._agents[agent] = self._agents.pop(agent, None)
+    def harvest(self, changed: Iterable[bytes]) -> dict[bytes, bytes]:
+        """The records to commit, besides the entries of the ``changed`` agents."""
         before, self.before = self.before, {}
+        for agent in changed if self.older else ():
+            self._agents[agent] = self._agents.pop(agent, None)
+            self._used.add(agent)
+            self._unpaged.add(agent)
+        self._unpaged.update(before)
         return {key: self._values[key] for key, old in before.items() if self._values[key] != old}
 
-    def forget(self, kept: int, is_changed: Callable[[bytes], bool]) -> list[bytes]:
-        """After a commit: drop all but ``kept`` agents, if the pages have them; returns which."""
-        if self.older is None or not self.older.is_current:
-            return []
-        gone = [
+    def forget(
+        self,
+        kept: int,
+        changed: Container[bytes],
+        finished_with: Callable[[bytes], Iterable[bytes]],
+    ) -> set[bytes]:
+        """After a commit: drop finished agents, and all but ``kept`` others, if the pages have them
+        and they have not ``changed`` again; returns which. ``finished_with`` names the agents that
+        have finished with a given one.
+        """
+        if self.older is None:
+            return set()
+        if self.older.is_current:
+            for key in self._unclaimed:
+                del self._values[key]
+            self._unclaimed, self._unpaged = set(), set()
+        used, self._used = self._used, set()
+        self._finished -= used
+        self._finished |= self._agents.keys() & chain.from_iterable(map(finished_with, used))
+        surplus = len(self._agents) - len(self._finished) - self._fitting(kept)
+        oldest = islice(filterfalse(self._finished.__contains__, self._agents), max(surplus, 0))
+        gone = {
             agent
-            for agent in islice(self._agents, max(len(self._agents) - kept, 0))
-            if not (is_changed(agent) or any(key in self.before for key in _keys_of(agent)))
-        ]
-        for key in (*self._unclaimed, *(key for agent in gone for key in _keys_of(agent))):
-            del self._values[key]
+            for agent in chain(self._finished, oldest)
+            if agent not in changed and self._is_paged(agent)
+        }
         for agent in gone:
             del self._agents[agent]
-        self._unclaimed = set()
+            for key in _keys_of(agent):
+                del self._values[key]
+        self._finished -= gone
         return gone
+
+    def _fitting(self, kept: int) -> int:
+        """How many of the loaded agents take as much memory as ``kept`` usual ones."""
+        # An agent's id is also in its head.
+        text_bytes = 2 * sum(map(len, self._values)) + sum(map(len, self._values.values()))
+        each_bytes = _OBJECTS_BYTES + text_bytes // max(len(self._agents), 1)
+        return min(kept, kept * AGENT_BYTES // each_bytes)
+
+    def _is_paged(self, agent: bytes) -> bool:
+        keys = _keys_of(agent)
+        return self._unpaged.isdisjoint(keys) and self.before.keys().isdisjoint(keys)

@@ -58,6 +58,7 @@ from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find
 from headwater.threads import ElasticThreads
 from headwater.wire import codec
 
+from .caches import CACHE_BYTES, CacheShares
 from .paging import PageWriter
 from .rebuilding import rebuilt
 from .recent import OlderIndex
@@ -74,8 +75,6 @@ _TOGETHER_S = 1.0
 _GAP = 16
 # From more records than this on, reading far ahead pays.
 _SHORT_RUN = 256
-_CACHED_PAGES = 16_000
-"""Of about 4 kB each, for all partitions together."""
 _UNFINISHED = stage_prefix(LifeStage.ROUTED), stage_prefix(LifeStage.ASLEEP)
 _LARGE = 50_000
 """Index partitions with more offsets are read whole one at a time, to limit memory."""
@@ -197,8 +196,10 @@ def decode_position(value: bytes) -> Position:
 class Readers:
     """Consumers that all ``partitions`` of a process share, and what outlasts their stores."""
 
-    def __init__(self, config: Config, partitions: int) -> None:
+    def __init__(self, config: Config, partitions: int, cache_bytes: int = CACHE_BYTES) -> None:
         self.partitions = partitions
+        self.cached_pages = CacheShares.of(cache_bytes, partitions).pages
+        """For each partition."""
         self.damaged: set[int] = set()
         """The partitions whose pages and lists have to be built anew."""
         self.rebuilding = threading.Lock()
@@ -325,8 +326,8 @@ class KafkaStore:
         self._timeout_s = config.send_timeout.total_seconds()
         self._transactional_id = COMPACTOR.transactional_id(config, partition)
         doing = f"writing partition {partition}"
-        cached = _CACHED_PAGES // readers.partitions
-        lists = IndexLists(PageReader(readers.points, partition, cached))
+        cached = readers.cached_pages
+        lists = IndexLists(PageReader(readers.points, partition, cached, kept_rows=cached))
         self._pages = PageWriter(lists, NO_ROOT, 0, {})
         self._older = _PagedIndex(lists, partition, readers.damaged)
         self._is_complete = self._has_root = False

@@ -627,7 +627,7 @@ _OF_SCALE = (
     Mutation(
         name="agent-forgotten-before-its-page",
         module="streams.snapshots.recent",
-        replace={"if self.older is None or not self.older.is_current:": "if self.older is None:"},
+        replace={"if self.older.is_current:": "if True:"},
         seeds=10,
         only=("lives", "sleep"),
     ),

@@ -16,8 +16,8 @@ import headwater.log.life_table
 import headwater.log.pages
 import headwater.node.sleeping
 import headwater.recovery.index
+import streams.snapshots.caches
 import streams.snapshots.paging
-import streams.snapshots.partition
 import streams.snapshots.retiring
 from consumers.backup import Backup
 from consumers.retention import Retention, RetentionPolicy
@@ -62,7 +62,7 @@ streams.snapshots.paging.TAIL, streams.snapshots.paging.MOST_ROWS = 40, (2, 4, 8
 headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 2
 streams.snapshots.paging.MOST_LISTED, streams.snapshots.paging.LIST_PAGE_BYTES = (4, 8), 40
 headwater.recovery.index._SMALL = streams.snapshots.paging.TAIL
-streams.snapshots.partition._KEPT_AGENTS = 2
+streams.snapshots.caches.AGENT_BYTES = streams.snapshots.caches.CACHE_BYTES // 6  # two are kept
 headwater.fleet.directory._RECENT = 4
 streams.snapshots.retiring.MOST_KEPT = 1
 headwater.log.life_table.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from headwater._compat import COMPACTOR_FLAGS, RETENTION_FLAGS
+from headwater.config.convert import as_size
 from headwater.config.durations import parse_duration
 from headwater.errors import ConfigError, describe
 
@@ -71,9 +73,11 @@ def _between(least: int, most: int) -> OptionType:
 
 
 _DURATION = OptionType("DURATION", parse_duration, lambda span: span > timedelta(0), "positive")
+_SIZE = OptionType("SIZE", partial(as_size, name="size"), lambda size: size >= 0, "0 or more")
 _URL = OptionType("URL")
 _JSON_STATS = ServiceOption("--json-stats", None, "Print statistics as JSON at the end.")
 
+COMPACTOR_CACHE = "320MiB"
 COMPACTOR = OptionTable(
     (
         ServiceOption(
@@ -81,6 +85,13 @@ COMPACTOR = OptionTable(
             _between(1, 60_000),
             "Longest time between commits of a partition that has new events. By default it adapts "
             "to the load.",
+        ),
+        ServiceOption(
+            "--cache-bytes",
+            _SIZE,
+            "Memory for all caches of this instance together.",
+            default=COMPACTOR_CACHE,
+            variable="HEADWATER_COMPACTOR_CACHE_BYTES",
         ),
         ServiceOption(
             "--strategy",

@@ -100,7 +100,7 @@ class _PageCache:
 
 class PageReader:
     """Finds records and rows below the root of one partition, and keeps the ``cached`` most recent
-    pages. ``near`` reads many records that lie close together.
+    pages. ``near`` reads many records that lie close together. ``kept_rows`` is as `_KEPT_ROWS`.
 
     Its calls raise :class:`PagesOutdated`. Thread-safe.
     """
@@ -111,13 +111,15 @@ class PageReader:
         partition: int,
         cached: int = _CACHED_PAGES,
         near: ReaderPool | None = None,
+        kept_rows: int = _KEPT_ROWS,
     ) -> None:
         self._index, self._near = readers.topic("index"), (near or readers).topic("index")
-        self._readers, self._cached_pages = readers, cached
+        self._readers, self._cached_pages, self._kept_rows = readers, cached, max(kept_rows, 1)
         self._rows: dict[int, tuple[PageRun, dict[bytes, int | None]]] = {}
         """By level: a run, and what it has for the hashes that were last asked for together."""
         self._partition = partition
-        self._pages, self._list_pages = _PageCache(cached), _PageCache(_CACHED_LIST_PAGES)
+        self._pages = _PageCache(cached)
+        self._list_pages = _PageCache(min(cached // 4, _CACHED_LIST_PAGES))
         self.remember = self._pages.put
         """Takes a page's level and number, its offset and its value."""
 
@@ -164,7 +166,7 @@ class PageReader:
         pages = self._cached(self._pages, {run.first + n: (level, n) for n in numbers.values()})
         rows = {each: offset_in(pages[run.first + n], each) for each, n in numbers.items()}
         if len(rows) > _MOST_AT_ONCE and 2 * len(run.offsets) > self._cached_pages:
-            self._rows[level] = run, dict([*kept.items(), *rows.items()][-_KEPT_ROWS:])
+            self._rows[level] = run, dict([*kept.items(), *rows.items()][-self._kept_rows :])
         return rows | {each: kept[each] for each in hashes if each in kept}
 
     def _topic_for(self, offsets: Collection[int]) -> Topic:

@@ -15,7 +15,7 @@ from headwater.log.lists import LifeStage
 from headwater.node import sleeping
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
-from streams.snapshots import paging, partition, retiring
+from streams.snapshots import paging, retiring
 from tests.support.clusters import fresh_config
 from tests.support.living import Echo, Search, Sleeper, node_in_process
 from tests.support.processes import eventually
@@ -33,11 +33,10 @@ def running(headwater_kafka):
         patch.setattr(paging, "TAIL", 20)
         patch.setattr(paging, "MOST_LISTED", (8, 32))
         patch.setattr(paging, "LIST_PAGE_BYTES", 100)
-        patch.setattr(partition, "_KEPT_AGENTS", 2)
         patch.setattr(retiring, "MOST_KEPT", 0)
         patch.setattr(sleeping, "_SHORTEST_S", 2.0)
         stack.enter_context(heartbeats_of(config.with_(node_id="c"), ProcessRole.COMPACTOR))
-        stack.enter_context(compacting(config))
+        stack.enter_context(compacting(config, cache_bytes=20_000))  # one agent a partition
         node = stack.enter_context(node_in_process(config, "n1", max_agents=10, sleep_after_s=0.3))
         yield stack.enter_context(headwater.connect(config)), node
 

@@ -77,6 +77,7 @@ def test_defaults_are_those_of_the_service(command):
     ("command", "words", "name", "value"),
     [
         ("compact", "--strategy budget --rto-ms 2.5", "rto_ms", 2.5),
+        ("compact", "--cache-bytes 8MiB", "cache_bytes", 8 << 20),
         ("compact", "--json-stats", "json_stats", True),
         ("retain", "--interval 1m", "interval", timedelta(minutes=1)),
         ("retain", "--grace 0", "grace", timedelta(0)),

@@ -23,3 +23,13 @@ def test_a_wave_reads_its_pages_once_and_by_large_fetches():
         for _ in range(3):
             assert reader.offsets(root, [*rows, b"absent"]) == rows
     assert reads == ["near", "near"]
+
+
+def test_a_reader_without_room_keeps_next_to_nothing():
+    rows = {b"agent-%d" % number: number for number in range(100)}
+    pages = list(cut(rows_of(rows), 6))
+    topic = SimpleNamespace(pick_values=lambda _, offsets: {at: pages[at] for at in offsets})
+    reader = PageReader(SimpleNamespace(topic=lambda _: topic), 0, cached=0, kept_rows=0)
+    assert reader.offsets(PageRoot(runs=(PageRun(0, 6, len(rows)),)), rows) == rows
+    assert (len(reader._pages._pages), reader._list_pages._most) == (0, 0)
+    assert len(reader._rows[0][1]) == 1

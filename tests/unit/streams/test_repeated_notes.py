@@ -105,7 +105,7 @@ def test_only_a_note_that_may_be_a_repeat_reads_the_topic_and_only_once(rig, aut
 
 
 def test_ids_that_have_left_memory_are_still_known(rig, author, monkeypatch):
-    monkeypatch.setattr(noted, "_MOST_ADDED", 1)
+    monkeypatch.setattr(noted, "_LEAST_ADDED", 1)
     rig.take(manual("x"), manual("y"))
     batch = rig.ledger.harvest()
     rig.take(manual("during-the-commit"))
