@@ -76,6 +76,7 @@ class MemoryProcess:
         self.is_patient = True
         """Whether it waits for owners at all."""
         self._dies_at, self._skipped_s = dies_at, 0.0
+        self.clock = SimpleNamespace(now=self.now_s)
 
     def now_s(self) -> float:
         """The time by which its timeouts expire, also where they cannot move the clock."""
