@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import NewTopic
+from confluent_kafka.admin import (
+    AclBinding,
+    AclOperation,
+    AclPermissionType,
+    NewTopic,
+    ResourcePatternType,
+    ResourceType,
+)
 
 import headwater
 from consumers.retention import Retention
@@ -23,7 +30,7 @@ from headwater.fleet.feed import Feed
 from headwater.kafka import clients
 from headwater.kafka.access import COMPACTOR, DETECTOR, ROLES, missing_rights
 from headwater.kafka.topics import connect_topics
-from tests.support.company import PARTITIONS, PREFIX, Company, company_with
+from tests.support.company import PARTITIONS, PREFIX, Company, add_rights, company_with
 from tests.support.nodes import nodes_on
 from tests.support.processes import eventually
 from tests.support.sessions import append
@@ -185,3 +192,24 @@ def test_transactions_may_send_only_to_the_outputs_of_the_plan(company: Company)
     with closing(consumer):
         consumer.assign([TopicPartition("invoices", 0, 0)])
         assert [each.value().decode() for each in consumer.consume(3, 60)] == roles
+
+
+@pytest.mark.long
+def test_a_function_waits_for_the_right_to_produce(company, tmp_path, monkeypatch, caplog):
+    """The broker denies requests here too."""
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    admin = company.admin()
+    admin.create_topics([NewTopic("decisions", 1)])["decisions"].result(20)
+
+    @headwater.function
+    async def decide(ctx):
+        await ctx.produce("decisions", "yes")
+
+    with headwater.host(decide, config=company.config("node", lease="30s")) as hw:
+        hw.start("deciding", kind=decide)
+        eventually(lambda: caplog.text.count("its step failed") >= 4, 90, "a fourth attempt")
+        assert "`headwater topics plan` prints" in caplog.text
+        topic = ResourceType.TOPIC, "decisions", ResourcePatternType.LITERAL
+        writing = f"User:{company.team}node", "*", AclOperation.WRITE, AclPermissionType.ALLOW
+        add_rights(admin, [AclBinding(*topic, *writing)])
+        assert hw.result("deciding", timeout=90) is None

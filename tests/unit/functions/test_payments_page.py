@@ -12,7 +12,7 @@ from headwater.testing import Harness, crash_at_every_point
 from tests.support.processes import ROOT
 
 PAGE = (ROOT / "docs/effects.md").read_text(encoding="utf-8")
-PROGRAM, SHIPPING, GATHERING, TEST = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
+PROGRAM, SHIPPING, GATHERING, _, TEST = re.findall(r"(?ms)^```python\n(.*?)^```", PAGE)
 UNDO = "saga.undo(refund, receipt, check=find_refund)"
 END = "    return receipt\n\n\nif __name__"
 
