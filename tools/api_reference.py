@@ -64,9 +64,9 @@ TASKS = {
     "Check consistency": "| check read_history ConsistencyVerdict | parse_history Answer "
     "Consistency Counterexample Model Operation Outcome ILLEGAL MODELS NEVER",
     "Add strategies and detectors": "| Strategy StrategyResult RecoveryContext FleetView "
-    "FailureEvent Detector Finding | FailureType Severity RecoveryItem AgentReplies HandedOver "
-    "Command CommandKind NodeFailureStrategy RecoveryService ServiceSettings choose "
-    "DetectionService",
+    "FailureEvent Detector Finding | FailureType Severity RecoveryItem RecoveryResult "
+    "AgentReplies HandedOver Command CommandKind NodeFailureStrategy RecoveryService "
+    "ServiceSettings choose DetectionService",
 }
 """Each task's names: in full | in one sentence | only listed. `.name` is a member of `Client`."""
 

@@ -229,6 +229,24 @@ def test_a_fork_keeps_the_records_of_its_original(function):
         assert [(e.key, e.value) for e in h.sent("out")] == [(b"j", b"first"), (b"fork", b"end")]
 
 
+def test_a_fork_after_a_clean_up_that_wrote_needs_a_decision(function):
+    @function
+    async def job(ctx, _):
+        try:
+            await ctx.receive()
+        except headwater.Cancelled:
+            await ctx.produce("out", "cancelled")
+            raise
+
+    with Harness(job, retry=True) as h:
+        h.start("j", kind=job)
+        h.cancel("j")
+        h.hw.fork("j", h.hw.get("j").version, "fork")
+        h.start("fork", kind=job)
+        assert h.status("fork") == "stopped"
+        assert "headwater.clean-up" in str(h.errors[-1])
+
+
 def producing_chat(function):
     return chat_of(function, lambda ctx: ctx.produce("out", "result"))
 
