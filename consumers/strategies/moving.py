@@ -262,6 +262,10 @@ class AgentMover:
         fleet = self._context.fleet
         return "" if self.owner or fleet.route(agent) or fleet.is_unknown(agent) else _AT_REST
 
+    def are_deleted(self, agents: Iterable[str]) -> bool:
+        """Whether all of them were deleted. It stops reading at the first one that was not."""
+        return all(map(self._deleted, agents))
+
     def exclude(self, agent: str, node_id: str) -> None:
         """Do not start the agent on this node again."""
         self._tried.setdefault(agent, set()).add(node_id)

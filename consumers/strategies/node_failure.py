@@ -322,7 +322,7 @@ class NodeFailureStrategy:
 
     @staticmethod
     def _targets(mover: AgentMover, agents: Sequence[str]) -> bool:
-        if any(mover.elsewhere(agent) for agent in agents):
+        if any(mover.elsewhere(agent) for agent in agents) or mover.are_deleted(agents):
             return True
         return bool(mover.plan(agents)["targets"])
 
