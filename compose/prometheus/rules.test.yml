@@ -454,6 +454,26 @@ tests:
               summary: A failure needs a person.
               runbook: docs/monitoring.md#escalation
       - {alertname: HeadwaterEscalation, eval_time: 30m}
+  # A drill provokes an alert, and five minutes later there is a real one, too.
+  - interval: 1m
+    input_series:
+      - {series: 'headwater_alerts{alert="Escalation"}', values: 0x14 1x4 0x30}
+      - {series: 'headwater_alerts{alert="Escalation",drill="true"}', values: _x10 1x9 stale}
+    alert_rule_test:
+      - alertname: HeadwaterEscalation
+        eval_time: 12m
+        exp_alerts:
+          - &provoked
+            exp_labels: {severity: high, drill: "true"}
+            exp_annotations: &escalation
+              summary: A failure needs a person.
+              runbook: docs/monitoring.md#escalation
+      - alertname: HeadwaterEscalation
+        eval_time: 19m
+        exp_alerts:
+          - *provoked
+          - {exp_labels: {severity: high}, exp_annotations: *escalation}
+      - {alertname: HeadwaterEscalation, eval_time: 21m}
   - interval: 1m
     input_series:
       - {series: 'headwater_notifications_waiting', values: 0x9 1x9 0x30}

@@ -1,4 +1,5 @@
 # docs/monitoring.md says what to do about each. Targets need the job "headwater" and the label "service".
+# An alert that a drill provokes has the label drill="true". No other alert has that label.
 groups:
   - name: headwater
     rules:
@@ -23,7 +24,7 @@ groups:
           summary: Kafka is slow, with a round trip of {{ $value | humanizeDuration }}.
           runbook: docs/monitoring.md#brokersslow
       - alert: HeadwaterTopicLost
-        expr: max(headwater_alerts{alert="TopicLost"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="TopicLost"}) > 0
         labels: {severity: critical}
         annotations:
           summary: A topic on which the states depend no longer exists.
@@ -77,21 +78,21 @@ groups:
           summary: Expiry is more than an hour behind, or has stopped.
           runbook: docs/monitoring.md#expiryoverdue
       - alert: HeadwaterAuditOverdue
-        expr: max(headwater_alerts{alert="AuditOverdue"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="AuditOverdue"}) > 0
         for: 1m
         labels: {severity: medium}
         annotations:
           summary: The audit has not reached all agents for a day.
           runbook: docs/monitoring.md#auditoverdue
       - alert: HeadwaterAgentFailing
-        expr: max(headwater_alerts{alert="AgentFailing"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="AgentFailing"}) > 0
         for: 1m
         labels: {severity: medium}
         annotations:
           summary: The steps of an agent keep failing.
           runbook: docs/monitoring.md#agentfailing
       - alert: HeadwaterAgentPaused
-        expr: max(headwater_alerts{alert="AgentPaused"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="AgentPaused"}) > 0
         labels: {severity: high}
         annotations:
           summary: A node has paused an agent.
@@ -108,91 +109,91 @@ groups:
           summary: An agent has failed in the last ten minutes.
           runbook: docs/monitoring.md#agentfailed
       - alert: HeadwaterMessageSetAside
-        expr: max(headwater_alerts{alert="MessageSetAside"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="MessageSetAside"}) > 0
         labels: {severity: high}
         annotations:
           summary: A message is set aside, and its agent may wait for it.
           runbook: docs/monitoring.md#messagesetaside
       - alert: HeadwaterStateTooNew
-        expr: max(headwater_alerts{alert="StateTooNew"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="StateTooNew"}) > 0
         labels: {severity: high}
         annotations:
           summary: An agent waits for a node with newer code.
           runbook: docs/monitoring.md#statetoonew
       - alert: HeadwaterNoNodeForKind
-        expr: max(headwater_alerts{alert="NoNodeForKind"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="NoNodeForKind"}) > 0
         labels: {severity: high}
         annotations:
           summary: Agents wait, and no running node has their kind.
           runbook: docs/monitoring.md#nonodeforkind
       - alert: HeadwaterNodesFull
-        expr: max(headwater_alerts{alert="NodesFull"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="NodesFull"}) > 0
         labels: {severity: high}
         annotations:
           summary: Agents wait, and all nodes with their kind are full.
           runbook: docs/monitoring.md#nodesfull
       - alert: HeadwaterSourceUnread
-        expr: max(headwater_alerts{alert="SourceUnread"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="SourceUnread"}) > 0
         labels: {severity: high}
         annotations:
           summary: Records of a source wait, and no node reads them.
           runbook: docs/monitoring.md#sourceunread
       - alert: HeadwaterQueueStalled
-        expr: max(headwater_alerts{alert="QueueStalled"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="QueueStalled"}) > 0
         labels: {severity: medium}
         annotations:
           summary: Agents wait for a place or a permit, and their queue does not move.
           runbook: docs/monitoring.md#queuestalled
       - alert: HeadwaterScheduleBlocked
-        expr: max(headwater_alerts{alert="ScheduleBlocked"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="ScheduleBlocked"}) > 0
         labels: {severity: medium}
         annotations:
           summary: A schedule waits for a run that does not finish.
           runbook: docs/monitoring.md#scheduleblocked
       - alert: HeadwaterAgentsNotClaimed
-        expr: max(headwater_alerts{alert="AgentsNotClaimed"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="AgentsNotClaimed"}) > 0
         labels: {severity: high}
         annotations:
           summary: Agents have no node, although nodes with their kind have room.
           runbook: docs/monitoring.md#agentsnotclaimed
       - alert: HeadwaterAgentsNotWoken
-        expr: max(headwater_alerts{alert="AgentsNotWoken"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="AgentsNotWoken"}) > 0
         labels: {severity: high}
         annotations:
           summary: Agents are due, and no compactor wakes them.
           runbook: docs/monitoring.md#agentsnotwoken
       - alert: HeadwaterSourceDeadLetters
-        expr: max(headwater_alerts{alert="SourceDeadLetters"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="SourceDeadLetters"}) > 0
         labels: {severity: medium}
         annotations:
           summary: Records of a source have become dead letters.
           runbook: docs/monitoring.md#sourcedeadletters
       - alert: HeadwaterDrillFailed
-        expr: max(headwater_alerts{alert="DrillFailed"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="DrillFailed"}) > 0
         labels: {severity: high}
         annotations:
           summary: The last drill of a kind has failed.
           runbook: docs/monitoring.md#drillfailed
       - alert: HeadwaterDrillOverdue
-        expr: max(headwater_alerts{alert="DrillOverdue"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="DrillOverdue"}) > 0
         labels: {severity: medium}
         annotations:
           summary: A scheduled drill has not run in time.
           runbook: docs/monitoring.md#drilloverdue
       - alert: HeadwaterSourceRewound
-        expr: max(headwater_alerts{alert="SourceRewound"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="SourceRewound"}) > 0
         labels: {severity: medium}
         annotations:
           summary: The topic of a source has lost records, and reuses their offsets.
           runbook: docs/monitoring.md#sourcerewound
       - alert: HeadwaterSourceBlocked
-        expr: max(headwater_alerts{alert="SourceBlocked"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="SourceBlocked"}) > 0
         labels: {severity: high}
         annotations:
           summary: Records of a source cannot be read or delivered.
           runbook: docs/monitoring.md#sourceblocked
       - alert: HeadwaterEffectUnknown
-        expr: max(headwater_alerts{alert="EffectUnknown"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="EffectUnknown"}) > 0
         labels: {severity: high}
         annotations:
           summary: An agent waits for a decision on an effect.
@@ -229,7 +230,7 @@ groups:
           summary: A process reaches Kafka, but does no work.
           runbook: docs/monitoring.md#servicestalled
       - alert: HeadwaterEscalation
-        expr: max(headwater_alerts{alert="Escalation"}) > 0
+        expr: max by (drill) (headwater_alerts{alert="Escalation"}) > 0
         labels: {severity: high}
         annotations:
           summary: A failure needs a person.

@@ -7,13 +7,16 @@ A condition that cannot be observed has not ended.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.fleet.alerts import (
+    DRILL_LABEL,
     EXPIRY_OVERDUE_S,
+    RULES,
+    Alert,
     condition_name,
     escalation_of,
     is_paused_by_node,
@@ -26,6 +29,7 @@ from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Escalation, EscalationStatus, ProcessRole, RouteStatus
 from headwater.kafka.guard import guard_of
 from headwater.kafka.topics import connect_topics
+from headwater.process.endpoint import MetricFamily
 from headwater.recovery.partition_states import partition_states
 
 from .escalation import Escalator
@@ -221,6 +225,15 @@ class AlertWatch:
         if now_s - self._no_retention_s > EXPIRY_OVERDUE_S:
             message = "retention has not run for an hour: no agent expires, and erased data stays"
             yield Condition("ExpiryOverdue", "fleet", message)
+
+
+def alerts_metric(alerts: Sequence[Alert]) -> MetricFamily:
+    """One series for each name. The alerts of drills have separate ones, while they fire."""
+    real = Counter(each.name for each in alerts if not each.drill)
+    drilled = Counter(each.name for each in alerts) - real
+    samples = [("", {"alert": name}, real[name]) for name in RULES]
+    samples += [("", {"alert": name, **DRILL_LABEL}, count) for name, count in drilled.items()]
+    return MetricFamily("alerts", "gauge", "Alerts that fire.", samples)
 
 
 def _is_open(escalation: Escalation) -> bool:

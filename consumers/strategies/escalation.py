@@ -12,6 +12,7 @@ from headwater.clock import wall_ms
 from headwater.errors import HeadwaterError
 from headwater.fleet.alerts import Alert, firing
 from headwater.fleet.audit import audit
+from headwater.fleet.drills import is_of_drill
 from headwater.fleet.feed import Sender
 from headwater.fleet.records import Escalation, EscalationStatus, RecoveryResult, RecoveryStatus
 from headwater.fleet.sizes import RECORD_BYTES
@@ -71,6 +72,8 @@ class Escalator:
             note="" if ours is None else ours.note,
             opened_at=now if ours is None else ours.opened_at,
             updated_at=now,
+            # Labels identify an alert, so they must not change while it is open.
+            drill=self._drill(result.component) if ours is None else ours.drill,
         )
         journal.audit("escalated", message, {"attempts": result.attempt})
         self._put(journal, escalation, wait=wait)
@@ -99,6 +102,7 @@ class Escalator:
             note=known.note,
             opened_at=known.opened_at,
             updated_at=wall_ms(),
+            drill=known.drill,
         )
         journal.audit("escalation.closed", message)
         self._put(journal, closed, wait=False)
@@ -106,6 +110,8 @@ class Escalator:
     def publish(self, escalation: Escalation) -> None:
         """Write the escalation of a condition, or its end, and notify in the background."""
         over = escalation.status is EscalationStatus.RESOLVED
+        if not over:
+            escalation = replace(escalation, drill=self._drill(escalation.component))
         # The end may follow an erasure, which leaves later records if the id is used again.
         message = "the condition has ended" if over else escalation.message
         self._audit("alert.resolved" if over else "alert.fired", escalation, message)
@@ -140,6 +146,10 @@ class Escalator:
         """Leave undelivered notifications to the next instance."""
         for queue in self._queues:
             queue.close()
+
+    def _drill(self, component: str) -> bool | None:
+        """The field ``drill`` of a new escalation."""
+        return is_of_drill(component, self._fleet.route, self._fleet.process) or None
 
     def _is_due_again(self, escalation: Escalation, notifier: Notifier) -> bool:
         age_s = (wall_ms() - escalation.updated_at) / 1000

@@ -13,6 +13,8 @@ Notes:
 - An alert for Alertmanager has the labels ``alertname``, ``failure_id``, ``type``, ``severity``,
   ``component``, ``prefix`` and ``cluster``. Except for escalated failures, ``alertname`` is the
   alert's name with a prefix, such as ``HeadwaterAgentPaused``.
+- An alert about a drill's own agents or nodes also has the label ``drill="true"``. A command gets
+  ``"drill": true``, and Slack a line that says so.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from msgspec import structs
 from headwater.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
-from headwater.fleet.alerts import Alert, condition_name
+from headwater.fleet.alerts import DRILL_LABEL, Alert, condition_name
 from headwater.fleet.records import Escalation, EscalationStatus
 from headwater.text import Content, clean_text, header_wait_s, printable, shell_line
 
@@ -256,6 +258,8 @@ def slack_message(escalation: Escalation, config: Config | None = None) -> dict[
     lines = [f"[{status}] {named.name}: {named.component}", clean_text(named.message)]
     if origin := _origin(config):
         lines.append(f"prefix {origin['prefix']!r} at {origin['cluster']}")
+    if escalation.drill:
+        lines.append("provoked by a drill")
     if is_open:
         lines += [named.advice, f"$ {named.command}"]
     elif escalation.by.startswith("user:"):
@@ -277,6 +281,7 @@ def alert(escalation: Escalation, now: datetime, config: Config | None = None) -
             "severity": escalation.severity.value.lower(),
             "component": escalation.component,
             **_origin(config),
+            **(DRILL_LABEL if escalation.drill else {}),
         },
         "annotations": {
             "summary": summary(escalation),

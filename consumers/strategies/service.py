@@ -6,7 +6,7 @@ import logging
 import queue
 import sys
 import threading
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -18,7 +18,7 @@ from headwater.client import Client
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError, RetryableError
-from headwater.fleet.alerts import RULES, firing
+from headwater.fleet.alerts import firing
 from headwater.fleet.commands import new_command
 from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.nodes import NodeProcess
@@ -47,7 +47,7 @@ from headwater.text import Content
 from ..detectors.failure_log import FailureLog
 from ..detectors.node_failure import process_failure
 from .admission import RecoveryAdmission, RecoveryLimits
-from .alerting import LOOK_S, AlertWatch
+from .alerting import LOOK_S, AlertWatch, alerts_metric
 from .context import STALL_S, ServiceContext
 from .escalation import Escalator
 from .fleet_view import FleetView
@@ -161,8 +161,7 @@ class RecoveryService:
         """The fleet's alerts and waiting agents, and this instance's work."""
         if self._ran_s is None:
             return
-        names = Counter(each.name for each in firing(self._fleet.escalations()))
-        yield gauge("alerts", "Alerts that fire.", {name: names[name] for name in RULES}, "alert")
+        yield alerts_metric(firing(self._fleet.escalations()))
         waiting = self._escalator.undelivered
         yield gauge("notifications_waiting", "Notifications not yet delivered.", waiting)
         if demand := self._overdue.metrics(suspended_clock()):

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
+import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from click.testing import CliRunner, Result
 
@@ -20,8 +24,11 @@ from headwater.cli.errors import Exit
 from headwater.clock import wall_ms
 from headwater.drill import standing, wake
 from headwater.drill.shadow_agent import FIELD, is_shadow
+from headwater.drill.step_log import read_step_log
+from headwater.fleet.alerts import firing
 from headwater.fleet.drills import drill_conditions
 from headwater.fleet.routes import Routes, read_routes
+from headwater.fleet.tables import read_tables
 from headwater.kafka.topics import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.console import fetch, serving
@@ -144,9 +151,93 @@ def test_a_missed_target_is_an_exit_code_and_an_alert(hw: Client, config: Config
     assert "missed: detection took" in result.stderr
     assert shown(drill(config, "history", "--json"))[-1]["passed"] is False
     check_alert(config, webhook, "DrillFailed", "drill node-failure failed: detection took")
+    failed = [e for (e,) in webhook.accepted if e["annotations"]["alert"] == "DrillFailed"]
+    assert not any("drill" in each["labels"] for each in failed)
     assert drill(config, "node-failure", "--shadow", "--agents", "1").exit_code == Exit.OK
     eventually(lambda: webhook.statuses("DrillFailed")[-1] == "RESOLVED", 30, "its end")
     assert alerts_after(config, hours=10_000) == []  # it was never scheduled
+
+
+def begin_drill(started, directory, *words, hangup="SIG_DFL"):
+    """A drill in a process of its own, whose shadows are at work."""
+    code = f"import os, sys, signal as s; s.signal(s.SIGHUP, s.{hangup}); "
+    prefix = [sys.executable, "-c", code + "os.execv(sys.argv[1], sys.argv[1:])"]
+    name, arguments = f"drill-{directory.name}", ["drill", *words, "--shadow"]
+    program = started.start(name, "headwater", arguments, prefix=prefix, TMPDIR=str(directory))
+    eventually(lambda: any(map(read_step_log, directory.iterdir())), 120, program.tail)
+    return program
+
+
+def open_alerts(config):
+    return firing(read_tables(config, {"escalations": "beginning"}).escalations.values())
+
+
+@pytest.mark.parametrize(
+    ("number", "options", "status"),
+    [
+        (signal.SIGTERM, [], Exit.FAILED),
+        pytest.param(signal.SIGHUP, [], Exit.FAILED, marks=pytest.mark.long),
+        pytest.param(signal.SIGINT, [], Exit.INTERRUPTED, marks=pytest.mark.long),
+        pytest.param(signal.SIGHUP, ["--schedule", "1h"], Exit.OK, marks=pytest.mark.long),
+    ],
+)
+def test_a_drill_cleans_up_after_any_number_of_signals(
+    hw, started, tmp_path, number, options, status
+):
+    program = begin_drill(started, tmp_path, "slow-node", *options)  # which warms up for 45 s
+    program.send_signal(number)
+    while program.running and psutil.Process(program.pid).children():
+        program.send_signal(number)
+        time.sleep(0.02)
+    assert program.wait() in (status, -number)  # the last signal may follow the clean-up
+    check_untouched(hw)
+    assert not list(tmp_path.iterdir())
+    assert drill(hw.config, "forget", "slow-node", "--yes").exit_code == Exit.OK
+
+
+@pytest.mark.long
+def test_a_drill_under_nohup_continues(hw, started, tmp_path):
+    program = begin_drill(started, tmp_path, "node-failure", hangup="SIG_IGN")
+    program.send_signal(signal.SIGHUP)
+    program.await_status(Exit.OK)
+
+
+@pytest.mark.long
+def test_a_drill_that_is_stopped_after_its_kill_leaves_no_recovery_waiting(hw, started, tmp_path):
+    def recoveries():
+        outcomes = read_tables(hw.config, {"outcomes": "beginning"}).outcomes.values()
+        return [each.status for each in outcomes if each.component == f"node:{name}"]
+
+    program = begin_drill(started, tmp_path, "node-failure")
+    (name,) = (each.stem for each in tmp_path.glob("*/*-b.data"))
+    (victim,) = (c for c in psutil.Process(program.pid).children() if name in c.cmdline())
+    ended = (psutil.STATUS_ZOMBIE, None)
+    eventually(lambda: status_of(victim) in ended, 60, "the drill kills its node")
+    program.send_signal(signal.SIGTERM)
+    program.await_status(Exit.FAILED)
+    eventually(lambda: recoveries() == ["SUCCEEDED"], 60, "the recovery ends", step_s=0.5)
+    check_untouched(hw)
+    assert not [each for each in open_alerts(hw.config) if name in each.component]
+
+
+def status_of(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.status()
+
+
+@pytest.mark.long
+def test_a_provoked_alert_has_a_label_and_ends_with_a_stopped_drill(hw, started, tmp_path, webhook):
+    def posted():
+        alerts = (each for (each,) in webhook.accepted[before:])
+        return [each for each in alerts if each["labels"]["type"] == "STATE_CORRUPTION"]
+
+    before = len(webhook.accepted)
+    program = begin_drill(started, tmp_path, "corruption")
+    eventually(posted, 90, "the alert")
+    program.send_signal(signal.SIGTERM)
+    program.wait()
+    eventually(lambda: posted()[-1]["annotations"]["status"] == "RESOLVED", 60, "its end")
+    assert {each["labels"].get("drill") for each in posted()} == {"true"}
 
 
 def check_alert(config, webhook, name, text):

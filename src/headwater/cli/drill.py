@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import signal
+import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -63,7 +65,8 @@ def drill() -> None:
     """Cause a failure and measure the recovery.
 
     With --shadow, the drill runs copies of agents on nodes of its own, and harms nothing else.
-    Detectors and strategies must be running. Exits with 1 if a target is missed.
+    Detectors and strategies must be running. Exits with 1 if a target is missed. After Ctrl-C,
+    SIGTERM or SIGHUP, a drill removes its nodes and copies, and records no result.
     """
 
 
@@ -114,6 +117,7 @@ def _run_drill(
     node_id: str | None = None,
     yes: bool = False,
 ) -> Exit:
+    from headwater.drill.records import save_report
     from headwater.drill.standing import StandingWriter
 
     if shadow == (node_id is not None):
@@ -129,14 +133,14 @@ def _run_drill(
     standing = StandingWriter(config=config, kind=kind, recover_ms=own.recover_ms, every=every)
     with connected(config) as client:
 
-        def run_once() -> bool:
+        def run_once(stop: threading.Event) -> bool:
             standing.begin()
             began_ms = wall_ms()
             try:
                 if node_id is not None:
-                    report = _on_node(client, kind, node_id, targets, yes)
+                    report = _on_node(client, kind, node_id, targets, yes, stop)
                 else:
-                    report = _on_shadows(client, kind, own, count)
+                    report = _on_shadows(client, kind, own, count, stop)
             except HeadwaterError as error:
                 if every is not None:
                     # The error's text may quote an agent, and no erasure would find it here.
@@ -144,11 +148,13 @@ def _run_drill(
                     with suppress(HeadwaterError):  # it becomes overdue instead
                         standing.end(problem, wall_ms() - began_ms)
                 raise
-            passed = _record(report, client, reason, as_json)
+            save_report(config, report, user(config), reason)
             standing.end("; ".join(report.problems), wall_ms() - began_ms)
-            return passed
+            _print_result(report, as_json)  # last: the terminal may be closed
+            return report.passed
 
-        passed = run_once() if schedule is None else _repeat(run_once, schedule)
+        with _stop_on_signals() as stop:
+            passed = run_once(stop) if schedule is None else _repeat(run_once, schedule, stop)
     return Exit.OK if passed else Exit.FAILED
 
 
@@ -164,38 +170,70 @@ def _targets(
     )
 
 
-def _on_shadows(client: Client, kind: str, targets: DrillTargets, count: int) -> DrillReport:
+@contextmanager
+def _stop_on_signals() -> Iterator[threading.Event]:
+    """Signals only set an event, so that none of them can interrupt a drill's clean-up."""
+    from headwater.drill.observer import DrillStopped
+    from headwater.process.signals import SignalEvent, handling, terminations
+
+    stop, received = SignalEvent(), list[int]()
+
+    def handle(number: int, _: object) -> None:
+        received.append(number)
+        stop.set()
+
+    try:
+        with handling([signal.SIGINT, *terminations()], handle):
+            yield stop
+    except DrillStopped:
+        if received[0] == signal.SIGINT:
+            raise click.Abort from None
+        raise SystemExit(Exit.FAILED) from None
+
+
+def _on_shadows(
+    client: Client, kind: str, targets: DrillTargets, count: int, stop: threading.Event
+) -> DrillReport:
     from headwater.drill.on_shadows import hold_on_shadows
 
     with progress() as advance:
-        return hold_on_shadows(client, kind, targets, environment(), count=count, advance=advance)
+        return hold_on_shadows(
+            client, kind, targets, environment(), stop, count=count, advance=advance
+        )
 
 
 def _on_node(
-    client: Client, kind: str, node_id: str, targets: Callable[[int], DrillTargets], yes: bool
+    client: Client,
+    kind: str,
+    node_id: str,
+    targets: Callable[[int], DrillTargets],
+    yes: bool,
+    stop: threading.Event,
 ) -> DrillReport:
     from headwater.drill.real_node import find_victim, hold_on_node
 
-    victim = find_victim(client, node_id)
-    verb = "kill" if kind == "node-failure" else "slow down"
-    agents = counted(len(victim.agents), "agent")
-    what = f"{verb} node {node_id!r} (process {victim.process.pid}), which runs {agents}"
-    confirm(what, yes=yes, final=True)
-    # A suspended node must resume, whatever ends the drill.
-    with stop_signals(Exit.FAILED), progress() as advance:
-        return hold_on_node(client, kind, victim, targets(victim.lease_ms), advance=advance)
+    with stop_signals(Exit.FAILED):  # there is nothing to clean up yet, so a signal ends the prompt
+        victim = find_victim(client, node_id)
+        verb = "kill" if kind == "node-failure" else "slow down"
+        agents = counted(len(victim.agents), "agent")
+        what = f"{verb} node {node_id!r} (process {victim.process.pid}), which runs {agents}"
+        confirm(what, yes=yes, final=True)
+    with progress() as advance:
+        return hold_on_node(client, kind, victim, targets(victim.lease_ms), stop, advance=advance)
 
 
-def _repeat(run_once: Callable[[], bool], schedule: timedelta) -> bool:
+def _repeat(
+    run_once: Callable[[threading.Event], bool], schedule: timedelta, stop: threading.Event
+) -> bool:
     """Repeat a drill until a signal; whether it always met its targets."""
-    from headwater.process.program import stop_on_signal
+    from headwater.drill.observer import DrillStopped
 
     passed = True
-    with stop_on_signal() as stop:
+    with suppress(DrillStopped):
         while not stop.is_set():
             started = time.monotonic()
             try:
-                passed = run_once() and passed
+                passed = run_once(stop) and passed
             except (DrillNotHeld, PointNotFound, RetryableError, Unprovable) as error:
                 say(f"drill skipped: {error}")
                 passed = False
@@ -203,11 +241,7 @@ def _repeat(run_once: Callable[[], bool], schedule: timedelta) -> bool:
     return passed
 
 
-def _record(report: DrillReport, client: Client, reason: str, as_json: bool) -> bool:
-    """Write a report to the audit log, and print it; whether all targets were met."""
-    from headwater.drill.records import save_report
-
-    save_report(client.config, report, user(client.config), reason)
+def _print_result(report: DrillReport, as_json: bool) -> None:
     if as_json:
         emit_json(report.to_json())
     else:
@@ -220,7 +254,6 @@ def _record(report: DrillReport, client: Client, reason: str, as_json: bool) -> 
             say(f"woke the sleeping shadows in {_duration(report.woken_ms)}")
         for problem in report.problems:
             say(f"missed: {problem}")
-    return report.passed
 
 
 @drill.command()

@@ -49,7 +49,7 @@ from headwater.console.access import DEFAULT_ADDRESS
 from headwater.errors import ConfigError, HeadwaterError, Unavailable
 from headwater.loader import source_path
 from headwater.process.services import SERVICES, is_installed, missing_services
-from headwater.process.signals import handling
+from headwater.process.signals import handling, terminations
 from headwater.text import install_hint, printable, shell_word
 
 if TYPE_CHECKING:
@@ -400,8 +400,7 @@ def stop_signals(status: Exit = Exit.OK) -> Iterator[None]:
     def leave(number: int, frame: FrameType | None) -> None:
         raise SystemExit(status)
 
-    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    leaving = [signal.SIGTERM] if is_nohup else [signal.SIGTERM, signal.SIGHUP]
+    leaving = terminations()
     try:
         with handling([signal.SIGINT], signal.default_int_handler), handling(leaving, leave):
             yield

@@ -208,10 +208,11 @@ class LoseLayers(DrillFault):
         self._report(sandbox, REPLICA)
         self._await_end(sandbox, REPLICA)
         end = recovery.events_range(partition)[1]
-        sandbox.wait_for(
-            lambda: any(pin.events >= end for pin in read_pins(sandbox.config, [partition])),
-            "copy of the agent in the backup",
-        )
+
+        def copied() -> int:
+            return max((pin.events for pin in read_pins(sandbox.config, [partition])), default=0)
+
+        sandbox.wait_for(lambda: copied() >= end, "copy of the agent in the backup", copied)
         self._report(sandbox, BACKUP)
 
     def _report(self, sandbox: DrillSandbox, layer: str) -> None:
@@ -232,7 +233,8 @@ class LoseLayers(DrillFault):
     def _await_end(self, sandbox: DrillSandbox, layer: str) -> None:
         failure_id = self._failures[layer].failure_id
         ended = partial(sandbox.observer.ended_s, failure_id)
-        sandbox.wait_for(lambda: ended() is not None, f"recovery from the {layer}")
+        steps = partial(sandbox.observer.steps, failure_id)
+        sandbox.wait_for(lambda: ended() is not None, f"recovery from the {layer}", steps)
 
     def recovered(self, sandbox: DrillSandbox, since_s: float, failure_id: str) -> float | None:
         """Once the last recovery has ended and the agents have resumed."""
@@ -317,7 +319,11 @@ class CrashHandler(DrillFault):
         self._name = f"drill-{sandbox.drill_id}-handler"
         crash = {"HEADWATER_CRASH_AT": "strategy.step_begun"}
         sandbox.spawn(self._name, ["-v", "heal"], **crash)
-        sandbox.wait_for(lambda: bool(self._owned(sandbox)), "partition for the drill's handler")
+        sandbox.wait_for(
+            lambda: bool(self._owned(sandbox)),
+            "partition for the drill's handler",
+            partial(sandbox.start_progress, self._name),
+        )
         owned, count = self._owned(sandbox), partitions_of("recovery")
         names = (f"drill-{sandbox.drill_id}-b{n}" for n in range(1000))
         sandbox.victim = next(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 
@@ -22,10 +23,18 @@ _STEP_S = 0.02
 _ACT_S = 20.0
 
 
-class FleetObserver:
-    """Follows the fleet's topics. For one thread; times are on the monotonic clock."""
+class DrillStopped(Exception):
+    """A drill was asked to stop. It has no result."""
 
-    def __init__(self, config: Config) -> None:
+
+class FleetObserver:
+    """Follows the fleet's topics. For one thread; times are on the monotonic clock.
+
+    Once ``stop`` is set, its waits raise :class:`DrillStopped`.
+    """
+
+    def __init__(self, config: Config, stop: threading.Event | None = None) -> None:
+        self._stop = stop or threading.Event()
         self._failures: list[tuple[float, FailureEvent]] = []
         self._cleared: set[str] = set()
         self._ended_s: dict[str, float] = {}
@@ -66,9 +75,31 @@ class FleetObserver:
         else:
             self._ended_s.setdefault(result.failure_id, time.monotonic())
 
-    def wait_for(self, true: Callable[[], bool], timeout_s: float) -> bool:
-        """Read until a condition is true; whether it became true in time."""
-        return self._tables.wait_for(true, timeout_s)
+    def check_stop(self) -> None:
+        """Raise :class:`DrillStopped` if ``stop`` is set."""
+        if self._stop.is_set():
+            raise DrillStopped
+
+    def wait_for(
+        self,
+        true: Callable[[], bool],
+        timeout_s: float,
+        progress: Callable[[], object] = lambda: None,
+    ) -> bool:
+        """Read until a condition is true; whether it became true in time. The timeout begins again
+        if the value of ``progress`` has changed, so that must not change for ever.
+        """
+
+        def is_true() -> bool:
+            self.check_stop()
+            return true()
+
+        before = progress()
+        while not self._tables.wait_for(is_true, timeout_s):
+            if (now := progress()) == before:
+                return False
+            before = now
+        return True
 
     def node(self, node_id: str) -> NodeProcess | None:
         """A node's latest process."""
@@ -109,6 +140,11 @@ class FleetObserver:
     def result(self, failure_id: str) -> RecoveryResult | None:
         """The state of a failure's recovery."""
         return self._tables.outcomes.get(failure_id)
+
+    def steps(self, failure_id: str) -> int:
+        """How many steps the recovery of a failure has begun."""
+        result = self.result(failure_id)
+        return 0 if result is None else len(result.steps)
 
     def await_first_step(self, failure_id: str) -> None:
         """Wait for the first completed step of a recovery, for a limited time."""

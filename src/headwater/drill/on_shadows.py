@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import secrets
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from random import Random
 
 from headwater.client import Client
@@ -39,6 +41,7 @@ def hold_on_shadows(
     kind: str,
     targets: DrillTargets,
     environment: Mapping[str, str],
+    stop: threading.Event,
     *,
     agents: Sequence[str] = (),
     count: int = 10,
@@ -47,7 +50,8 @@ def hold_on_shadows(
     """Run a drill on shadows of ``agents``, or of a sample of ``count`` agents.
 
     ``environment`` lets a child process connect like ``client``. The report includes all missed
-    targets; errors are raised if the drill could not run.
+    targets; errors are raised if the drill could not run. After ``stop`` is set, it removes its
+    nodes and shadows, and raises :class:`DrillStopped`.
     """
     originals = list(agents) or _choose_agents(client, count)
     fault = FAULTS[kind]()
@@ -61,7 +65,7 @@ def hold_on_shadows(
         started_at=wall_ms(),
         targets=targets,
     )
-    with DrillSandbox(client, report.drill_id, environment) as sandbox:
+    with DrillSandbox(client, report.drill_id, environment, stop) as sandbox:
         _delete_abandoned(client, sandbox.observer)
         advance("starting the drill's nodes")
         fault.prepare(sandbox)
@@ -130,7 +134,8 @@ def _measure(
     course = tuple((milliseconds(at_s - began_s), what) for at_s, what in sandbox.milestones)
     report = replace(report, course=course)
     # A recovery ends when its outcome is recorded.
-    observer.wait_for(lambda: observer.ended_s(failure.failure_id) is not None, _LONGER_S)
+    steps = partial(observer.steps, failure.failure_id)
+    observer.wait_for(lambda: observer.ended_s(failure.failure_id) is not None, _LONGER_S, steps)
     problems = fault.check(sandbox, failure.failure_id)
     if observer.ended_s(failure.failure_id) is None:
         problems.append("no outcome of the recovery was recorded")

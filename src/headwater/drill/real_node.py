@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 import socket
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -97,12 +98,14 @@ def hold_on_node(
     kind: str,
     victim: TargetNode,
     targets: DrillTargets,
+    stop: threading.Event,
     *,
     advance: Callable[[str], None] = lambda text: None,
 ) -> DrillReport:
     """Run a drill on a real node: SIGKILL, or repeated suspension.
 
-    Repeated steps are not counted, because the steps of its agents are not known.
+    Repeated steps are not counted, because the steps of its agents are not known. After ``stop``
+    is set, it resumes a suspended node, and raises :class:`DrillStopped`.
     """
     report = DrillReport(
         drill_id=new_drill_id(),
@@ -113,11 +116,12 @@ def hold_on_node(
         started_at=wall_ms(),
         targets=targets,
     )
-    observer = FleetObserver(client.config)
+    observer = FleetObserver(client.config, stop)
     stutter: IntermittentStop | None = None
     try:
         advance(f"reading {len(victim.agents)} agents")
         before = _versions(client, victim)
+        observer.check_stop()
         advance("bringing the failure about")
         if kind == NODE_FAILURE:
             victim.process.signal(signal.SIGKILL)

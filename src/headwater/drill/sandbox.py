@@ -7,7 +7,9 @@ import os
 import shutil
 import sys
 import tempfile
+import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -35,18 +37,24 @@ from headwater.drill.step_log import DONE, StepRecord, read_step_log
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import AgentNotFound, DrillNotHeld, HeadwaterError
 from headwater.fleet.commands import CommandClient
+from headwater.fleet.components import agent_named
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import CommandKind, EscalationStatus, FailureEvent
+from headwater.fleet.records import CommandKind, Escalation, EscalationStatus, FailureEvent
 from headwater.fleet.tables import read_tables
 from headwater.life.selecting import Selection
 from headwater.local.ports import choose_nodes
 from headwater.local.process import Child, Identity
 from headwater.process.supervise import ChildProcesses, headwater_command
 from headwater.recovery import Recovered
+from headwater.threads import ElasticThreads
 
 log = logging.getLogger("headwater.drill")
 
-_START_S = 30.0
+_STALLED_S = 30.0
+"""A wait fails after this time and a lease without any progress."""
+_START_CPU_S = 60
+"""A process that has used so much CPU time is no longer starting."""
+_DELETING_THREADS = 32
 _END_S = 15.0
 _VERIFY_S = 2.0
 _WARM_STEPS = 3
@@ -58,15 +66,18 @@ _COPYING_MS = 600_000
 class DrillSandbox:
     """The nodes and agents of a drill; everything is removed when it is closed.
 
-    ``environment`` lets a child process connect like ``client``.
+    ``environment`` lets a child process connect like ``client``. ``stop`` ends its waits, but never
+    the removal.
     """
 
-    def __init__(self, client: Client, drill_id: str, environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, client: Client, drill_id: str, environment: Mapping[str, str], stop: threading.Event
+    ) -> None:
         self.client = client
         self.drill_id = drill_id
         self.config = client.config
         self.directory = Path(tempfile.mkdtemp(prefix="headwater-drill-"))
-        self.observer = FleetObserver(self.config)
+        self.observer = FleetObserver(self.config, stop)
         # Of two sides of equal size, the one with the smallest node id counts as the majority.
         self.other, self.victim = f"drill-{drill_id}-a", f"drill-{drill_id}-b"
         self.agents: list[str] = []
@@ -90,7 +101,8 @@ class DrillSandbox:
         self._start_node(self.other, small_disk=False)
         self._start_node(self.victim, small_disk=small_disk)
         for node_id in (self.other, self.victim):
-            self.wait_for(partial(self.observer.runs, node_id, ShadowAgent.kind), f"node {node_id}")
+            runs = partial(self.observer.runs, node_id, ShadowAgent.kind)
+            self.wait_for(runs, f"node {node_id}", partial(self.start_progress, node_id))
 
     def _start_node(self, node_id: str, *, small_disk: bool) -> None:
         (free,) = choose_nodes(1)
@@ -124,6 +136,10 @@ class DrillSandbox:
         """One of the processes."""
         return self._processes[name].identity
 
+    def start_progress(self, name: str) -> int:
+        """The whole seconds of CPU time that one of the processes has used for its start."""
+        return min(int(self.identity(name).cpu_s() or 0), _START_CPU_S)
+
     def ended(self, name: str) -> bool:
         """Whether one of the processes has ended."""
         return not self._processes[name].running
@@ -140,12 +156,13 @@ class DrillSandbox:
         expired meanwhile, starts empty. Raises the errors of :meth:`Client.fork`.
         """
         for agent_id in agents:
+            self.observer.check_stop()
             name = shadow_id(self.drill_id, agent_id)
+            self.agents.append(name)  # first: a fork that fails may leave its agent
             with suppress(AgentNotFound):
                 found = self.client.recover(agent_id, upgrade=False)
                 if found.agent.document["session_id"]:
                     self.client.fork(agent_id, found.version, name)
-            self.agents.append(name)
 
     def start_agents(self) -> None:
         """Start the shadows on the target, and wait until each has completed some steps."""
@@ -153,13 +170,23 @@ class DrillSandbox:
         command = self._control.command(
             self.victim, CommandKind.START, wanted, reason=f"drill {self.drill_id}"
         )
-        if failed := list(self._control.ask([command], _START_S).errors.values()):
-            raise DrillNotHeld(f"the shadows do not run: {failed[0]}")
-        self.wait_for(self._warm, "steps of every shadow")
+        self._control.send(command)
 
-    def _warm(self) -> bool:
-        done = [note.agent_id for note in self.notes() if note.what == DONE]
-        return all(done.count(agent) >= _WARM_STEPS for agent in self.agents)
+        def are_warm() -> bool:
+            self._check_replies(command.command_id)
+            return not self._missing_steps()
+
+        self.wait_for(are_warm, "steps of every shadow", self._missing_steps)
+
+    def _check_replies(self, command_id: str) -> None:
+        for reply in self._control.read(0):
+            errors = [reply.error, *(each.error for each in reply.results)]
+            if reply.command_id == command_id and any(errors):
+                raise DrillNotHeld(f"the shadows do not run: {next(filter(None, errors))}")
+
+    def _missing_steps(self) -> int:
+        done = Counter(note.agent_id for note in self.notes() if note.what == DONE)
+        return sum(max(0, _WARM_STEPS - done[agent]) for agent in self.agents)
 
     def notes(self) -> list[StepRecord]:
         """The step log of all shadows."""
@@ -196,18 +223,25 @@ class DrillSandbox:
         """Close the escalation of a failure as a person does; returns whether there is one."""
         found = read_tables(self.config, {"escalations": "beginning"}).escalations.get(failure_id)
         if found is not None:
-            closed = msgspec.structs.replace(
-                found,
-                status=EscalationStatus.RESOLVED,
-                by=f"user:drill-{self.drill_id}",
-                updated_at=wall_ms(),
-            )
-            with closing(Sender(self.config)) as sender:
-                sender.put("escalations", failure_id, closed)
+            self._resolve(found)
         return found is not None
 
-    def wait_for(self, true: Callable[[], bool], what: str) -> None:
-        """Wait for a condition that the drill needs. Raises :class:`DrillNotHeld`."""
+    def _resolve(self, escalation: Escalation) -> None:
+        closed = msgspec.structs.replace(
+            escalation,
+            status=EscalationStatus.RESOLVED,
+            by=f"user:drill-{self.drill_id}",
+            updated_at=wall_ms(),
+        )
+        with closing(Sender(self.config)) as sender:
+            sender.put("escalations", escalation.failure_id, closed)
+
+    def wait_for(
+        self, true: Callable[[], bool], what: str, progress: Callable[[], object] = lambda: None
+    ) -> None:
+        """Wait for a condition that the drill needs, for as long as the value of ``progress``
+        changes. Raises :class:`DrillNotHeld`.
+        """
 
         def there() -> bool:
             for child in self._processes:
@@ -216,8 +250,11 @@ class DrillSandbox:
                     raise DrillNotHeld(f"{child.name} of the drill has ended: {last}")
             return true()
 
-        if not self.observer.wait_for(there, _START_S):
-            raise DrillNotHeld(f"no {what} within {_START_S:g} s; the drill cannot continue")
+        stalled_s = _STALLED_S + self.config.timing.lease.total_seconds()
+        if not self.observer.wait_for(there, stalled_s, progress):
+            raise DrillNotHeld(
+                f"no {what} after {stalled_s:g} s without progress; the drill cannot continue"
+            )
 
     # The end.
 
@@ -244,6 +281,17 @@ class DrillSandbox:
                 )
         self._control.ask(commands, _END_S)
 
+    def _resolve_alerts(self) -> None:
+        """The alert for a corrupt shadow would otherwise wait for a person."""
+        try:
+            found = read_tables(self.config, {"escalations": "beginning"}).escalations.values()
+            for each in found:
+                is_open = each.status is not EscalationStatus.RESOLVED
+                if is_open and agent_named(each.component) in self.agents:
+                    self._resolve(each)
+        except HeadwaterError as error:
+            log.warning("alerts about the drill's shadows may stay open: %s", error)
+
     def __exit__(
         self,
         kind: type[BaseException] | None,
@@ -259,27 +307,30 @@ class DrillSandbox:
                 proxy.close()
             self._processes.close()
             delete_shadows(self.client, self.agents)
+            self._resolve_alerts()
             self._control.close()
             self.observer.close()
             shutil.rmtree(self.directory, ignore_errors=True)
 
 
 def delete_shadows(client: Client, agents: Iterable[str]) -> None:
-    """Delete shadows and their routes."""
-    sender = Sender(client.config)
+    """Delete shadows and their routes, side by side: each may wait for a killed node's lease."""
+    threads = ElasticThreads(_DELETING_THREADS, "drill-delete")
+    with closing(Sender(client.config)) as sender:
+        list(threads.map(partial(_delete_shadow, client, sender), agents))
+    threads.retire()
+
+
+def _delete_shadow(client: Client, sender: Sender, agent_id: str) -> None:
     try:
-        for agent_id in agents:
-            try:
-                with suppress(AgentNotFound):  # deleted before
-                    client.delete(agent_id)
-                # Last: by its route the next drill finds a shadow that is still there.
-                sender.settle(sender.send("routes", agent_id, None))
-            except HeadwaterError as error:
-                log.warning(
-                    "shadow %s could not be deleted, the next drill deletes it: %s", agent_id, error
-                )
-    finally:
-        sender.close()
+        with suppress(AgentNotFound):  # deleted before
+            client.delete(agent_id)
+        # Last: by its route the next drill finds a shadow that is still there.
+        sender.settle(sender.send("routes", agent_id, None))
+    except HeadwaterError as error:
+        log.warning(
+            "shadow %s could not be deleted, the next drill deletes it: %s", agent_id, error
+        )
 
 
 def abandoned_shadows(client: Client, observer: FleetObserver) -> list[str]:

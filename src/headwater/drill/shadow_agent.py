@@ -20,9 +20,9 @@ from typing import ClassVar
 from headwater.agent.session import Session
 from headwater.agent.steps import Wait
 from headwater.drill.step_log import BEGUN, DONE, StepLog
+from headwater.fleet.drills import SHADOW_KIND
 from headwater.loops import LoopThreads, Restart
 from headwater.node.hosted import HostedAgent
-from headwater.node.schedules import SHADOW_KIND
 from headwater.state.ids import prefixed_id
 from headwater.state.ledger import RecordedEffect
 

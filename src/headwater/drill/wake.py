@@ -9,7 +9,7 @@ from headwater.drill.shadow_agent import SLEEP, request_fault
 from headwater.drill.step_log import DONE, StepLogReader
 
 PATIENCE_S = 30.0
-"""For falling asleep, and again for waking."""
+"""For the next agent to fall asleep, or to wake."""
 
 
 def rehearse_wake(sandbox: DrillSandbox) -> tuple[float | None, list[str]]:
@@ -17,7 +17,11 @@ def rehearse_wake(sandbox: DrillSandbox) -> tuple[float | None, list[str]]:
     agents, observer = sandbox.agents, sandbox.observer
     for agent_id in agents:
         request_fault(sandbox.directory, agent_id, SLEEP)
-    if not observer.wait_for(lambda: not any(map(observer.routes.get, agents)), PATIENCE_S):
+
+    def awake() -> int:
+        return len(list(filter(observer.routes.get, agents)))
+
+    if not observer.wait_for(lambda: not awake(), PATIENCE_S, awake):
         return None, [_problem("not every agent fell asleep")]
     log = StepLogReader(sandbox.directory)
     log.read()
@@ -33,10 +37,11 @@ def rehearse_wake(sandbox: DrillSandbox) -> tuple[float | None, list[str]]:
                 took_s.setdefault(note.agent_id, note.at_s - sent_s[note.agent_id])
         return len(took_s) == len(agents)
 
-    if not observer.wait_for(have_woken, PATIENCE_S):
+    if not observer.wait_for(have_woken, PATIENCE_S, lambda: len(took_s)):
         return None, [_problem(f"{len(agents) - len(took_s)} of {len(agents)} agents did not wake")]
     return max(took_s.values()), []
 
 
 def _problem(what: str) -> str:
-    return f"{what} within {PATIENCE_S:g} s: does a compactor run (headwater compact)?"
+    advice = "does a compactor run (headwater compact)?"
+    return f"{what} after {PATIENCE_S:g} s without progress: {advice}"

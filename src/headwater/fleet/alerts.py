@@ -72,6 +72,8 @@ from headwater.fleet.records import (
 from headwater.fleet.routes import RouteTable
 from headwater.text import shell_line
 
+DRILL_LABEL = {"drill": "true"}
+"""Marks the alerts that a drill provokes, for Alertmanager and in the metric."""
 FAILED_STEPS = 3
 """An agent is failing after so many failed steps in a row."""
 _AGENTS_OF_KIND = 10
@@ -219,7 +221,8 @@ RULES = {
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Alert:
     """An escalation for a person. ``since`` is in milliseconds since 1970. ``command`` is quoted
-    for the shell, and ``words`` are its arguments without quotes.
+    for the shell, and ``words`` are its arguments without quotes. ``drill`` says whether a drill
+    has provoked it.
     """
 
     name: str
@@ -232,6 +235,7 @@ class Alert:
     advice: str
     command: str
     words: tuple[str, ...] = ()
+    drill: bool = False
 
     @classmethod
     def of(cls, escalation: Escalation) -> Alert:
@@ -250,6 +254,7 @@ class Alert:
             advice=rule.advice,
             command=shell_line(["headwater", *words]),
             words=words,
+            drill=bool(escalation.drill),
         )
 
 

@@ -647,7 +647,9 @@ class ClientOperation(FleetRecord, frozen=True, kw_only=True):
 
 
 class Escalation(FleetRecord, frozen=True, kw_only=True):
-    """A failure that needs a person."""
+    """A failure that needs a person. ``drill`` is True if it is only about a drill's agents or
+    nodes, and None otherwise.
+    """
 
     _json = ("tried",)
 
@@ -662,6 +664,7 @@ class Escalation(FleetRecord, frozen=True, kw_only=True):
     note: str = ""
     opened_at: int = 0
     updated_at: int = 0
+    drill: bool | None = None
 
 
 class Metric(FleetRecord, frozen=True, kw_only=True):

@@ -24,6 +24,7 @@ from headwater.crash import crash_point
 from headwater.errors import AgentExists, Fenced, SessionClosed, TerminalError, Unavailable
 from headwater.fleet.components import agent_component
 from headwater.fleet.conditions import Condition
+from headwater.fleet.drills import SHADOW_KIND
 from headwater.life.schedules import CHANGES, SchedulePlan, name_of, run_id
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.recovery import Recovered
@@ -34,9 +35,6 @@ from headwater.state.types import Stored
 from headwater.state.values import unpack
 
 log = logging.getLogger("headwater.node")
-
-SHADOW_KIND = "headwater.drill.Shadow"
-"""The kind of a drill's agents."""
 
 _CHECKS_S = (2, 60)
 """The least and the most between two checks of a run for which the next one waits."""

@@ -46,6 +46,12 @@ class SignalEvent(threading.Event):
         return self.is_set()
 
 
+def terminations() -> list[signal.Signals]:
+    """SIGTERM, and SIGHUP unless it is ignored, as under ``nohup``."""
+    is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    return [signal.SIGTERM] if is_nohup else [signal.SIGTERM, signal.SIGHUP]
+
+
 @contextmanager
 def handling(
     numbers: Iterable[int], handler: Callable[[int, FrameType | None], object]

@@ -108,6 +108,7 @@ class Stage:
                 escalations=lambda: list(self.escalations.values()),
                 wait_for=self._wait_for, wake=lambda: None, nodes=lambda: nodes,
                 processes=dict, process=lambda *_: None, replies=self._replies, lease_s=3.0,
+                route=lambda _: None,
             ),
             sender=SimpleNamespace(send=self._send, put=self._send, settle=lambda *_: None),
             config=Config(bootstrap_servers="none:1", node_id="h"),

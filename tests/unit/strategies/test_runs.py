@@ -75,6 +75,7 @@ def shared_with(**fleet: Any) -> Any:
         return true()
 
     usual = {"wait_for": wait_for, "wake": lambda: None, "escalation": lambda _: None}
+    usual |= {"route": lambda _: None, "process": lambda *_: None}
     return SimpleNamespace(
         fleet=SimpleNamespace(partitions=0, **usual | fleet),
         sender=SimpleNamespace(

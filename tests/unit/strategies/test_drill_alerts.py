@@ -1,0 +1,78 @@
+"""Which alerts have the label of a drill."""
+
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from consumers.strategies.alerting import alerts_metric
+from consumers.strategies.escalation import Escalator
+from consumers.strategies.notifiers import alert, escalation_json, slack_message
+from headwater.fleet.alerts import escalation_of, firing, resolved
+from headwater.fleet.conditions import Condition
+from headwater.fleet.drills import SHADOW_KIND
+from headwater.fleet.records import Escalation
+
+AGENTS = {"shadow": SHADOW_KIND, "drill.0a1b2c3d.real": "Real"}
+NODES = {"a": SHADOW_KIND, "b": SHADOW_KIND, "drill-0a1b2c3d-a": "Real"}
+
+
+def published(escalation, agents=AGENTS):
+    """As a reader of the topic gets it."""
+    routes = {name: SimpleNamespace(kind=kind) for name, kind in agents.items()}
+    nodes = {name: SimpleNamespace(kinds={kind: None}) for name, kind in NODES.items()}
+    sender = Mock()
+    Escalator(sender, Mock(route=routes.get, process=nodes.get), [], "h").publish(escalation)
+    value, headers = sender.put.call_args.args[2].to_message()
+    return Escalation.decode(value, dict(headers).get("headwater.fields"))
+
+
+def opened(component):
+    return published(escalation_of(Condition("AgentFailing", component, ""), "", 1))
+
+
+def label(escalation):
+    return alert(escalation, datetime.now(UTC))["labels"].get("drill")
+
+
+@pytest.mark.parametrize(
+    "component",
+    ["agent:shadow", "effects:shadow", "node:a", "partition:a,b", f"kind:{SHADOW_KIND}"],
+)
+def test_an_alert_about_a_drills_own_agents_or_nodes_has_the_label(component):
+    found = opened(component)
+    assert label(found) == "true" and escalation_json(found)["drill"] is True
+    assert "provoked by a drill" in slack_message(found)["text"]
+
+
+@pytest.mark.parametrize(
+    "component",
+    [
+        "agent:drill.0a1b2c3d.real",
+        "agent:unknown",
+        "node:drill-0a1b2c3d-a",
+        "node:unknown",
+        "partition:a,drill-0a1b2c3d-a",
+        "kind:Real",
+        "drill:node-failure",
+        "fleet",
+    ],
+)
+def test_no_other_alert_has_it_whatever_its_name(component):
+    assert label(opened(component)) is None
+
+
+def test_the_end_of_an_alert_has_the_label_although_its_shadow_is_deleted():
+    assert label(published(resolved(opened("agent:shadow"), 2, ""), agents={})) == "true"
+
+
+def test_the_metric_counts_them_apart():
+    def samples(*components):
+        found = alerts_metric(firing(map(opened, components))).samples
+        return [(labels, n) for _, labels, n in found if labels["alert"] == "AgentFailing"]
+
+    real = {"alert": "AgentFailing"}
+    assert samples("agent:unknown") == [(real, 1)]
+    assert samples("agent:shadow") == [(real, 0), (real | {"drill": "true"}, 1)]
+    assert samples("agent:shadow", "node:a", "fleet") == [(real, 1), (real | {"drill": "true"}, 2)]
