@@ -38,7 +38,7 @@ def produce(*_: object) -> None:
 
 def state_output(
     config: Config,
-    topic: str,
+    topic: object,
     value: RecordData,
     *,
     key: RecordData = None,
