@@ -19,12 +19,12 @@ BENCHES = (
     *("failover", "detection", "checker", "consistency", "console", "growth"),
     *("request", "footprint", "monitoring", "langgraph", "turns", "loop"),
     *("messages", "year", "lives", "intake", "expiry", "encryption", "slow", "tables", "scale"),
-    *("distance", "http"),
+    *("distance", "http", "memory"),
 )
 _OWNERS = {"engine": "lives", "slow": "lives", "part": "scale"}
 _OWNERS |= dict.fromkeys(("phase", "brokers"), "failover")
-_OWNERS |= dict.fromkeys(("against", "rounds"), "failover or lives")
-_OWNERS |= {"call": "distance", "trace": "distance or http"}
+_OWNERS |= {"against": "failover or lives or memory", "rounds": "failover or lives"}
+_OWNERS |= {"call": "distance", "trace": "distance or http", "cache_bytes": "memory"}
 
 
 def _two_sizes(text: str) -> tuple[int, int]:
@@ -74,8 +74,11 @@ def _two_sizes(text: str) -> tuple[int, int]:
     help="failover: run only this phase; may be repeated.",
 )
 @click.option(
-    "--against", metavar="COMMIT", help="failover, lives: a commit or checkout to compare with."
+    "--against",
+    metavar="COMMIT",
+    help="failover, lives, memory: a commit or checkout to compare with.",
 )
+@click.option("--cache-bytes", metavar="SIZE", help="memory: the compactor's; 8MiB by default.")
 @click.option(
     "--rounds", type=click.IntRange(1), help="failover: kills in each phase; lives: rounds."
 )
@@ -91,7 +94,7 @@ def main(name: str, quick: bool, as_json: bool, profile: Path | None, **options:
     given = {option: value for option, value in options.items() if value}
     for option in given:
         if name not in (owner := _OWNERS.get(option, "year")).split(" or "):
-            raise click.UsageError(f"only {owner} has --{option}")
+            raise click.UsageError(f"only {owner} has --{option.replace('_', '-')}")
     # Brokers and compactors end with their blocks, so blocks have to end.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     if profile:
