@@ -206,6 +206,8 @@ class Readers:
         self.threads = ElasticThreads(2 * partitions + 1, "compactor-reads")
         """For the reads of a takeover that need not wait for its fencing."""
         self.points = ReaderPool(config, clients.POINT_READS)
+        self.near = ReaderPool(config, clients.NEAR_READS)
+        """For runs of pages. A reader keeps what it has read ahead, here many small records."""
         self.runs = ReaderPool(config, _RUNS)
         self.scans = ReaderPool(config, clients.SCANS)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
@@ -236,6 +238,7 @@ class Readers:
         """Close them."""
         self.threads.retire()
         self.points.close()
+        self.near.close()
         self.runs.close()
         self.scans.close()
         self.undecided.close()
@@ -513,9 +516,7 @@ class KafkaStore:
 
     def read_pages(self, offsets: range) -> list[bytes]:
         """See :class:`PageOutput`."""
-        pages = self._readers.scans.topic("index").scan(
-            self._partition, offsets.start, offsets.stop
-        )
+        pages = self._readers.near.topic("index").scan(self._partition, offsets.start, offsets.stop)
         return [message.value() or b"" for message in pages]
 
     def put_checkpoint(self, key: bytes, value: bytes) -> None:
