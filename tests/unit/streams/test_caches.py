@@ -5,6 +5,7 @@ import tracemalloc
 from dataclasses import replace
 
 import pytest
+from confluent_kafka import Message
 
 from headwater.clock import wall_ms
 from headwater.config import Config
@@ -12,7 +13,7 @@ from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import ConfigError
 from headwater.log.inboxes import inbox_id
 from headwater.log.lists import GONE
-from headwater.log.lives import LIFE_KEY
+from headwater.log.lives import LIFE_HEADER, LIFE_KEY, LifeNote, encode_life
 from headwater.log.notes import Note, encode_note
 from headwater.log.records import Kind, encode_outside
 from headwater.recovery.chains import SnapshotCache
@@ -146,12 +147,27 @@ def test_a_deleted_agent_leaves():
     assert not run.loaded
 
 
+def changed(run, author):
+    run.take(*by(author, author.say("again")))
+
+
+def labelled(run, author):
+    """This changes its life entry, but not its head."""
+    ((key, value),) = barrier(author)
+    headers = [(LIFE_HEADER, encode_life(LifeNote(at=9, labels={"user": "ada"})))]
+    place = {"topic": "events", "partition": 0, "offset": len(run.store.events)}
+    run.store.events.append(Message(**place, key=key, value=value, headers=headers))
+    run.partition.take(run.store.events[-1:])
+
+
 @pytest.mark.parametrize("takes_over", [False, True])
-def test_an_agent_stays_until_the_pages_have_it(takes_over):
+@pytest.mark.parametrize("write", [changed, labelled])
+def test_an_agent_stays_until_the_pages_have_it(write, takes_over):
     run, agent = Compaction(0), Author("a")
     run.commit(*started(agent))
     run.store.writes_roots = False
-    run.commit(*outcome(agent), *released(agent))
+    write(run, agent)
+    run.commit()
     if takes_over:
         run = Compaction(0, run.store)
     run.commit(*barrier(agent))
@@ -161,11 +177,12 @@ def test_an_agent_stays_until_the_pages_have_it(takes_over):
     assert not run.loaded
 
 
-def test_an_agent_that_changes_during_a_commit_stays():
+@pytest.mark.parametrize("write", [changed, labelled])
+def test_an_agent_that_changes_during_a_commit_stays(write):
     run, agent = Compaction(0), Author("a")
-    run.take(*finished(agent))
+    run.take(*started(agent))
     run.partition.tend(0.5)
-    run.take(*by(agent, agent.claim(), agent.say("again")))
+    write(run, agent)
     run.partition.tend(0.5)
     assert run.loaded == {agent.key}
     run.commit(*by(agent, agent.say("and again")))
