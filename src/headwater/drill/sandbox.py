@@ -36,10 +36,16 @@ from headwater.drill.shadow_agent import (
 from headwater.drill.step_log import DONE, StepRecord, read_step_log
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import AgentNotFound, DrillNotHeld, HeadwaterError
-from headwater.fleet.commands import CommandClient
+from headwater.fleet.commands import AgentReplies, CommandClient
 from headwater.fleet.components import agent_named
 from headwater.fleet.feed import Sender
-from headwater.fleet.records import CommandKind, Escalation, EscalationStatus, FailureEvent
+from headwater.fleet.records import (
+    CommandKind,
+    CommandReply,
+    Escalation,
+    EscalationStatus,
+    FailureEvent,
+)
 from headwater.fleet.tables import read_tables
 from headwater.life.selecting import Selection
 from headwater.local.ports import choose_nodes
@@ -57,6 +63,7 @@ _START_CPU_S = 60
 _DELETING_THREADS = 32
 _END_S = 15.0
 _VERIFY_S = 2.0
+_REPLY_POLL_S = 0.02
 _WARM_STEPS = 3
 _DISK_BYTES = 64 << 20
 # Another drill may have copied its shadows just now, and start them soon.
@@ -171,18 +178,16 @@ class DrillSandbox:
             self.victim, CommandKind.START, wanted, reason=f"drill {self.drill_id}"
         )
         self._control.send(command)
+        replies: list[CommandReply] = []
 
         def are_warm() -> bool:
-            self._check_replies(command.command_id)
+            self._control.wait([command], _REPLY_POLL_S, replies.append)
+            failed = list(AgentReplies([command], {command.command_id: replies}).errors.values())
+            if failed and any(each.final for each in replies):
+                raise DrillNotHeld(f"the shadows do not run: {failed[0]}")
             return not self._missing_steps()
 
         self.wait_for(are_warm, "steps of every shadow", self._missing_steps)
-
-    def _check_replies(self, command_id: str) -> None:
-        for reply in self._control.read(0):
-            errors = [reply.error, *(each.error for each in reply.results)]
-            if reply.command_id == command_id and any(errors):
-                raise DrillNotHeld(f"the shadows do not run: {next(filter(None, errors))}")
 
     def _missing_steps(self) -> int:
         done = Counter(note.agent_id for note in self.notes() if note.what == DONE)
