@@ -308,6 +308,22 @@ def test_a_real_node(hw: Client, config: Config, tmp_path: Path) -> None:
         assert report["lost"] == 0
 
 
+@pytest.mark.long
+def test_a_real_node_resumes_when_its_drill_is_stopped(hw, config, started, tmp_path):
+    with nodes_on(config, tmp_path) as fleet:
+        node = psutil.Process(fleet.running_node("three").pid)
+        fleet.start("three", "real-3")
+        fleet.await_acks(["real-3"], 3)
+        program = started.start(
+            "slowing", "headwater", ["drill", "slow-node", "--node", "three", "--yes"]
+        )
+        eventually(lambda: node.status() == psutil.STATUS_STOPPED, 60, program.tail)
+        program.send_signal(signal.SIGTERM)
+        program.send_signal(signal.SIGINT)
+        program.wait()
+        assert node.status() != psutil.STATUS_STOPPED
+
+
 @pytest.mark.parametrize(
     ("words", "said"),
     [
