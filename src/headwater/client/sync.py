@@ -390,6 +390,8 @@ class Client:
         opens it again.
 
         Notes:
+        - While the owner sends no heartbeat, a ``timeout`` of 10 s or more is extended to two of
+          its leases. The same holds for the other calls that claim an agent.
         - An agent has one state, which every session continues. ``session`` and ``request`` only
           label this run, in ``state.session_id`` and ``state.request_id``.
         - The agent is released in the background if this call is cancelled, if the brokers do not
