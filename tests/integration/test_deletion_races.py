@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import headwater
-from headwater import AgentNotFound, PointNotFound, Unavailable
+from headwater import AgentNotFound, PointNotFound, Unavailable, crash
 from headwater.agent import doubt, owning
 from headwater.agent.claim import Takeover, same_session
 from headwater.agent.lease import Lease
@@ -177,3 +177,25 @@ def test_a_release_that_is_acknowledged_late_succeeds_though_another_has_claimed
     else:
         with hw.agent(name) as agent:
             assert agent.state.task == "first second"
+
+
+def test_a_start_that_outlasts_its_agent_does_not_run_the_next_one_of_that_id(hw, monkeypatch):
+    def fail_to_spawn(point):
+        if point == "spawn.before_start":
+            raise Unavailable("no answer")
+
+    def use_the_id_again(point):
+        if point == "spawn.after_start":
+            monkeypatch.undo()
+            rival.delete("reused")
+            with rival.agent("reused") as successor, successor.change() as changed:
+                changed.step = 7
+
+    monkeypatch.setattr(crash, "hook", fail_to_spawn)
+    with hw.agent("reused", claim=None) as agent, agent.change() as state:
+        state.spawn("owed", kind="Any")
+    with headwater.connect(hw.config.with_(node_id="rival")) as rival:
+        monkeypatch.setattr(crash, "hook", use_the_id_again)
+        hw.start("reused", kind="Late")
+        assert rival.recover("reused").state.step == 7
+        assert "reused" not in list(rival.agents(kind="Late"))

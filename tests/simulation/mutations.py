@@ -636,7 +636,7 @@ _OF_SCALE = (
         module="streams.snapshots.reconciler",
         replace={"for prefix in (stage_prefix(LifeStage.ROUTED), OWING):": "for prefix in ():"},
         seeds=60,
-        found_by=16,
+        found_by=3,
         only=("lives", "sleep", "routes", "kills", "crashes"),
     ),
 )

@@ -173,7 +173,8 @@ class AgentLives:
             self._warn_of_other_task(agent_id, task, document)
         if outcome_of(document) is not None:
             return if_finished is not None and (yield from if_finished())
-        may_resume = start.parent is None and send is None
+        # A document that lacks the start which this call has created belongs to a later life.
+        may_resume = start.parent is None and send is None and not created
         if first is not None and present is None and (created or head.epoch <= first.epoch):
             yield from self._derive_start(agent_id, first, route)
         elif may_resume and (present is None or _is_resumable(present, first, head)):
