@@ -6,6 +6,7 @@ change before it. A failed transaction would take them back, and parallel calls 
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
@@ -69,7 +70,7 @@ def _as_bytes(data: object, what: str) -> bytes | None:
     if data is not None:
         raise ConfigError(
             f"a record's {what} must be bytes or text, not {type(data).__name__}; serialize it "
-            "first, for example with json.dumps()"
+            "first, for example with json.dumps() or str()"
         )
     return None
 
@@ -79,9 +80,18 @@ class OutputWriter:
 
     def __init__(self, replay: Replay, client: Client) -> None:
         self._replay, self._writer, self._client = replay, replay.writer, client
+        self._queue = asyncio.Lock()
 
     async def commit(self, call: PlannedCall) -> None:
-        """Write the record of a call, and its entry."""
+        """Write the record of a call, and its entry. Parallel calls keep their order, so none
+        follows one that has failed.
+        """
+        async with self._queue:
+            if isinstance(self._replay.halt, BaseException):
+                self._replay.check()
+            await self._commit(call)
+
+    async def _commit(self, call: PlannedCall) -> None:
         replay = self._replay
         await replay.write(replay.journal.write, expires=True)
         try:

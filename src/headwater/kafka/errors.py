@@ -148,7 +148,7 @@ _ADVICE: tuple[tuple[frozenset[int], type[HeadwaterError], str], ...] = (
     (
         frozenset({KafkaError.MSG_SIZE_TOO_LARGE}),
         TerminalError,
-        "raise the topic's max.message.bytes",
+        "raise the topic's max.message.bytes, and above 1 MB HEADWATER_KAFKA_MESSAGE_MAX_BYTES",
     ),
 )
 """What to do about the errors of each table."""

@@ -1,5 +1,7 @@
 """``ctx.produce`` on a real broker."""
 
+import asyncio
+
 import pytest
 
 import headwater
@@ -72,6 +74,19 @@ def test_a_commit_in_doubt_is_settled_by_the_next_claim(config, monkeypatch, is_
             assert hw.result("j", timeout=90) == "sent"
         eventually(lambda: len(out.read()) >= 3, 60, "the records arrive")
         assert (out.by_key(0.5), faults) == ({"j": [b"0", b"1", b"2"]}, [])
+
+
+def test_parallel_records_keep_their_order(config):
+    values = [b"%d" % number for number in range(10)]
+
+    @headwater.function
+    async def job(ctx):
+        await asyncio.gather(*(ctx.produce(out.name, each) for each in values))
+
+    with OutputTopic(config, "out") as out, headwater.host(job, config=config) as hw:
+        hw.start("j", kind=job)
+        eventually(lambda: len(out.read()) >= len(values), 90, "the records arrive")
+        assert out.by_key() == {"j": values}
 
 
 def test_encryption_leaves_the_records_readable(headwater_kafka, tmp_path, monkeypatch):

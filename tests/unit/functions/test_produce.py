@@ -105,6 +105,18 @@ def test_parallel_records_are_written_once_wherever_the_node_dies():
     assert crash_at_every_point(scenario, job) >= 12
 
 
+def test_no_parallel_record_overtakes_a_refused_one(refusals):
+    @headwater.function
+    async def job(ctx):
+        await asyncio.gather(*(ctx.produce("out", each) for each in "abc"))
+
+    with Harness(job, retry=True) as h:
+        refusals.append(Unavailable("no broker"))
+        h.start("j", kind=job)
+        h.advance("5s")
+        assert values(h) == ["a", "b", "c"]
+
+
 def test_the_example_decides_each_order_once_wherever_the_node_dies():
     def scenario(h):
         for number, cents in enumerate((6000, 6000, 4000)):
