@@ -395,3 +395,20 @@ def test_a_rerun_that_hangs_is_listed_with_its_line_and_ends_the_check(harness_o
         released.set()
     assert verdict.outcome == "hung"
     assert verdict.problem.startswith(f"{line_of(hanging, 'released')} the rerun took longer than")
+
+
+def test_a_dry_run_finds_a_changed_record_and_produces_none(harness_of):
+    def writing(text):
+        async def body(ctx):
+            await ctx.produce("out", text)
+            await ctx.receive()
+            await ctx.produce("out", "end")
+
+        return order(body)
+
+    harness = harness_of(writing("old"))
+    harness.start("a", kind="order")
+    harness.send("a", "go", run=False)
+    assert verdicts(harness, writing("old"))["a"].outcome == "continues"
+    assert verdicts(harness, writing("new"))["a"].outcome == "diverges"
+    assert [each.value for each in harness.sent("out")] == [b"old"]
