@@ -409,6 +409,6 @@ def test_a_dry_run_finds_a_changed_record_and_produces_none(harness_of):
     harness = harness_of(writing("old"))
     harness.start("a", kind="order")
     harness.send("a", "go", run=False)
-    assert verdicts(harness, writing("old"))["a"].outcome == "continues"
-    assert verdicts(harness, writing("new"))["a"].outcome == "diverges"
+    assert verdicts(harness, writing("old"))["a"].outcome == "passed"
+    assert verdicts(harness, writing("new"))["a"].outcome == "diverged"
     assert [each.value for each in harness.sent("out")] == [b"old"]
