@@ -352,7 +352,7 @@ class Transaction:
         self._members: dict[str, tuple[Member, StateView]] = {}
         self._outputs: list[_Output] = []
         self._required_topics: set[str] = set()
-        """Those of its outputs that must exist before it begins."""
+        """The output topics that must exist before it begins."""
         self._input: TransactionInput | None = None
         self._unchanged: list[Member] = []
         """The agents that were only read, or set to the values that they had."""

@@ -320,7 +320,7 @@ class TransactionalWriter(Writer):
         return took_s
 
     def refusal_of(self, topic: str) -> HeadwaterError | None:
-        """The brokers' error for a topic, as for one that is missing. Raises without an answer."""
+        """The error in a topic's metadata, if any. Raises if no broker answers."""
         doing = f"looking up {topic}"
         with mapped(doing):
             error = self.producer.list_topics(topic, timeout=self._timeout_s).topics[topic].error

@@ -173,7 +173,7 @@ class AgentLives:
             self._warn_of_other_task(agent_id, task, document)
         if outcome_of(document) is not None:
             return if_finished is not None and (yield from if_finished())
-        # A document that lacks the start which this call has created belongs to a later life.
+        # If this call wrote a start and the document has none, the id was deleted and reused.
         may_resume = start.parent is None and send is None and not created
         if first is not None and present is None and (created or head.epoch <= first.epoch):
             yield from self._derive_start(agent_id, first, route)
