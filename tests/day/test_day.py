@@ -35,7 +35,7 @@ from tests.support.receiver import Receiver, get, receiving
 
 pytestmark = [pytest.mark.kafka, pytest.mark.faust, pytest.mark.soak]
 
-OLD_RELEASE = "d83d815b"
+OLD_RELEASE = "e52e0645"
 LEAST_S = 60 * float(os.environ.get("HEADWATER_DAY_MINUTES") or 30)
 """The console collects 15 minutes of metrics, so its memory is level only after that."""
 INTERVAL_S = 15
