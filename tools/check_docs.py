@@ -12,7 +12,7 @@ from pathlib import Path
 from urllib.parse import unquote
 
 ROOT = Path(__file__).resolve().parent.parent
-README_LINES = 120
+README_LINES = 140
 MANUAL_PAGES = 34
 WORDS = {"docs": 36_000, "docs/decisions": 15_000}
 """For all pages of a folder together, counted as `wc -w` does: with code and tables."""

@@ -55,9 +55,9 @@ def test_docs_check_finds_a_long_readme(tmp_path: Path) -> None:
     """A README over its limit is reported, and so is none at all."""
     (only,) = check_docs.problems(tmp_path)
     assert "missing" in only
-    (tmp_path / "README.md").write_text("line\n" * 121)
+    (tmp_path / "README.md").write_text("line\n" * 141)
     (only,) = check_docs.problems(tmp_path)
-    assert "121 lines" in only
+    assert "141 lines" in only
 
 
 def manual(root: Path, pages: dict[str, str]) -> list[str]:
