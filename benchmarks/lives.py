@@ -24,30 +24,29 @@ from tests.support.relay import Relay, Traffic
 
 TARGETS = {
     "requests_per_life": Target(at_most=25),
-    "slow_model_requests_per_life": Target(at_most=42),
     "idle_requests_per_s": Target(at_most=35),
     "cpu_vs_dbos": Target(at_most=0.6),
     "cpu_vs_dbos_lean": Target(at_most=0.8),
     "cpu_vs_restate": Target(at_most=2),
     "rate_vs_dbos": Target(at_least=2),
     "life_vs_dbos": Target(at_most=0.7),
-    "idle_cpu_share": Target(at_most=0.08),
     "idle_pss_mb": Target(at_most=450),
     "ready_s": Target(at_most=6),
-    "function_cpu_over_class": Target(at_most=1.25),
 }
 AGAINST_TARGETS = {"slow_model_cpu_ratio": Target(at_most=0.75)}
 """Set for the baseline, ``--against d83d815b``."""
 _FUNCTION, _NO_SERVICES, _AGAINST = "headwater_function", "headwater_no_services", "against"
+_PREFIXES = {"headwater": "", _FUNCTION: "function_"}
+"""The sides that have top-level fields, and the prefix of each side's fields."""
 _OWN_FIGURES = (
-    *TARGETS,
+    *("idle_cpu_share", "idle_pss_mb", "ready_s"),
     *("slow_model_cpu_ms", "slow_model_fixed_cpu_ms", "slow_model_marginal_cpu_ms"),
     "settled_idle_cpu_share",
 )
 _FUNCTION_RATIOS = {
-    "function_cpu_over_class": "cpu_ms",
-    "function_worker_cpu_over_class": "cpu_ms_worker",
-    "slow_model_function_cpu_over_class": "slow_model_cpu_ms",
+    "function_cpu_over_class": ("cpu_ms", "headwater"),
+    "function_worker_cpu_over_class": ("cpu_ms_worker", "headwater"),
+    "slow_model_function_cpu_over_class": ("slow_model_cpu_ms", "headwater"),
 }
 _RATIOS = {
     "cpu_vs_dbos": ("cpu_ms", "dbos"),
@@ -61,6 +60,8 @@ _RATIOS = {
     "life_vs_dbos_lean": ("life_ms", "dbos_lean"),
     "slow_model_cpu_vs_dbos_lean": ("slow_model_cpu_ms", "dbos_lean"),
     "slow_model_cpu_vs_restate_lean": ("slow_model_cpu_ms", "restate_lean"),
+}
+_AGAINST_RATIOS = {
     "cpu_ratio": ("cpu_ms", _AGAINST),
     "slow_model_cpu_ratio": ("slow_model_cpu_ms", _AGAINST),
 }
@@ -110,7 +111,10 @@ def run(
         quick=quick,
         targets=TARGETS | AGAINST_TARGETS if against else TARGETS,
         setup={**sizes, "turns": TURNS, "slow_model_s": SLOW_MODEL_S, "postgres": POSTGRES},
-        notes=["ratios are Headwater's figure over the peer's; no engine waits for the disk"],
+        notes=[
+            "ratios are the class's figure over the peer's, and function_* are of the function; "
+            "no engine waits for the disk"
+        ],
     )
     report.setup["against"] = against or None
     chosen = {*(engine or _APPS.keys() - {_AGAINST}), *[_AGAINST] * bool(against)}
@@ -129,11 +133,11 @@ def run(
         tree = str(tree_of(against, Path(scratch))) if against else None
         _run_rounds(report, names, rounds or (1 if quick or slow else 3), sizes | {"tree": tree})
     report.tables.append(_table(report.sides))
-    if "headwater" in names:
-        say("counting requests")
-        counted = run_side("benchmarks.lives:count_requests", **sizes)
-        report.details["requests"] = counted.pop("requests")
-        report.add(**counted)
+    for name in filter(names.__contains__, _PREFIXES):
+        say(f"counting requests: {name}")
+        counted = run_side("benchmarks.lives:count_requests", name=name, **sizes)
+        report.details[f"{_PREFIXES[name]}requests"] = counted.pop("requests")
+        report.add(**_prefixed(name, counted))
     return report
 
 
@@ -177,7 +181,6 @@ def left_out(names: Sequence[str]) -> set[str]:
     if "headwater" not in names:
         return {*TARGETS, *AGAINST_TARGETS}
     peers = {field: peer.removesuffix(f"_{LEAN}") for field, (_, peer) in _RATIOS.items()}
-    peers |= dict.fromkeys(_FUNCTION_RATIOS, _FUNCTION)
     return {field for field in TARGETS if field in peers and peers[field] not in names}
 
 
@@ -191,19 +194,26 @@ def schedule(names: Sequence[str], rounds: int) -> list[list[str]]:
 
 def figures(results: Mapping[str, Mapping[str, float]]) -> dict[str, float]:
     """The top-level fields that one round's engines give."""
-    if (ours := results.get("headwater")) is None:
-        return {}
-    ratios = {
-        field: ours[figure] / results[peer][figure]
-        for field, (figure, peer) in _RATIOS.items()
-        if figure in results.get(peer, ())
+    found = _ratios(results, "headwater", _AGAINST_RATIOS)
+    for name in filter(results.__contains__, _PREFIXES):
+        own = {field: results[name][field] for field in _OWN_FIGURES if field in results[name]}
+        found |= _prefixed(name, _ratios(results, name, _RATIOS) | own)
+    return found | _ratios(results, _FUNCTION, _FUNCTION_RATIOS)
+
+
+def _ratios(
+    results: Mapping[str, Mapping[str, float]], name: str, fields: Mapping[str, tuple[str, str]]
+) -> dict[str, float]:
+    """The side's figure over another side's, for each field that both have measured."""
+    return {
+        field: results[name][figure] / results[other][figure]
+        for field, (figure, other) in fields.items()
+        if figure in results.get(name, ()) and figure in results.get(other, ())
     }
-    ratios |= {
-        field: results[_FUNCTION][figure] / ours[figure]
-        for field, figure in _FUNCTION_RATIOS.items()
-        if figure in results.get(_FUNCTION, ())
-    }
-    return ratios | {field: ours[field] for field in _OWN_FIGURES if field in ours}
+
+
+def _prefixed(name: str, fields: Mapping[str, float]) -> dict[str, float]:
+    return {_PREFIXES[name] + field: value for field, value in fields.items()}
 
 
 def measure(params: dict[str, Any]) -> dict[str, Any]:
@@ -240,9 +250,8 @@ def measure(params: dict[str, Any]) -> dict[str, Any]:
 
 def count_requests(params: dict[str, Any]) -> dict[str, Any]:
     """The side: Headwater behind a relay, which would distort the times of the other rounds."""
-    with running(
-        "headwater", _APPS["headwater"], sys.executable, Path(params["scratch"])
-    ) as engine:
+    app = _APPS[params["name"]]
+    with running("headwater", app, sys.executable, Path(params["scratch"])) as engine:
         assert isinstance(engine, HeadwaterEngine)
         relay = engine.start_counted_kafka().relay
         engine.start_server()

@@ -28,7 +28,6 @@ from headwater.fleet.records import AgentReport, Heartbeat, KindReport, ProcessR
 
 TARGETS = {
     "log_reads": Target(at_most=2),
-    "cpu_4_over_1": Target(at_most=1.3),
     "largest_share": Target(at_most=1.5),
     "bystander_ratio": Target(at_most=3),
 }

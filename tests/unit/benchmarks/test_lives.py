@@ -7,12 +7,14 @@ from pathlib import Path
 
 import psutil
 import pytest
+from rich.console import Console
 
 from benchmarks import lives
 from benchmarks.child import ROOT, SideFailed, run_side
 from benchmarks.engines import Engine, RestateEngine, running
 from benchmarks.lives_load import LivesDriver, digest, reply_of
 from benchmarks.peers import servers
+from benchmarks.report import print_tables
 from tests.support.relay import Traffic
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
@@ -85,10 +87,13 @@ def test_a_lost_turn_fails_the_run():
 def sides(monkeypatch):
     """What each engine's round gives, or raises."""
     results = dict.fromkeys([*lives.ENGINES, "headwater_function", "headwater_no_services"], OURS)
-    results["counted"] = {"requests_per_life": 20, "idle_requests_per_s": 30, "requests": {}}
-    results["counted"]["slow_model_requests_per_life"] = 40
+    counted = {"requests_per_life": 20, "idle_requests_per_s": 30, "requests": {}}
+    results["counted headwater"] = counted | {"slow_model_requests_per_life": 40}
+    results["counted headwater_function"] = counted | {"slow_model_requests_per_life": 35}
 
-    def run(side, name="counted", **params):
+    def run(side, name, **params):
+        if side.endswith(":count_requests"):
+            name = f"counted {name}"
         if isinstance(results[name], Exception):
             raise results[name]
         return dict(results[name])
@@ -123,7 +128,7 @@ def test_both_forms_of_a_peer_are_reported_and_each_target_has_a_figure(sides):
     assert (found["cpu_vs_dbos"], found["cpu_vs_dbos_lean"]) == (0.5, 0.8)
     assert found["slow_model_cpu_vs_dbos_lean"] == 1.5
     assert not report.unmeasured()
-    assert lives.left_out(["headwater", "dbos"]) == {"cpu_vs_restate", "function_cpu_over_class"}
+    assert lives.left_out(["headwater", "dbos"]) == {"cpu_vs_restate"}
 
 
 @linux
@@ -133,6 +138,43 @@ def test_a_function_is_compared_with_the_class_without_any_peer(sides):
     found = report.to_json()
     assert (found["function_cpu_over_class"], found["peers"]) == (1.1, {})
     assert not report.unmeasured()
+
+
+@linux
+@pytest.mark.parametrize("with_class", [[], ["headwater"]])
+def test_a_function_has_its_own_figures_and_ratios_to_the_lean_peers(sides, with_class):
+    sides["headwater"] = OURS | {"slow_model_cpu_ms": 120}
+    sides["headwater_function"] = OURS | {"cpu_ms": 45, "slow_model_cpu_ms": 90}
+    sides["dbos"] = DBOS | {"lean": DBOS | {"cpu_ms": 50, "slow_model_cpu_ms": 60}}
+    sides["restate"] = DBOS | {"lean": DBOS | {"cpu_ms": 15, "slow_model_cpu_ms": 45}}
+    report = lives.run(quick=False, engine=[*with_class, "headwater_function", "dbos", "restate"])
+    found = report.to_json()
+    expected = {
+        "function_cpu_vs_dbos_lean": 0.9,
+        "function_cpu_vs_restate_lean": 3,
+        "function_slow_model_cpu_vs_dbos_lean": 1.5,
+        "function_slow_model_cpu_vs_restate_lean": 2,
+        "function_slow_model_cpu_ms": 90,
+        "function_slow_model_requests_per_life": 35,
+    }
+    assert {field: found[field] for field in expected} == expected
+    assert found["headwater"]["headwater_function"]["median"]["cpu_ms"] == 45
+    assert found["function_requests"] == {}
+    assert found["cpu_vs_dbos_lean"] == (0.8 if with_class else None)
+    assert not report.unmeasured()
+
+    console = Console(width=200)
+    with console.capture() as printed:
+        print_tables(report, console)
+    assert expected.keys() <= set(printed.get().split())
+
+
+@linux
+def test_figures_without_a_target_are_reported(sides):
+    found = lives.run(quick=False).to_json()
+    fields = "slow_model_requests_per_life", "idle_cpu_share", "function_cpu_over_class"
+    assert [found[field] for field in fields] == [40, 0.05, 1]
+    assert found["targets"].keys().isdisjoint(fields)
 
 
 @linux
