@@ -212,7 +212,8 @@ def staying(checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int
 
     Deletes expired ones. If there are still too many, deletes automatic ones first, then the
     milestones of triggers, then emergency ones, and manual ones and requested milestones last. Of
-    one rank it deletes the oldest first, but never the newest checkpoint.
+    one rank it deletes the oldest first. It spares the newest checkpoint, but deletes none of a
+    higher rank in its place, so there can be one more than ``max_kept``.
     """
     live = [
         c
@@ -221,8 +222,8 @@ def staying(checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int
     ]
     surplus = len(live) - policy.max_kept
     if surplus > 0:
-        going = sorted(live[:-1], key=lambda c: c.rank)[:surplus]
-        gone = {c.key for c in going}
+        going = sorted(live, key=lambda c: c.rank)[:surplus]
+        gone = {c.key for c in going} - {live[-1].key}
         live = [c for c in live if c.key not in gone]
     return live
 

@@ -203,7 +203,7 @@ def test_which_checkpoints_go_first() -> None:
         return "".join(each.checkpoint_id for each in kept)
 
     assert [left(most) for most in range(6, 0, -1)] == [
-        "012345", "02345", "0235", "035", "35", "5",
+        "012345", "02345", "0235", "0235", "035", "35",
     ]  # fmt: skip
     old = marked("x", 9, at=NOW - 8 * 24 * HOUR, type_="milestone")
     assert staying([old], CheckpointPolicy(), NOW) == []
@@ -226,8 +226,20 @@ def test_milestones_of_triggers_go_before_requested_checkpoints(knows_version: b
         return "".join(str(each.version) for each in kept)
 
     assert [left(most) for most in range(6, 0, -1)] == [
-        "012356", "01256", "0126", "016", "16", "6",
+        "012356", "01256", "0126", "0126", "016", "16",
     ]  # fmt: skip
+
+
+def test_an_automatic_checkpoint_displaces_no_requested_one():
+    policy = CheckpointPolicy()
+    requested = [marked(f"m{n}", n, type_="manual") for n in range(policy.max_kept)]
+    kept = requested
+    for version in range(30, 33):
+        newest = marked(f"automatic-{version}", version, type_="automatic")
+        kept = staying([*kept, newest], policy, NOW)
+        assert kept == [*requested, newest]
+    another = marked("m40", 40, type_="manual")
+    assert staying([*kept, another], policy, NOW) == [*requested[1:], another]
 
 
 def test_checkpoints_are_kept_by_the_policy_of_their_agent() -> None:
