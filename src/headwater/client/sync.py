@@ -430,9 +430,10 @@ class Client:
         task: Any = None,
         labels: LabelsLike | None = None,
     ) -> int:
-        """Send a message to an agent, running or not; returns its id once it is stored. The agent
-        takes it exactly once, by ``state.inbox.take``. A repeated ``key`` sends nothing, and
-        returns the first id.
+        """Send a message to an agent, running or not; returns its id once it is stored. A function
+        gets it exactly once, from the ``ctx.receive`` or ``ctx.ask`` that waits for its ``topic``.
+        A class uses ``state.inbox.take``. A repeated ``key`` sends nothing, and returns the first
+        id.
 
         With a kind as ``start``, the agent is started if it does not exist, with ``task`` and
         ``labels``, and reopened if it has finished or finishes without taking the message. Raises
@@ -474,15 +475,21 @@ class Client:
         key: IdLike | int | None = None,
         timeout: DurationLike | None = None,
     ) -> Any:
-        """Send a message, and return what the agent passes to ``state.inbox.reply``. While the call
-        is open, and for 24 hours after its reply, a repeated ``key`` sends nothing and gets that
-        reply, in any process. After 10,000 newer keys to that agent, it may send again.
+        """Send a message, and return what the function passes to ``ctx.reply``. If it takes the
+        message and finishes without a reply, you get its result. If it asks a question first, you
+        get ``{"__interrupt__": [question]}``, and the call that sends the answer gets the reply. A
+        class replies with ``state.inbox.reply``.
 
-        Raises :class:`CallFailed` if the agent refuses the call, or takes the message or finishes
-        without a reply; :class:`AgentFailed` as :meth:`result` does; :class:`AgentNotFound`;
-        :class:`ReplyExpired`; and the errors of :meth:`send`. After ``timeout`` it raises
-        :class:`ResultTimeout`, and the agent may still take the message. If the brokers have not
-        stored the message by then, it raises :class:`Unavailable` or :class:`InDoubt`.
+        While the call is open, and for 24 hours after its reply, a repeated ``key`` sends nothing
+        and gets that reply, in any process. After 10,000 newer keys to that agent, it may send
+        again.
+
+        Raises :class:`CallFailed` if the agent replies with :class:`Failed`, ends its turn or step
+        without a reply, or finishes without taking the message; :class:`AgentFailed` as
+        :meth:`result` does; :class:`AgentNotFound`; :class:`ReplyExpired`; and the errors of
+        :meth:`send`. After ``timeout`` it raises :class:`ResultTimeout`, and the agent may still
+        take the message. If the brokers have not stored the message by then, it raises
+        :class:`Unavailable` or :class:`InDoubt`.
 
         Notes:
         - ``help("headwater.life.calling")`` lists each outcome of a call, how long its reply is
@@ -807,12 +814,13 @@ class Client:
         return ask_again(self._context, names, cancel)
 
     def result(self, agent_id: IdLike, *, timeout: DurationLike | None = None) -> Any:
-        """Wait until a hosted agent has finished, and return the value of its :class:`Done`.
+        """Wait until an agent has finished, and return what its function has returned. For a class,
+        that is the value of its :class:`Done`.
 
-        Raises :class:`AgentFailed` if it has failed, is quarantined, or was paused for failing
-        steps, and its subclass :class:`AgentCancelled`; :class:`ResultTimeout` after ``timeout``;
-        and :class:`AgentNotFound`. The timeout does not interrupt a read, which can take up to
-        ``read_timeout`` if the brokers do not answer.
+        Raises :class:`AgentFailed` if it has returned :class:`Failed`, is quarantined, or was
+        paused because its code keeps failing, and the subclass :class:`AgentCancelled`;
+        :class:`ResultTimeout` after ``timeout``; and :class:`AgentNotFound`. The timeout does not
+        interrupt a read, which can take up to ``read_timeout`` if the brokers do not answer.
         """
         return self._result(agent_id, timeout).wait()
 
@@ -1189,7 +1197,8 @@ class Client:
         - The compactor creates automatic checkpoints, so even a hung agent gets them. It writes
           each exactly once, also across a crash, and without an event. An agent without new changes
           gets none. The "time" trigger pauses while a network partition isolates the agent's node.
-        - ``max_kept`` never deletes the newest checkpoint, but ``keep`` does.
+        - ``max_kept`` never deletes the newest checkpoint, nor one of a higher rank in its place.
+          ``keep`` also deletes the newest.
         """
         self._check()
         note = new_note(type, label, metadata, self_contained=self_contained)
