@@ -5,24 +5,10 @@ Dead letters hold their events; failures and the audit hold the text of their ex
 brokers delete and compact closed segments only, and close one only when a record arrives that is
 ``segment.ms`` newer than its first. So idle partitions get a record that means nothing.
 
-Besides what the manual lists, an erasure leaves the following. The *margin* is ``erase_within``
-minus ``snapshots_keep``, which is 48 hours by default.
-
-- The last offset that the agent received from each partition of a source, so that the same record
-  cannot start it again. A source also keeps timestamps and 8-bit checksums of a few hundred
-  records.
-- Hashes of its labels, until the index's lists are merged. They can confirm a guess.
-- An open dead letter of a source that failed before its agent was known, unless the record's key is
-  the agent's id. Close it with ``headwater dead-letters redeliver``.
-- The hash, kind and timestamp of a dead letter that was skipped before the erasure. The hash can
-  confirm a guess.
-- Dead letters, failures and audit records that are written more than ``snapshots_keep`` + 1/4
-  margin (36 hours) after the erasure.
-- The record of a node's failure, which lists its agents and says why one could not be moved.
-- The reason of a command to a whole node, or to more than 20 of its agents.
-- Changes that an open watch has not yielded yet. It yields them, and then ends.
-- The last segment of each partition of a ``kafka:`` tier, until that partition gets another record
-  1/8 margin (6 hours) later.
+docs/backup.md#what-an-erasure-leaves lists what stays. The *margin* is ``erase_within`` minus
+``snapshots_keep``, which is 48 hours by default. Records are redacted if they are written within
+``snapshots_keep`` + 1/4 margin (36 hours) of the erasure, and a ``kafka:`` tier's segment closes
+with a record that comes 1/8 margin (6 hours) later.
 
 All other content is removed within these times. The rest of ``erase_within`` is left for the
 brokers, which by default delete a file within six minutes.

@@ -21,8 +21,7 @@ Notes:
   left. You only *have* to repeat the call if you were erasing an agent that was already deleted.
 - The backup copies erasures every 10 s, and a restored cluster honours every erasure that was
   copied.
-- docs/backup.md and ``consumers/retention/traces.py`` say when erased content is removed, and what
-  an erasure leaves.
+- docs/backup.md#erasure says when erased content is removed, and what an erasure leaves.
 - An erasure raises ``OutdatedService`` while a service or node of 0.2.0 runs, because an older
   compactor would treat it as a plain deletion.
 """
