@@ -17,7 +17,7 @@ from tools.check_docs import ROOT
 
 def main() -> None:
     """Run the README's program on a Kafka of its own, and photograph the agent's page."""
-    [code] = re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "README.md").read_text())
+    [code] = re.findall(r"(?ms)^```python\n(# order.*?)^```", (ROOT / "README.md").read_text())
     with tempfile.TemporaryDirectory() as folder, LocalKafka() as kafka:
         program = Path(folder, "order.py")
         program.write_text(code)

@@ -47,8 +47,18 @@ def follow(page, terminal, variables=None):
     return output
 
 
+def test_the_readmes_second_process_recovers_the_state(terminal):
+    Path("notes.py").write_text(blocks("README.md", "python")[0])
+    for number, shown in enumerate(["[]", "['read page 1']"]):
+        words = [sys.executable, "notes.py"]
+        run = Program(terminal.spawn(f"notes-{number}", words, environment(terminal.config)))
+        run.await_status(0, 60)
+        assert run.log.read_text() == f"{shown}\n"
+        assert f"`{shown}`" in (ROOT / "README.md").read_text()
+
+
 def test_the_readmes_order_is_refunded(terminal):
-    Path("order.py").write_text(blocks("README.md", "python")[0])
+    Path("order.py").write_text(blocks("README.md", "python")[1])
     up = terminal.start("up", "headwater", ["up", "order.py", "--console", "off"])
     follow("README.md", terminal)
     with (
@@ -62,7 +72,7 @@ def test_the_readmes_order_is_refunded(terminal):
 @pytest.mark.parametrize("answer", [True, False])
 def test_the_readmes_accounts_are_right_after_any_crash(answer, tmp_path):
     (tmp_path / "order.py").write_text(
-        blocks("README.md", "python")[0].replace("flush=True", "key")
+        blocks("README.md", "python")[1].replace("flush=True", "key")
     )
     bank = set()
     names = {"print": lambda *transfer: bank.add(transfer)}
