@@ -1,5 +1,6 @@
 """Checks the documentation: links resolve, also from messages, alerts and `--help`; each page is
-listed; no page names a commit; and the README, the manual and the decisions stay short.
+listed; no page names a commit; and the README, the manual, the decisions and each release in the
+changelog stay short.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ README_LINES = 140
 MANUAL_PAGES = 34
 WORDS = {"docs": 36_000, "docs/decisions": 15_000}
 """For all pages of a folder together, counted as `wc -w` does: with code and tables."""
+RELEASE_WORDS = 800
+"""For each section of the changelog, with its headings."""
 GENERATED = ("docs/api.md", "docs/cli.md", "docs/configuration.md")
 FOLDERS = ("benchmarks", "compose", "consumers", "docs", "examples", "schemas", "src", "streams")
 SOURCE_SUFFIXES = (".py", ".html", ".js", ".json", ".avsc", ".toml", ".yaml", ".yml", ".example")
@@ -28,6 +31,7 @@ ENTRY = re.compile(r"- \[([^\]]+)\]\(([^)#]+)\)")
 INDENTED = re.compile(r"(?<=\n\n) {4}.*(\n+ {4}.*)*")
 REFERENCE = re.compile(r"(?<![\w/])docs/[\w/-]+(?:\.\w+)?(?:#[\w-]+)?")
 COMMIT = re.compile(r"\b(?=[a-f]*\d)(?=\d*[a-f])(?:[0-9a-f]{7}|[0-9a-f]{40})\b")
+RELEASE = re.compile(r"^(?=## )", re.MULTILINE)
 VERSION_ROW = re.compile(r"^\| \d+\.\d+\.\d+ \|.*", re.MULTILINE)
 
 
@@ -104,6 +108,18 @@ def too_long(root: Path) -> Iterator[str]:
             )
 
 
+def long_releases(root: Path) -> Iterator[str]:
+    """One line for each section of the changelog that has too many words."""
+    changelog = root / "CHANGELOG.md"
+    for section in RELEASE.split(changelog.read_text())[1:] if changelog.exists() else ():
+        words = section.split()
+        if len(words) > RELEASE_WORDS:
+            yield (
+                f"CHANGELOG.md: {words[1]} has {len(words)} words, more than {RELEASE_WORDS}: "
+                "leave out rare cases, and move steps to docs/upgrading.md"
+            )
+
+
 def named_commits(page: Path) -> Iterator[str]:
     """One sentence for each commit that a page names outside of the table of versions."""
     text = FENCE.sub("", page.read_text())
@@ -129,6 +145,7 @@ def problems(root: Path) -> Iterator[str]:
         yield from (f"{file.relative_to(root)}: {problem}" for problem in found)
     yield from unlisted(root)
     yield from too_long(root)
+    yield from long_releases(root)
 
 
 if __name__ == "__main__":

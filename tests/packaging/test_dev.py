@@ -87,6 +87,21 @@ def test_docs_check_limits_the_pages_and_the_written_words(tmp_path):
     ]
 
 
+def test_docs_check_limits_the_words_of_each_release(tmp_path):
+    """Headings count, a subject does not begin a new section, and the introduction is free."""
+    subjects = ("### Nodes\n" + "word " * 396 + "\n") * 2
+    (tmp_path / "CHANGELOG.md").write_text(
+        f"# Changelog\n{'word ' * 801}\n"
+        f"## Unreleased\none two three\n{subjects}"
+        f"## 0.2.0 - 2026-12-24\n{subjects}"
+        f"## 0.1.0 - 2026-11-22\none\n{subjects}"
+    )
+    assert [each.partition(",")[0] for each in manual(tmp_path, {})] == [
+        "CHANGELOG.md: Unreleased has 801 words",
+        "CHANGELOG.md: 0.1.0 has 801 words",
+    ]
+
+
 def test_docs_check_finds_broken_links_in_messages_alerts_and_help(tmp_path):
     for name, text in {
         "compose/rules.yml": "runbook: docs/a.md#lag\nrunbook: docs/a.md#gone",
