@@ -1,7 +1,8 @@
 """A client asks about an agent while it reads from a leader that was isolated and replaced.
 
 ``python -m tests.simulation.isolated_cases BEFORE:CALL...``. The isolated broker has the agent as
-`missing`, `done` or `failed`, and the new leader has it started. No node runs it.
+`missing`, `done` or `failed`, and the new leader has it started. For `started`, the new leader has
+it cancelled. No node runs it.
 """
 
 # ruff: noqa: E402 - the project is imported after its surroundings were replaced
@@ -54,6 +55,7 @@ CALLS = {
         lambda: asyncio.run(headwater.AsyncClient(hw).result(NAME, timeout=1))
     ),
     "status": lambda hw: hw.status(NAME) == "pending",
+    "ended": lambda hw: hw.status(NAME) in ("pending", "cancelled"),
     "watch": keeps_watching,
     "send": lambda hw: hw.send(NAME, 30),
     "wake": lambda hw: hw.wake(NAME) == [NAME],
@@ -89,9 +91,11 @@ class IsolatedFleet(World):
                 with headwater.connect(self.config("operator")) as hw:
                     if self.call == "start":
                         hw.delete(NAME)
+                    elif self.before == "started":
+                        hw.cancel(NAME, clean_up=False)
                     elif self.before != "missing":
                         hw.restore(NAME, 1)
-                    if self.call != "start":
+                    if self.call not in ("start", "ended"):
                         hw.start(NAME, kind=KIND)
                     self.is_changed = True
             except RetryableError:
@@ -106,7 +110,9 @@ class IsolatedFleet(World):
 
     def _work(self):
         hw, cluster = headwater.Client(self.config("worker")), brokers.cluster
-        if self.before != "missing":
+        if self.before == "started":
+            hw.start(NAME, kind=KIND)
+        elif self.before != "missing":
             self._finish()
         hw.start("other", kind=KIND)
         hw.get("other")

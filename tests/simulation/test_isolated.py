@@ -1,5 +1,6 @@
 """No terminal answer rests on a read from an isolated broker; the cases are in `isolated_cases`."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -21,8 +22,18 @@ READS = "send get recover many inbox at fork checkpoint checkpoints policy snaps
 )
 @pytest.mark.simulated_fleet
 def test_a_terminal_answer_is_confirmed(before, calls):
-    named = [f"{before}:{call}" for call in calls.split()]
+    run_cases([f"{before}:{call}" for call in calls.split()])
+
+
+@pytest.mark.parametrize("seed", ["1", "4"])
+@pytest.mark.simulated_fleet
+def test_an_old_state_beside_a_new_route_is_not_reported_as_a_stop(seed):
+    """With seed 4, the route of the ended agent is on a broker that is not isolated."""
+    run_cases(["started:ended"], SEED=seed)
+
+
+def run_cases(named, **variables):
     command = [sys.executable, "-m", "tests.simulation.isolated_cases", *named]
-    root = Path(__file__).parents[2]
-    run = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
+    root, env = Path(__file__).parents[2], os.environ | variables
+    run = subprocess.run(command, cwd=root, env=env, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr

@@ -124,7 +124,8 @@ log = logging.getLogger("headwater.client")
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
-_ENDED = ("done", "failed", "cancelled")
+_CONFIRMED = ("done", "failed", "cancelled", "stopped")
+"""A finished agent's route, beside an older state from an isolated leader, reads as "stopped"."""
 
 
 def _confirming(method: Method) -> Method:
@@ -834,7 +835,7 @@ class Client:
         """
         self._check()
         ask = partial(self._life.statuses.status, agent_id := check_agent_id(agent_id))
-        return confirmed(self._context, agent_id, ask, lambda status: status in _ENDED)
+        return confirmed(self._context, agent_id, ask, lambda status: status in _CONFIRMED)
 
     def labels(self, agent_id: IdLike) -> dict[str, str]:
         """An agent's labels."""

@@ -1,4 +1,4 @@
-"""Confirms terminal answers: that an agent does not exist, or has finished.
+"""Confirms terminal answers: that an agent does not exist, has finished, or is stopped.
 
 A leader that was isolated and replaced still serves its old log. A barrier gives the true end, and
 the question is then asked again.
