@@ -22,7 +22,12 @@ DOCS = ROOT / "docs"
 COPIES = "repository"
 KEPT_SUFFIXES = (".md", ".png", ".svg")
 AFTER_GUIDES = ("api.md", "decisions/", "internals/", f"{COPIES}/")
-"""These pages rank lower in a search."""
+"""These pages rank lower in a search, except for the internals that the manual's index lists."""
+REFERENCE_INTERNALS = {
+    link
+    for headings, _, link in contents(ROOT)
+    if headings == ("Reference",) and link.startswith("internals/")
+}
 
 CODE_OR_LINK = re.compile(
     f"{FENCE.pattern}|{CODE.pattern}|(?P<link>{LINK.pattern})", re.MULTILINE | re.DOTALL
@@ -95,7 +100,7 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
 def on_page_markdown(markdown: str, page: Page, **_: Any) -> str:
     """Point each relative link at its target's place in the site."""
     uri = page.file.src_uri
-    if uri.startswith(AFTER_GUIDES):
+    if uri.startswith(AFTER_GUIDES) and uri not in REFERENCE_INTERNALS:
         page.meta["search"] = {"boost": 0.3}
 
     def relink(found: re.Match[str]) -> str:

@@ -1,7 +1,8 @@
 """The programs of the guides, in this process.
 
 A block of Python that begins with `# NAME.py` is a program. It has to print the comments of its
-`print` lines, and gets a node if its page says `headwater node run NAME`.
+`print` lines, and gets a node if its page says `headwater node run NAME`. A program that lists
+snapshots gets a compactor.
 """
 
 import json
@@ -21,6 +22,7 @@ from headwater.node.hosted import load_kinds
 from headwater.node.node import Node, NodeSettings
 from tests.support.clusters import fresh_config
 from tests.support.processes import ROOT, environment, eventually
+from tests.support.stage import compacting
 from tools.check_docs import contents
 
 pytestmark = pytest.mark.kafka
@@ -30,15 +32,17 @@ PAGES = {
     for headings, _, link in contents(ROOT)
     if headings[0] in ("Build", "Frameworks")
 }
+RECOVERY = (ROOT / "docs/internals/recovery.md").read_text(encoding="utf-8")
+TEXTS = {**PAGES, "internals/recovery.md": RECOVERY}
 PROGRAMS = [
     (page, name, code)
-    for page, text in PAGES.items()
+    for page, text in TEXTS.items()
     for code, name in re.findall(r"(?ms)^```python\n(# (\w+)\.py\n.*?)^```", text)
 ]
 SCRIPTS = {name: code for _, name, code in PROGRAMS if "print(" in code}
 TESTS = [name for _, name, _ in PROGRAMS if name.startswith("test_")]
 TESTS_WITHOUT_FIXTURES = [name for _, name, code in PROGRAMS if re.search(r"test_\w+\(\):", code)]
-HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" in PAGES[page]}
+HOSTED = {name for page, name, _ in PROGRAMS if f"headwater node run {name} &" in TEXTS[page]}
 OWNER, COLLEAGUE, MANAGER = ({"Cookie": f"session=s{n}"} for n in (1, 2, 3))
 
 
@@ -93,7 +97,10 @@ def test_each_guide_begins_with_a_program_that_is_run():
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_program_prints_what_its_page_says(config, capsys, name):
-    with node(config, name, [name]) if name in HOSTED else nullcontext():
+    with (
+        node(config, name, [name]) if name in HOSTED else nullcontext(),
+        compacting(config) if "hw.snapshots(" in SCRIPTS[name] else nullcontext(),
+    ):
         runpy.run_path(f"{name}.py", run_name="__main__")
     shown = re.findall(r"(?m)^ *print\(.*\)  # (.*)", SCRIPTS[name])
     assert capsys.readouterr().out.splitlines() == shown
