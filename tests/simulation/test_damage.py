@@ -6,9 +6,15 @@ from pathlib import Path
 
 import pytest
 
-USUAL = ("lives cut", "index due", "states DATA_INCONSISTENCY", "sweep_across_restarts")
+USUAL = (
+    "lives cut",
+    "lives ended",
+    "index due",
+    "states DATA_INCONSISTENCY",
+    "sweep_across_restarts",
+)
 FURTHER = (
-    *(f"lives {how}" for how in ("lost", "wrong", "ended")),
+    *(f"lives {how}" for how in ("lost", "wrong")),
     *(f"index {what}" for what in ("sleeper", "page", "pages", "lists", "root")),
     "life_without_a_detector asleep cut",
     "life_without_a_detector timed lost",

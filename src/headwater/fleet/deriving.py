@@ -92,8 +92,10 @@ def derived_routes(agent_id: str, life: LifeEntry, epoch: int) -> dict[str, Rout
 
 
 def resting_route(head: Head, life: LifeEntry) -> Route | None:
-    """In place of the route of an agent that has finished or sleeps; None for any other."""
-    is_asleep = life.sleep is not None and life.sleep.holds(head)
+    """In place of the route of an agent that has finished or sleeps; None for any other, and for
+    one whose entry has a damaged status.
+    """
+    is_asleep = life.has_status and life.sleep is not None and life.sleep.holds(head)
     if not (head.exists and (life.is_finished or is_asleep)):
         return None
     reason, cause = (ASLEEP_REASON, ASLEEP) if is_asleep else _why(life)
