@@ -56,8 +56,8 @@ _ALL = (
         # A process keeps agents that it owns and has no session for.
         module="headwater.agent.releasing",
         replace={"        self._given_up.put((agent_id, unused))\n": ""},
-        seeds=60,
-        found_by=3,
+        seeds=400,
+        found_by=284,
         only=("signals", "cuts", "failovers"),
     ),
     Mutation(
