@@ -171,7 +171,7 @@ def _print_plan(plan: dict[str, Any]) -> None:
         emit_table(headings, rows)
     if plan["checkpoints_to_hold"]:
         count = counted(plan["checkpoints_to_hold"], "checkpoint")
-        say(f"{count} will get their own copy of the state first, so that older records can go")
+        say(f"the state of {count} will be copied first, so that older records can go")
     for agent_id in plan["overdue"]:
         say(f"{agent_id}: its events are kept, because one of its checkpoints needs them")
 
