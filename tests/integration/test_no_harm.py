@@ -163,6 +163,9 @@ def test_events_prove_a_state_though_older_ones_were_deleted(config, hw):
     write(hw, "young", "reset", text="sent")
     compact(config)
     assert hw.recover("young", layers=[EVENTS]).state.messages == ["sent"]
+    for absent in ("replica", "cache"):
+        with pytest.raises(headwater.Unprovable, match=r"none of the given layers .* 'backup'"):
+            hw.recover("young", layers=[absent])
     assert hw.recover("reset", layers=[EVENTS]).state.messages == ["paid", "sent"]
 
 

@@ -17,7 +17,9 @@ POLICY_KEY = b"!policy\0"
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
-    """A version of an agent that retention keeps. Fields as in ``schemas/Checkpoint.avsc``."""
+    """A version of an agent that retention keeps, with its decoded metadata in ``details``. Fields
+    as in ``schemas/Checkpoint.avsc``.
+    """
 
     checkpoint_id: str
     agent_id: str

@@ -168,6 +168,12 @@ def find_last(
 def unprovable(head: Head, tried: Sequence[Attempt]) -> Unprovable:
     """The error if no layer proves a state."""
     listed = [str(attempt) for attempt in tried]
+    if not listed:
+        return Unprovable(
+            f"agent {head.agent_id!r}: none of the given layers has a copy of its state, and the "
+            f"others were not read. The layers are {', '.join(map(repr, ALL))}",
+            listed,
+        )
     return Unprovable(
         f"agent {head.agent_id!r}: nothing proves version {head.version}: {'; '.join(listed)}. "
         f"{suggested('repair', head.agent_id, dry_run=True)} shows the last version that can be "
