@@ -9,6 +9,7 @@ import pytest
 
 import headwater
 from consumers.retention.kafka import Broker
+from consumers.retention.traces import TraceRemover
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.kafka.reader import Reader
 from headwater.kafka.survey import OffsetSurvey
@@ -46,7 +47,9 @@ def stage(headwater_kafka):
     ],
     ids=["offsets", "reads", "transactions"],
 )
-def test_a_failed_pass_deletes_no_event_and_no_checkpoint(stage, dependency):
+def test_a_failed_pass_deletes_no_event_and_no_checkpoint(stage, dependency, monkeypatch):
+    # Dead letters are read after a pass has deleted, and an error there does not fail it.
+    monkeypatch.setattr(TraceRemover, "run", lambda *_: False)
     config = stage.config
     with headwater.connect(config) as hw:
         write(hw, "order")
