@@ -24,7 +24,6 @@ OF_KAFKA = (
         module="headwater.kafka.offsets",
         replace={"if found is None or not 0 < found[0] == found[1]:": "if True:"},
         seeds=30,
-        found_by=3,
         only=("newcomers", "readers", "kills"),
     ),
     Mutation(
@@ -33,7 +32,7 @@ OF_KAFKA = (
         module="headwater.kafka.resent_ends",
         replace={"self.was_unanswered = True": "pass"},
         seeds=20,
-        found_by=2,
+        found_by=10,
         only=("resends", "transactions"),
     ),
     Mutation(
@@ -49,7 +48,7 @@ OF_KAFKA = (
         module="headwater.kafka.errors",
         replace={"        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,\n": ""},
         seeds=30,
-        found_by=12,
+        found_by=3,
         only=("sequences", "unclaimed", "checkpoints"),
     ),
     Mutation(
@@ -82,7 +81,7 @@ OF_KAFKA = (
         module="streams.snapshots.ledger",
         replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
         seeds=60,
-        found_by=3,
+        found_by=6,
         only=("duplicates", "checkpoints", "congestion"),
         focus="duplicates",
     ),

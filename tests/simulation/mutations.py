@@ -84,7 +84,7 @@ _ALL = (
         module="headwater.recovery.log_reader",
         replace={"end = self.undecided.topic(topic).range(partition)[1]\n": "end = None\n"},
         seeds=100,
-        found_by=1,
+        found_by=4,
         only=("checkpoints", "retention", "slow"),
     ),
     Mutation(
@@ -97,7 +97,7 @@ _ALL = (
             )
         },
         seeds=20,
-        found_by=3,
+        found_by=10,
         only=("backup", "kills"),
     ),
     Mutation(
@@ -106,7 +106,7 @@ _ALL = (
         module="headwater.agent.effect_blocks",
         replace={"WEAK if self._idempotent and not is_first else EVENTUAL": "WEAK"},
         seeds=90,
-        found_by=31,
+        found_by=5,
         only=("effects", "kills", "crashes"),
     ),
     Mutation(
@@ -119,7 +119,7 @@ _ALL = (
             )
         },
         seeds=10,
-        found_by=2,
+        found_by=3,
         only=("levels", "slow"),
     ),
     Mutation(
@@ -151,7 +151,7 @@ _ALL = (
         module="headwater.agent.publisher",
         replace={"if not self._flush():\n                    return done()\n": "self._flush()\n"},
         seeds=60,
-        found_by=43,
+        found_by=17,
         only=("signals",),
     ),
     Mutation(
@@ -260,7 +260,7 @@ _ALL = (
         module="headwater.agent.session",
         replace={"report.settled) if lost else None": "report.settled) if False else None"},
         seeds=60,
-        found_by=6,
+        found_by=33,
         only=("crowds", "cuts", "failovers", "outages"),
     ),
     Mutation(
@@ -373,6 +373,7 @@ _ALL = (
         module="headwater.log.inboxes",
         replace={"known[0] if known else ": ""},
         seeds=10,
+        found_by=2,
         only=("messages",),
     ),
     Mutation(
@@ -390,6 +391,7 @@ _ALL = (
         module="headwater.agent.inboxes",
         replace={"        self._notify()\n": "", "if behind:": "if False:"},
         seeds=30,
+        found_by=5,
         only=("children", "kills"),
     ),
     Mutation(
@@ -418,7 +420,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
-        found_by=7,
+        found_by=4,
         only=("lives", "transactions", "crashes"),
     ),
     Mutation(
@@ -435,6 +437,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
+        found_by=35,
         only=("lives", "erasures", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -450,6 +453,7 @@ _OF_LIVES = (
         module="headwater.fleet.directory",
         replace={"{route.agent_id: route}, status_note(route))": "{route.agent_id: route})"},
         seeds=100,
+        found_by=8,
         only=("lives", "stops", "routes"),
     ),
     Mutation(
@@ -457,7 +461,7 @@ _OF_LIVES = (
         module="headwater.node.routing",
         replace={"return is_halted and max(": "return False and max("},
         seeds=100,
-        found_by=34,
+        found_by=37,
         only=("lives", "stops", "routes", "pauses"),
     ),
     # Several callers complete it, unfenced.
@@ -466,7 +470,6 @@ _OF_LIVES = (
         module="headwater.life.children",
         replace={"if not child.head.sequence:": "if True:"},
         seeds=100,
-        found_by=3,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
@@ -474,7 +477,6 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
-        found_by=11,
         only=("lives", "transactions", "erasures", "pauses"),
         focus="spawn.before",
     ),
@@ -484,7 +486,7 @@ _OF_LIVES = (
         module="headwater.node.host",
         replace={"not (again or explicit)\n": "False\n"},
         seeds=100,
-        found_by=37,
+        found_by=7,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
@@ -492,7 +494,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
-        found_by=8,
+        found_by=16,
         only=("lives", "erasures", "pauses"),
         focus="report.",
     ),
@@ -505,7 +507,6 @@ _OF_LIVES = (
             )
         },
         seeds=100,
-        found_by=11,
         only=("lives", "erasures", "labels", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -515,7 +516,7 @@ _OF_LIVES = (
         module="headwater.fleet.deriving",
         replace={"self._shadowed.add(key)": "pass"},
         seeds=100,
-        found_by=2,
+        found_by=9,
         only=("lives", "stops", "pauses"),
     ),
     # A backup is several moments.
@@ -524,7 +525,7 @@ _OF_LIVES = (
         module="headwater.backup.view",
         replace={"view.names, view.is_limited = within, True": "pass"},
         seeds=100,
-        found_by=3,
+        found_by=4,
         only=("lives", "transactions", "backup"),
     ),
     # A restore rewinds part of a life.
@@ -548,7 +549,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.UNDO in life.owed and": "if False and"},
         seeds=100,
-        found_by=8,
+        found_by=11,
         only=("lives", "restores", "deletions", "attachments", "crashes"),
         focus="undelete.",
     ),
@@ -557,7 +558,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if not self._may_unseal():": "if False:"},
         seeds=30,
-        found_by=15,
+        found_by=16,
         only=("lives", "expiries", "pauses"),
     ),
     Mutation(
@@ -587,6 +588,7 @@ _OF_SCALE = (
         module="headwater.log.lives",
         replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
         seeds=40,
+        found_by=3,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(
@@ -621,7 +623,7 @@ _OF_SCALE = (
             "head.sequence:": "head.exists:",
         },
         seeds=30,
-        found_by=2,
+        found_by=3,
         only=("children", "schedules", "crashes"),
     ),
     Mutation(
