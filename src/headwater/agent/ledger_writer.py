@@ -452,7 +452,8 @@ class LedgerWriter:
         running = self.mine.is_running(*id_[1:])
         outcome = self.local.get(id_)
         if outcome is None or not outcome.is_missing_from(entries):
-            if not running:
+            # Otherwise each of many parallel calls would look at all the others.
+            if not running or _is_recorded(entries, id_):
                 self.mine.unsent.discard(id_)
             return False
         if outcome.effect.finished:
@@ -496,3 +497,9 @@ class LedgerWriter:
                 "room for its result, the state"
             )
             raise TooLarge(what, session.size_bytes + wanted, limit)
+
+
+def _is_recorded(entries: LedgerEntries, id_: OutcomeId) -> bool:
+    """Whether the ledger has this outcome, so that its call cannot begin any more."""
+    found = entries.get(id_[1])
+    return found is not None and found.finished and found.token == id_[2]
