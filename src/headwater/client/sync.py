@@ -818,10 +818,11 @@ class Client:
         """Wait until an agent has finished, and return what its function has returned. For a class,
         that is the value of its :class:`Done`.
 
-        Raises :class:`AgentFailed` if it has returned :class:`Failed`, is quarantined, or was
-        paused because its code keeps failing, and the subclass :class:`AgentCancelled`;
-        :class:`ResultTimeout` after ``timeout``; and :class:`AgentNotFound`. The timeout does not
-        interrupt a read, which can take up to ``read_timeout`` if the brokers do not answer.
+        Raises :class:`AgentFailed` if it has failed, as by returning :class:`Failed`, is
+        quarantined, or was paused because its code keeps raising, and the subclass
+        :class:`AgentCancelled`; :class:`ResultTimeout` after ``timeout``; and
+        :class:`AgentNotFound`. The timeout does not interrupt a read, which can take up to
+        ``read_timeout`` if the brokers do not answer.
         """
         return self._result(agent_id, timeout).wait()
 
