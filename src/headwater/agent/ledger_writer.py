@@ -452,7 +452,7 @@ class LedgerWriter:
         running = self.mine.is_running(*id_[1:])
         outcome = self.local.get(id_)
         if outcome is None or not outcome.is_missing_from(entries):
-            # Otherwise each of many parallel calls would look at all the others.
+            # Every write checks all unsent outcomes, so recorded ones must leave the set early.
             if not running or _is_recorded(entries, id_):
                 self.mine.unsent.discard(id_)
             return False

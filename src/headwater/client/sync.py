@@ -125,7 +125,7 @@ log = logging.getLogger("headwater.client")
 Method = TypeVar("Method", bound=Callable[..., Any])
 
 _CONFIRMED = ("done", "failed", "cancelled", "stopped")
-"""A finished agent's route, beside an older state from an isolated leader, reads as "stopped"."""
+"""Includes "stopped", since an isolated leader can make a finished agent look stopped."""
 
 
 def _confirming(method: Method) -> Method:

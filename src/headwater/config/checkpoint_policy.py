@@ -51,7 +51,7 @@ class CheckpointPolicy:
     keep: timedelta = timedelta(days=7)
     """How long checkpoints are kept."""
     max_kept: int = 20
-    """How many checkpoints an agent keeps. Its newest stays too, even if all these outrank it."""
+    """How many checkpoints an agent keeps. The newest always stays, so there can be one more."""
     compress_after: timedelta = timedelta(hours=1)
     """The age at which a checkpoint gets its own copy of the state."""
     compression: str = "by-size"
