@@ -41,9 +41,9 @@ def test_each_result_is_read_once_and_in_order(cluster, whole_again, tmp_path):
         def await_results(count):
             count_down(lambda: max(0, count - len(results.read())), 120, f"{count} results")
 
-        run.start(
-            "services", "headwater", ["services", "compactor", "detector", "strategies"], **folder
-        )
+        run.start("services", "headwater", ["services", "compactor", "detector"], **folder)
+        # The nodes die so soon that an agent can miss its turn on three in a row.
+        run.start("strategies", "headwater", ["heal", "--quarantine-after", "0"], **folder)
         for point in CRASH_POINTS:
             start_node(HEADWATER_CRASH_AT=f"{point}:100").await_crash(180)
         node = start_node()
