@@ -476,15 +476,10 @@ def _replication(config: Config, client: AdminClient, cluster: ClusterMetadata) 
 
 
 def _min_insync_replicas(config: Config, client: AdminClient, names: list[str]) -> int | None:
-    from confluent_kafka.admin import ConfigResource, ResourceType
+    from headwater.kafka.topics import settings_of_topics
 
-    from headwater.kafka.errors import mapped
-
-    resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
-    with mapped("reading the topics' settings"):
-        timeout_s = config.read_timeout.total_seconds()
-        described = client.describe_configs(resources, request_timeout=timeout_s).values()
-        settings = [future.result().get("min.insync.replicas") for future in described]
+    described = settings_of_topics(client, config, names)
+    settings = [each.get("min.insync.replicas") for each in described]
     return min((int(each.value) for each in settings if each and each.value), default=None)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.admin import (
@@ -111,6 +111,7 @@ __all__ = [
     "refusal_of",
     "replicas",
     "settings_of",
+    "settings_of_topics",
     "takes_old_timestamps",
 ]
 
@@ -206,12 +207,17 @@ def _binding_here(
     def ask() -> dict[str, str | None]:
         ids = told_ids(ask_ids(admin, config, map(config.topic, binding.BOUND)))
         if must_exist and None in ids.values():
-            pause(0.02)
-            raise Unavailable(f"a broker does not know all topics {config.prefix}*; try again")
+            _await_lagging_broker(config)
         return {name: ids[config.topic(name)] for name in binding.BOUND}
 
     ids = _insist(admin, config, ask)
     return binding.TopicBinding(prefix=config.prefix, cluster=str(cluster.cluster_id), ids=ids)
+
+
+def _await_lagging_broker(config: Config) -> NoReturn:
+    """Pause, and let :func:`_insist` ask again: brokers hear of new topics at different times."""
+    pause(0.02)
+    raise Unavailable(f"a broker does not know all topics {config.prefix}*; try again")
 
 
 def present_binding(config: Config, *, must_exist: bool = False) -> binding.TopicBinding:
@@ -269,7 +275,7 @@ def refusal_of(config: Config, topic: NewTopic) -> str | None:
 
 def described_settings(config: Config, name: str) -> dict[str, ConfigEntry]:
     """All settings of a topic, also the ones that it inherits from the brokers."""
-    return _describe(clients.admin(config), config, [config.topic(name)])[0]
+    return settings_of_topics(clients.admin(config), config, [config.topic(name)])[0]
 
 
 def is_own(setting: ConfigEntry) -> bool:
@@ -279,10 +285,7 @@ def is_own(setting: ConfigEntry) -> bool:
 
 def takes_old_timestamps(config: Config, name: str) -> bool:
     """Whether a topic is known to accept records of any age."""
-    try:
-        found = described_settings(config, name)
-    except TopicMismatch:  # this broker does not know the new topic yet
-        return False
+    found = described_settings(config, name)
     limits = [int(found[key].value or 0) for key in _TIMESTAMP_LIMITS if key in found]
     return min(limits, default=0) > wall_ms()
 
@@ -574,20 +577,27 @@ def _problems(
                 TopicProblem(topic=name, setting=None, found=str(found), needed=str(needed))
             )
     names = [config.topic(spec.name) for spec in specs]
-    for spec, name, settings in zip(specs, names, _describe(admin, config, names), strict=True):
+    described = settings_of_topics(admin, config, names)
+    for spec, name, settings in zip(specs, names, described, strict=True):
         placed = cluster.topics[name].partitions.values()
         replication = min((len(each.replicas) for each in placed), default=1)
         problems += _wrong_settings(name, settings_of(config, spec, replication), settings)
     return problems
 
 
-def _describe(admin: AdminClient, config: Config, names: list[str]) -> list[dict[str, ConfigEntry]]:
+def settings_of_topics(
+    admin: AdminClient, config: Config, names: list[str]
+) -> list[dict[str, ConfigEntry]]:
+    """All settings of each of these topics, which must exist. The names include the prefix."""
     resources = [ConfigResource(ResourceType.TOPIC, name) for name in names]
 
     def describe() -> list[dict[str, ConfigEntry]]:
         described = admin.describe_configs(resources, request_timeout=_ASK_S)
-        with mapped("reading the topics' settings"):
-            return [described[resource].result() for resource in resources]
+        try:
+            with mapped("reading the topics' settings"):
+                return [described[resource].result() for resource in resources]
+        except TopicMismatch:
+            _await_lagging_broker(config)
 
     return _insist(admin, config, describe)
 
