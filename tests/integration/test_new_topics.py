@@ -1,4 +1,4 @@
-"""A broker hears of new topics later than the one that has reported them."""
+"""Reading the settings of new topics from a broker that has not heard of them yet."""
 
 import itertools
 import math
@@ -31,7 +31,7 @@ def lag(monkeypatch, answers):
     monkeypatch.setattr(AdminClient, "describe_configs", lagging)
 
 
-def test_the_first_connection_waits_for_it(config, monkeypatch):
+def test_the_first_connection_waits_for_a_lagging_broker(config, monkeypatch):
     lag(monkeypatch, answers=3)
     assert connect_fleet(config) == 1
 

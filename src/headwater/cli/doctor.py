@@ -476,9 +476,9 @@ def _replication(config: Config, client: AdminClient, cluster: ClusterMetadata) 
 
 
 def _min_insync_replicas(config: Config, client: AdminClient, names: list[str]) -> int | None:
-    from headwater.kafka.topics import settings_of_topics
+    from headwater.kafka.topics import fetch_topic_settings
 
-    described = settings_of_topics(client, config, names)
+    described = fetch_topic_settings(client, config, names)
     settings = [each.get("min.insync.replicas") for each in described]
     return min((int(each.value) for each in settings if each and each.value), default=None)
 

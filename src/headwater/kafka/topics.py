@@ -102,6 +102,7 @@ __all__ = [
     "create",
     "create_missing",
     "described_settings",
+    "fetch_topic_settings",
     "find_problems",
     "is_own",
     "key_topics",
@@ -111,7 +112,6 @@ __all__ = [
     "refusal_of",
     "replicas",
     "settings_of",
-    "settings_of_topics",
     "takes_old_timestamps",
 ]
 
@@ -207,15 +207,15 @@ def _binding_here(
     def ask() -> dict[str, str | None]:
         ids = told_ids(ask_ids(admin, config, map(config.topic, binding.BOUND)))
         if must_exist and None in ids.values():
-            _await_lagging_broker(config)
+            _raise_for_lagging_broker(config)
         return {name: ids[config.topic(name)] for name in binding.BOUND}
 
     ids = _insist(admin, config, ask)
     return binding.TopicBinding(prefix=config.prefix, cluster=str(cluster.cluster_id), ids=ids)
 
 
-def _await_lagging_broker(config: Config) -> NoReturn:
-    """Pause, and let :func:`_insist` ask again: brokers hear of new topics at different times."""
+def _raise_for_lagging_broker(config: Config) -> NoReturn:
+    """Brokers hear of new topics at different times. Pauses first, since `_insist` does not."""
     pause(0.02)
     raise Unavailable(f"a broker does not know all topics {config.prefix}*; try again")
 
@@ -275,7 +275,7 @@ def refusal_of(config: Config, topic: NewTopic) -> str | None:
 
 def described_settings(config: Config, name: str) -> dict[str, ConfigEntry]:
     """All settings of a topic, also the ones that it inherits from the brokers."""
-    return settings_of_topics(clients.admin(config), config, [config.topic(name)])[0]
+    return fetch_topic_settings(clients.admin(config), config, [config.topic(name)])[0]
 
 
 def is_own(setting: ConfigEntry) -> bool:
@@ -531,7 +531,7 @@ def _refusal(future: Future[None], doing: str) -> str | None:
 
 
 def _insist(admin: AdminClient, config: Config, call: Callable[[], T]) -> T:
-    """What ``call`` returns, made again while the brokers are without a controller."""
+    """Repeat ``call`` while there is no controller or a broker lags, up to the read timeout."""
     deadline = time.monotonic() + config.read_timeout.total_seconds()
     while True:
         try:
@@ -577,7 +577,7 @@ def _problems(
                 TopicProblem(topic=name, setting=None, found=str(found), needed=str(needed))
             )
     names = [config.topic(spec.name) for spec in specs]
-    described = settings_of_topics(admin, config, names)
+    described = fetch_topic_settings(admin, config, names)
     for spec, name, settings in zip(specs, names, described, strict=True):
         placed = cluster.topics[name].partitions.values()
         replication = min((len(each.replicas) for each in placed), default=1)
@@ -585,7 +585,7 @@ def _problems(
     return problems
 
 
-def settings_of_topics(
+def fetch_topic_settings(
     admin: AdminClient, config: Config, names: list[str]
 ) -> list[dict[str, ConfigEntry]]:
     """All settings of each of these topics, which must exist. The names include the prefix."""
@@ -597,7 +597,7 @@ def settings_of_topics(
             with mapped("reading the topics' settings"):
                 return [described[resource].result() for resource in resources]
         except TopicMismatch:
-            _await_lagging_broker(config)
+            _raise_for_lagging_broker(config)
 
     return _insist(admin, config, describe)
 
