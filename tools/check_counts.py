@@ -1,9 +1,8 @@
-"""Counts the source's decisions and hand-made mechanisms, and compares them with `counts.txt`.
+"""Compares each function's decisions, and the hand-made mechanisms, with `counts.txt`.
 
-A decision is a branch that a reader must follow. Unlike a limit on lines, a limit on decisions
-does not reward terse code. The mechanisms are threads, polling loops, bridges to asyncio and
-assignable callbacks. In each of them, a failure, a cancellation or a missing assignment needs its
-own handling.
+A decision is a branch that a reader must follow. The mechanisms are threads, polling loops, bridges
+to asyncio and assignable callbacks. In each of them, a failure, a cancellation or a missing
+assignment needs its own handling.
 """
 
 from __future__ import annotations
@@ -21,10 +20,9 @@ FOLDERS = ("src", "streams", "consumers")
 BRANCHES = (ast.If, ast.IfExp, ast.While, ast.For, ast.AsyncFor, ast.ExceptHandler, ast.match_case)
 CROWDED = 20
 """A function with so many decisions must be listed."""
-IN_PACKAGE, IN_FUNCTION = "decisions", "decisions in one function"
+IN_FUNCTION = "decisions in one function"
 
 REMEDIES = {
-    IN_PACKAGE: "handle fewer cases",
     IN_FUNCTION: "split the function",
     "threads": "use LoopThreads, or ElasticThreads for a single call",
     "polling loops": "use wait_until or pause of threads.py",
@@ -33,7 +31,7 @@ REMEDIES = {
 }
 
 Counts = Counter[tuple[str, str]]
-"""By section of `counts.txt`, and by the path of a module, a package or a function."""
+"""By section of `counts.txt`, and by the path of a module or a function."""
 
 
 def decisions(tree: ast.AST) -> int:
@@ -58,12 +56,6 @@ def functions(tree: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.AST]]:
             yield from functions(node, f"{prefix}{node.name}.")
         else:
             yield from functions(node, prefix)
-
-
-def package_of(path: str) -> str:
-    """`streams`, `consumers`, a folder of `src/headwater`, or that itself for a single module."""
-    folders = path.split("/")[:-1]
-    return "/".join(folders[:3]) if folders[0] == "src" else folders[0]
 
 
 def mechanisms(tree: ast.Module) -> Iterator[str]:
@@ -98,7 +90,6 @@ def counted(sources: dict[str, str]) -> Counts:
     for path, text in sources.items():
         tree = ast.parse(text)
         counts.update((name, path) for name in mechanisms(tree))
-        counts[IN_PACKAGE, package_of(path)] += decisions(tree)
         for name, function in functions(tree):
             if (count := decisions(function)) >= CROWDED:
                 counts[IN_FUNCTION, f"{path}::{name}"] += count

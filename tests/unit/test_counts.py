@@ -1,8 +1,10 @@
-"""`./dev check` fails when a decision or a hand-made mechanism is added."""
+"""`./dev check` fails when a crowded function or a hand-made mechanism is added."""
+
+import ast
 
 import pytest
 
-from tools.check_counts import allowed, counted, problems
+from tools.check_counts import allowed, counted, decisions, problems
 
 PATH = "src/headwater/new.py"
 
@@ -20,7 +22,6 @@ PATH = "src/headwater/new.py"
 )
 def test_a_new_one_is_refused_until_it_is_listed(source, name):
     found = counted({PATH: source})
-    del found["decisions", "src/headwater"]
     (problem,) = problems(found, allowed(""))
     assert problem.startswith(f"{PATH}: has 1 {name}, and tools/counts.txt allows 0")
     assert not list(problems(found, allowed(f"[{name}]\n1 {PATH}  for this reason")))
@@ -50,19 +51,7 @@ def test_an_entry_that_is_no_longer_needed_is_refused():
     ],
 )
 def test_what_counts_as_a_decision(source, count):
-    assert counted({PATH: source})["decisions", "src/headwater"] == count
-
-
-def test_decisions_are_added_up_for_each_package():
-    paths = (
-        *("src/headwater/a.py", "src/headwater/b.py", "streams/a.py", "streams/snapshots/a.py"),
-        *("src/headwater/kafka/a.py", "src/headwater/kafka/login/a.py"),
-    )
-    listed = allowed("[decisions]\n2 src/headwater\n2 src/headwater/kafka\n2 streams")
-    sources = dict.fromkeys(paths, "a or b")
-    assert not list(problems(counted(sources), listed))
-    (problem,) = problems(counted(sources | {paths[-1]: "a or b or c"}), listed)
-    assert problem.startswith("src/headwater/kafka: has 3 decisions, and tools/counts.txt allows 2")
+    assert decisions(ast.parse(source)) == count
 
 
 @pytest.mark.parametrize(
@@ -78,7 +67,7 @@ def test_decisions_are_added_up_for_each_package():
 )
 def test_a_function_with_20_decisions_is_listed_with_its_count(count, listed, problem):
     source = "class A:\n    async def f(self):\n" + "        if a: ...\n" * count
-    text = f"[decisions]\n{count} src/headwater\n[decisions in one function]\n"
+    text = "[decisions in one function]\n"
     if listed:
         text += f"{listed} {PATH}::A.f"
     found = [each.split(": ")[:2] for each in problems(counted({PATH: source}), allowed(text))]
