@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import headwater
-from headwater import AgentNotFound, Config, Conflict, InDoubt
+from headwater import AgentNotFound, Config, Conflict
 from tests.support.clusters import Kafka, fresh_config, ours
 
 pytestmark = pytest.mark.kafka
@@ -101,7 +101,7 @@ def test_async_compare_and_set(config: Config) -> None:
 def test_a_cancelled_change_leaves_the_session_in_doubt(
     headwater_kafka: Kafka, config: Config
 ) -> None:
-    """Cancelling a change while it waits makes later ones of its task raise InDoubt until flush
+    """Cancelling a change while it waits makes the next one of its task wait until the log
     has told whether it counts; nothing is lost or done twice.
     """
     kafka = ours(headwater_kafka)
@@ -119,8 +119,8 @@ def test_a_cancelled_change_leaves_the_session_in_doubt(
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0.2):
                         await slow(agent)
-                with pytest.raises(InDoubt):
-                    async with agent.change() as state:
+                with pytest.raises(TimeoutError):
+                    async with asyncio.timeout(0.2), agent.change() as state:
                         state.messages.append("too early")
             finally:
                 kafka.resume(1)

@@ -414,8 +414,6 @@ def test_the_outcome_of_a_lost_answer_is_found(
             for each in (agent, names[1]):
                 tx.change(each).messages.append("perhaps")
         assert tx.committed is None
-        with pytest.raises(InDoubt):
-            append(agent, "too early")
         monkeypatch.setattr(hw._writers, "end", end)
         assert tx.settle() is committed
         append(agent, "last")

@@ -421,7 +421,7 @@ class Work:
             self.client.say(f"{self.ledger.agent_id}: interrupted by {type(error).__name__}")
         except ChangesDropped as error:
             self.drop(error)
-        except InDoubt:
+        except (InDoubt, Conflict):  # the latter from a replace() after an interruption
             self.flush()
 
     def change(self) -> None:
@@ -574,7 +574,7 @@ class AsyncClient(Client):
                 except TimeoutError:
                     if self.rng.random() < 0.5:  # or else the next change finds out
                         await self._flush_async(session)
-                except (InDoubt, ChangesDropped):
+                except (InDoubt, ChangesDropped, Conflict):  # the last from a stale replace()
                     await self._flush_async(session)
                 await asyncio.sleep(self.rng.random() * 0.05)
             if self.has("readers") and self.rng.random() < 0.2:

@@ -13,7 +13,7 @@ from typing import Any
 
 import headwater
 from headwater import EVENTUAL, STRONG
-from headwater.errors import ChangesDropped, InDoubt, Unavailable
+from headwater.errors import ChangeRejected, ChangesDropped, InDoubt, Unavailable
 from tests.simulation import kernel
 from tests.simulation.ledger import BrokenPromise, Ledger
 from tests.support.at_once import at_once
@@ -69,7 +69,9 @@ class Crowd:
     def _tolerating_faults(self) -> Iterator[None]:
         try:
             yield
-        except (ChangesDropped, InDoubt, Unavailable) as error:
+        except (ChangeRejected, ChangesDropped, InDoubt, Unavailable) as error:
+            if isinstance(error, ChangeRejected) and "raised InDoubt" not in str(error):
+                raise
             if self.calm:
                 raise BrokenPromise(f"{self.name} got {error!r} without any fault") from error
 

@@ -15,7 +15,6 @@ from headwater.errors import (
     ChangeRejected,
     ChangesDropped,
     EffectUnknown,
-    InDoubt,
     InvalidState,
     PointNotFound,
     SessionClosed,
@@ -155,10 +154,9 @@ def test_an_intent_in_doubt_is_made_anew(process: MemoryProcess, tool: Tool) -> 
     """No call follows an intent that is not acknowledged."""
     session = process.open()
     process.log.reporting = False
-    with pytest.raises(InDoubt), session.effect("send", key="k") as effect:
+    with pytest.raises(Unavailable, match="not made"), session.effect("send", key="k") as effect:
         effect.run(tool)
     process.log.reporting = True
-    session.flush()
     with session.effect("send", key="k") as effect:
         effect.run(tool)
     assert len(tool.calls) == 1

@@ -48,7 +48,7 @@ class AsyncTransaction:
             try:
                 # On the loop: waiting tasks must not take the threads that the holder needs.
                 await given._reserve(self.transaction)
-                return await in_session_thread(self.transaction.change, given)
+                return await given._on_thread(self.transaction.change, given)
             finally:
                 self.transaction._leave_unless_member(given)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from headwater.agent.operations import BegunOperation
@@ -32,6 +33,9 @@ class Changeable(Protocol):
 
     def _begin(self, change: object, caller: Caller | None = None) -> StateView:
         """Open the draft of ``change``."""
+
+    async def _on_thread(self, call: Callable[[], StateView]) -> StateView:
+        """Begin a change without blocking the event loop."""
 
     def _begin_operation(self) -> BegunOperation | None:
         """For the record of a change; None if the agent's operations are not recorded."""
@@ -69,9 +73,13 @@ class Change:
       ``max_state_bytes``, and is atomic even if it needs several Kafka records.
     - While the brokers are unreachable, changes are buffered. When the buffer is full, a change
       blocks. After ``send_timeout`` it raises ``Unavailable`` without having sent anything.
-    - A cancelled task, Ctrl-C or a soft time limit never leaves a wrong state. If the outcome is
-      unknown, the caller's next change raises ``InDoubt``, and ``flush()`` reports the outcome. A
-      call that has raised ``CancelledError`` is no longer running.
+    - A cancelled task, Ctrl-C or a soft time limit never leaves a wrong state. The interrupted
+      change may be stored or not, and ``flush()`` reports which. Without a flush, the caller's next
+      change finds out first. If the interrupted one was lost, it raises as ``flush()`` would, and
+      its block does not run. A call that has raised ``CancelledError`` is no longer running.
+    - A block that has not run never raises ``InDoubt``. If you make a change after ``InDoubt``
+      before a ``flush()`` has told the outcome, and the earlier one is stored, the new one might
+      repeat it. It therefore raises ``ChangeRejected``, once.
     - Changes run in the order in which they begin. So do ``replace``, ``checkpoint``, ``restore``,
       ``flush``, ``release`` and transactions. The calls inside effects run concurrently.
     - A change that is acknowledged is in the log once. After ``InDoubt``, a ``flush()`` in the same
@@ -148,7 +156,7 @@ class Change:
             if session._inbox.is_expected:
                 await session._inbox.load_async()
             if self._expected_version is not None or session._needs_settling:
-                return await in_session_thread(self._begin)
+                return await session._on_thread(self._begin)
             return session._begin(self, caller)
         except BaseException:
             session._leave(self)

@@ -98,9 +98,9 @@ def dropped_error(agent_id: str, version: int, lost: Settled) -> ChangesDropped:
     )
 
 
-def in_doubt_error(agent_id: str, doubt: Pending | None) -> InDoubt:
+def in_doubt_error(agent_id: str, doubt: Pending) -> InDoubt:
     """The error while the outcome of the pending record ``doubt`` is not known."""
-    cause = to_headwater(doubt.error, "it was not acknowledged") if doubt and doubt.error else ""
+    cause = to_headwater(doubt.error, "it was not acknowledged") if doubt.error else ""
     return InDoubt(
         f"agent {agent_id!r}: a change was sent and may or may not be in the log; "
         f"call flush() to learn which count. {cause}".rstrip()

@@ -27,7 +27,9 @@ from headwater.errors import (
     ConfigError,
     EffectUnknown,
     HeadwaterError,
+    InDoubt,
     TooLarge,
+    Unavailable,
     UnsupportedValue,
 )
 from headwater.log.records import IdLike, as_id
@@ -244,6 +246,13 @@ class EffectBlock:
         return ChangeRejected(
             f"effect {self._name!r} was already made in step {step}{how}: give each a key=..., or "
             f"raise the state's step between them. For the key {self._key!r}, {_DECIDE}"
+        )
+
+    def _not_begun(self) -> Unavailable:
+        """In place of InDoubt, after which a flush would vouch for the intent, not for the call."""
+        return Unavailable(
+            f"agent {self._session.agent_id!r}: effect {self._name!r} was not made, because the "
+            "brokers did not acknowledge its intent; try again"
         )
 
     def _decide(self, entries: LedgerEntries, state: StateView) -> None:
@@ -542,7 +551,10 @@ class Effect(EffectBlock):
                 pause(pause_s)
             self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
             self._session.ensure_ownership()
-            self._writer.write(self._decide, self._level(), expires=not self._expires_late)
+            try:
+                self._writer.write(self._decide, self._level(), expires=not self._expires_late)
+            except InDoubt as error:
+                raise self._not_begun() from error
         return self._enter()
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -594,9 +606,12 @@ class AsyncEffect(EffectBlock):
                 await asyncio.sleep(pause_s)
             self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
             await self._session._ensure_ownership_async()
-            await self._writer.write_async(
-                self._decide, self._level(), expires=not self._expires_late
-            )
+            try:
+                await self._writer.write_async(
+                    self._decide, self._level(), expires=not self._expires_late
+                )
+            except InDoubt as error:
+                raise self._not_begun() from error
         return self._enter()
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:

@@ -24,7 +24,7 @@ from headwater.agent.waits import stop_points
 from headwater.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.config.levels import WEAK, Level
-from headwater.errors import HeadwaterError, TooLarge
+from headwater.errors import HeadwaterError, InDoubt, TooLarge
 from headwater.state.draft import StateView
 from headwater.state.ledger import (
     MAX_RESULT_BYTES,
@@ -92,6 +92,9 @@ class EffectOwner(Protocol):
 
     def change(self, *, level: Level | None = None) -> Change:
         """An exclusive block whose draft becomes one event."""
+
+    def _allow_repetition(self) -> None:
+        """Let the caller continue without a flush, although its last change is in doubt."""
 
     async def _send_outcomes_async(self) -> None:
         """Send the known outcomes, and leave it to the next caller to report dropped changes."""
@@ -329,8 +332,12 @@ class LedgerWriter:
         old effects only with an edit.
         """
         change = self.session.change(level=level)
-        with change as state:
-            sent = self.draft(state, edit, expires=expires)
+        try:
+            with change as state:
+                sent = self.draft(state, edit, expires=expires)
+        except InDoubt:
+            self.session._allow_repetition()
+            raise
         self.note_sent(sent, change.pending)
 
     async def write_async(
@@ -342,8 +349,12 @@ class LedgerWriter:
     ) -> None:
         """:meth:`write` without blocking the event loop."""
         change = self.session.change(level=level)
-        async with change as state:
-            sent = self.draft(state, edit, expires=expires)
+        try:
+            async with change as state:
+                sent = self.draft(state, edit, expires=expires)
+        except InDoubt:
+            self.session._allow_repetition()
+            raise
         self.note_sent(sent, change.pending)
 
     def draft(

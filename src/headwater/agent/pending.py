@@ -230,11 +230,6 @@ class Flight:
             if waiting.notify is not None:
                 waiting.notify()
 
-    def failed_for(self, caller: Caller) -> Pending | None:
-        """A record of ``caller`` that was not acknowledged, or whose sending was interrupted."""
-        failed = [p for p in tuple(self.queue) if p.delivery is Delivery.FAILED]
-        return next((p for p in (*failed, self.sending) if p and p.caller is caller), None)
-
     def suspect(self, pending: Pending) -> None:
         """The wait for ``pending`` ended early: nothing may follow before it is settled."""
         with self._lock:

@@ -21,7 +21,7 @@ from headwater.agent.ownlog import HeadFollower
 from headwater.agent.pending import Flight, Pending
 from headwater.agent.publisher import NOT_SENT
 from headwater.agent.restored import Restored as Restored
-from headwater.agent.unreported import OutcomeReport
+from headwater.agent.unreported import Hazard, OutcomeReport
 from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
 from headwater.config.convert import as_switch
@@ -33,6 +33,7 @@ from headwater.errors import (
     Conflict,
     Fenced,
     HeadwaterError,
+    InDoubt,
     InvalidState,
     SessionClosed,
     TooLarge,
@@ -163,7 +164,7 @@ class Session(WritingSession):
                 self._resolve()
 
     def _replace(self, state: AgentState, level: Level) -> None:
-        self._prepare()
+        self._prepare(replaces=True)
         document, patch = self._difference(state)
         if patch is not None:
             pending = self._dispatch("CHANGE", patch, block=True, document=document)
@@ -211,7 +212,17 @@ class Session(WritingSession):
         self._prepare()
         past.check_usable()
         assert self._context.restore is not None
-        return self._context.restore(self, past.recovered, reason)
+        before = self._version
+        try:
+            return self._context.restore(self, past.recovered, reason)
+        except InDoubt as error:
+            if self._version != before or self._unreported.undecided(current_caller()):
+                raise
+            # It is about a write to the inbox, which precedes the RESTORE.
+            raise Unavailable(
+                f"agent {self.agent_id!r} was not restored, because the brokers did not answer; "
+                "try again"
+            ) from error
 
     @former_patch
     def _put(self, document: Document) -> int:
@@ -262,25 +273,22 @@ class Session(WritingSession):
             self._prepare()
         return self._open_draft(caller)
 
-    def _prepare(self) -> None:
-        """At the start of a turn: settle any doubt, or raise what the caller has to know first."""
+    def _prepare(self, *, replaces: bool = False) -> None:
+        """At the start of a turn: settle any doubt, and raise what the caller has to know first."""
         self._check_blocked()
         if self._needs_settling:
-            caller, unreported = current_caller(), self._unreported
-            if own := unreported.undecided(caller) or self._flight.failed_for(caller):
-                raise doubt.in_doubt_error(self.agent_id, own)
-            if self._is_stopped():
-                self._settle_all()
-            self._deliver(unreported.for_change(caller))
-            unreported.forget(caller)
+            self._make_ready()
+            self._report_earlier(replaces=replaces)
         self._abandon()
+
+    def _make_ready(self) -> None:
+        if self._is_stopped() or self._unreported.undecided(current_caller()):
+            self._settle_all()
 
     def _drain(self) -> None:
         """:meth:`_prepare`, with nothing left in flight."""
         self._settle_all()
-        caller = current_caller()
-        own = self._unreported.undecided(caller)
-        self._deliver(self._unreported.for_change(caller, *filter(None, [own])))
+        self._report_earlier()
 
     def _draft_was_sent(self) -> bool:
         return self._flight.interrupted
@@ -289,6 +297,7 @@ class Session(WritingSession):
         self, change: object, error: BaseException | None, level: Level, block: bool
     ) -> Pending | None:
         if error is not None:
+            self._note_failed_block(error)
             self._count_attempt(change, error, block)
             return None
         if not self._turn.is_held_by(change):
@@ -400,17 +409,19 @@ class Session(WritingSession):
 
     def _stop_waiting(self, pending: Pending, error: BaseException) -> None:
         """Unless it was dropped, the record may still arrive: the caller's flush will tell."""
+        means_not_sent = isinstance(error, Unavailable | ChangeRejected | Conflict)
         if not isinstance(error, ChangesDropped):
-            self._unreported.abandon(pending)
+            is_retryable = means_not_sent or isinstance(error, InDoubt)
+            self._unreported.abandon(pending, Hazard.REPETITION if is_retryable else Hazard.NONE)
             pending.flight.suspect(pending)
-        if isinstance(error, Unavailable | ChangeRejected | Conflict):  # they mean "not sent"
+        if means_not_sent:
             raise doubt.in_doubt_error(self.agent_id, pending) from error
 
     def _confirmed(self, pending: Pending) -> None:
         if self._invalidated is not None:
             raise self._invalidated
         if self._unreported.by_caller:
-            self._unreported.forget(pending.caller)
+            self._unreported.discard(pending)
         self._causality.saw(self._partition, pending.offset + 1)
 
     def _conclude(self, pending: Pending, level: Level) -> None:
@@ -470,7 +481,9 @@ class Session(WritingSession):
             self.recovered = claim.recovered
             self._causality.recovered(self._partition, claim.recovered.next_offset)
             self._install(claim.recovered.agent.document)
-            self._unreported.add(*self._flight.unknown_to_callers())
+            for pending in self._flight.unknown_to_callers():
+                was_in_state = pending is not self._flight.sending
+                self._unreported.add(pending, Hazard.NONE if was_in_state else Hazard.OVERWRITE)
             doubt.settled(left, applied)
             self._tried, self._flight = [], self._new_flight(claim)
         finally:
@@ -584,6 +597,10 @@ class Session(WritingSession):
             with contextlib.nullcontext() if joined else self._turn():
                 self._take_outcome(pending, committed)
         OutcomeReport(current_caller(), [pending]).deliver(None)
+
+    def _leave_in_doubt(self, pending: Pending) -> None:
+        """The transaction of ``pending`` raises :class:`InDoubt`."""
+        self._unreported.add(pending, Hazard.REPETITION)
 
     def _take_outcome(self, pending: Pending, committed: bool) -> None:
         if self._flight.frozen or pending not in self._flight.queue:  # a new claim settles it

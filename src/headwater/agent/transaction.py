@@ -451,6 +451,9 @@ class Transaction:
             self.commit()
             return
         self.abandon()
+        for member, _ in self._members.values():
+            if isinstance(member, Session) and error is not None:
+                member._note_failed_block(error)
         if isinstance(error, Exception) and not isinstance(error, RetryableError):
             self._check_seen_together()
 
@@ -630,6 +633,9 @@ class Transaction:
             try:
                 return self._find_outcome(named.name)
             except HeadwaterError as unsettled:
+                for member, _, pending in self._sent:
+                    if isinstance(member, Session):
+                        member._leave_in_doubt(pending)
                 raise self._in_doubt(unsettled) from error
         self._writers.give_back(named)
         self._conclude(committed=True)

@@ -19,7 +19,7 @@ from headwater.agent.group_commit import Contest
 from headwater.agent.notes import Metadata, new_note
 from headwater.agent.pending import Pending
 from headwater.agent.staging import awaiting_report
-from headwater.agent.unreported import OutcomeReport
+from headwater.agent.unreported import Hazard, OutcomeReport
 from headwater.agent.writing import WritingSession
 from headwater.clock import wall_ms
 from headwater.config.convert import LevelLike
@@ -150,7 +150,7 @@ class UnclaimedSession(WritingSession):
             raise self._conflict() from cause
 
     def _replace(self, state: AgentState, level: Level) -> None:
-        self._prepare()
+        self._prepare(replaces=True)
         _, patch = self._difference(state)
         if patch is None:
             self._validate()
@@ -227,13 +227,13 @@ class UnclaimedSession(WritingSession):
     def _draft_was_sent(self) -> bool:
         return self._sent is not None
 
-    def _prepare(self) -> None:
-        """At the start of a turn: settle another caller's doubt; raise unless this one may send."""
-        self._check_blocked()
-        caller, sent = current_caller(), self._sent
-        if self._unreported.undecided(caller) or (sent is not None and sent.caller is caller):
-            raise self._in_doubt()
-        self._unreported.forget(caller)
+    def _prepare(self, *, replaces: bool = False) -> None:
+        """At the start of a turn: settle any doubt, and raise what the caller has to know first."""
+        self._make_ready()
+        if self._unreported.by_caller:
+            self._report_earlier(replaces=replaces)
+
+    def _make_ready(self) -> None:
         self._settle_all()
         if not self._appender.is_loaded or self._agent.head.owned:
             self._appender.recover()
@@ -244,6 +244,8 @@ class UnclaimedSession(WritingSession):
         self, change: object, error: BaseException | None, level: Level, block: bool
     ) -> Pending | None:
         held = self._turn.is_held_by(change)
+        if error is not None:
+            self._note_failed_block(error)
         if error is not None and (self.ended or not held or not isinstance(error, Exception)):
             return None
         if not held:
@@ -283,6 +285,7 @@ class UnclaimedSession(WritingSession):
         try:
             self._appender.outcome()
         except (InDoubt, Unavailable) as error:  # the latter would mean that nothing was sent
+            self._unreported.abandon(pending, Hazard.REPETITION)
             raise self._in_doubt() from error
         self._conclude()
         self._deliver(OutcomeReport(current_caller(), [pending]))
@@ -290,12 +293,10 @@ class UnclaimedSession(WritingSession):
     def _settle_all(self) -> None:
         self._check_blocked()
         if (sent := self._sent) is not None:
-            self._unreported.abandon(sent)
+            self._unreported.abandon(sent, Hazard.OVERWRITE)
             try:
                 self._appender.resolve()
             except InDoubt as error:
-                if sent.caller is current_caller():
-                    raise self._in_doubt() from error
                 raise Unavailable(
                     f"agent {self.agent_id!r}: the brokers do not answer, and an earlier change is "
                     "undecided; this call did nothing: try again"

@@ -24,11 +24,18 @@ from headwater.agent.notes import Metadata
 from headwater.agent.pending import Pending, Settled
 from headwater.agent.retry_after import retry_after_s
 from headwater.agent.tickets import Ticket
-from headwater.agent.unreported import OutcomeReport, UnreportedOutcomes
+from headwater.agent.unreported import Hazard, OutcomeReport, UnreportedOutcomes
 from headwater.config.convert import DurationLike, LevelLike, as_count, as_duration
 from headwater.config.levels import EVENTUAL, WEAK, Level
 from headwater.crash import crash_point
-from headwater.errors import HeadwaterError, RetryableError
+from headwater.errors import (
+    ChangeRejected,
+    ChangesDropped,
+    Conflict,
+    HeadwaterError,
+    InDoubt,
+    RetryableError,
+)
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.inboxes import InboxRequest
 from headwater.log.limits import Allowance, QueueAddress
@@ -72,7 +79,7 @@ class WritingSession(SessionBase, ABC):
         It returns once the change is acknowledged; at :data:`STRONG`, once it was seen to be
         admitted; at :data:`WEAK` at once, and :meth:`flush` settles what is in flight. Without a
         ``level`` that of the configuration applies. Raises :class:`Fenced` once the agent belongs
-        to another process, :class:`InDoubt` while a change of this caller is undecided,
+        to another process, :class:`InDoubt` if this change was sent and its outcome is unknown,
         :class:`Conflict` if the state is not at ``expected_version``, and :class:`InvalidState` for
         a state without a status or with a step beyond ``max_steps``: the session then has the state
         from before the block.
@@ -180,12 +187,58 @@ class WritingSession(SessionBase, ABC):
         caller left open is taken back.
         """
         self._turn.evict(current_caller())
-        return self._deliver(self._in_turn(self._flush))
+        return self._deliver_flush(self._in_turn(self._flush))
 
     async def _flush_async(self) -> Settled:
         """:meth:`flush` without blocking the event loop."""
         self._turn.evict(current_caller())
-        return self._deliver(await self._in_turn_async(self._flush))
+        return self._deliver_flush(await self._in_turn_async(self._flush))
+
+    def _deliver_flush(self, report: OutcomeReport) -> Settled:
+        is_unsent = self._unreported.take_unsent(current_caller())
+        settled = self._deliver(report)
+        if is_unsent:
+            raise ChangesDropped(
+                f"agent {self.agent_id!r}: the last change is not in the log, because another call "
+                "raised InDoubt inside its block; settle that call, and make the change again",
+                (),
+            )
+        return settled
+
+    def _report_earlier(self, *, replaces: bool = False) -> None:
+        """With the turn, once all doubt is settled and before a call does anything: raise what its
+        caller must know of earlier changes. ``replaces``: whether the call writes a whole state.
+        """
+        caller, unreported = current_caller(), self._unreported
+        repeated = unreported.at_risk(caller, Hazard.REPETITION)
+        overwritten = unreported.at_risk(caller, Hazard.OVERWRITE) if replaces else []
+        report = unreported.for_change(caller, *unreported.undecided(caller), *overwritten)
+        error = self._error_of(report)
+        if error is not None:
+            error.args = (f"{error}. That concerns an earlier call, and this one did nothing",)
+        elif repeated:
+            error = ChangeRejected(
+                f"agent {self.agent_id!r}: the earlier change that raised InDoubt is in the log. "
+                "This call did nothing, since it might repeat that change; if it does not, make it "
+                "again. After InDoubt, call flush() until it tells the outcome"
+            )
+        elif overwritten:
+            error = Conflict(
+                f"agent {self.agent_id!r}: an interrupted change is in the log, and replace() did "
+                "nothing, since the given state may lack it; copy the state and replace it again",
+                self.copy(),
+            )
+        report.deliver(error)
+        unreported.forget(caller)
+
+    def _note_failed_block(self, error: BaseException) -> None:
+        """After ``InDoubt`` from a call inside the block, a flush must not vouch for the block."""
+        if isinstance(error, InDoubt):
+            self._unreported.note_unsent(current_caller())
+
+    def _allow_repetition(self) -> None:
+        """After a failed write of Headwater's own, which the caller's next call cannot repeat."""
+        self._unreported.allow_repetition(current_caller())
 
     def _flush(self, *, last: bool = False) -> OutcomeReport:
         self._settle_all()
@@ -261,6 +314,7 @@ class WritingSession(SessionBase, ABC):
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
         except HeadwaterError as failure:
+            self._allow_repetition()
             log.warning("agent %s: a message's attempt was not counted: %s", self.agent_id, failure)
             return
         shift = runtime_of(self._document).get(SHIFT, 0)
@@ -301,9 +355,12 @@ class WritingSession(SessionBase, ABC):
         return self._context.permits.waiting(ticket)
 
     def _cross_off(self, spawns: Mapping[str, Spawn]) -> None:
-        """Not by :meth:`change`, whose end would start the other children."""
+        """Not by :meth:`change`, whose end would start the other children, and whose beginning
+        would report losses to a caller that only logs them.
+        """
         try:
-            cross_off(self._begin(None)._recorder, unchanged(self._document, spawns))
+            self._make_ready()
+            cross_off(self._open_draft()._recorder, unchanged(self._document, spawns))
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
         finally:
@@ -321,6 +378,7 @@ class WritingSession(SessionBase, ABC):
                 self._in_turn(self._update_mark)
             self._start_children()
         except HeadwaterError as error:
+            self._allow_repetition()
             log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
 
     def _deliver(self, report: OutcomeReport) -> Settled:
@@ -382,6 +440,11 @@ class WritingSession(SessionBase, ABC):
     async def _in_turn_async(self, call: Callable[..., T], *args: Any) -> T:
         self._check_blocked()
         async with self._turn():
+            return await self._on_thread(call, *args)
+
+    async def _on_thread(self, call: Callable[..., T], *args: Any) -> T:
+        """With the turn: make a call that may report losses, without blocking the event loop."""
+        with self._unreported.kept_if_cancelled():
             return await in_session_thread(call, *args)
 
     # What differs with and without a claim; see also Changeable.
@@ -395,6 +458,10 @@ class WritingSession(SessionBase, ABC):
     @abstractmethod
     def _needs_settling(self) -> bool:
         """Whether :meth:`_begin` would have to read the log, or refuse."""
+
+    @abstractmethod
+    def _make_ready(self) -> None:
+        """With the turn: settle any doubt without reporting it; raise unless it may send."""
 
     @abstractmethod
     def _check_version(self, expected: int) -> None:

@@ -15,6 +15,7 @@ from headwater import (
     InDoubt,
     OutcomeUnknown,
     OutdatedService,
+    Unavailable,
 )
 from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.notes import queue_policy
@@ -63,8 +64,11 @@ def update(hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
             try:
                 with agent.change() as state:
                     result = edit(state)
-            except InDoubt:
-                agent.flush()  # raises Conflict if the change does not count
+            except InDoubt as in_doubt:
+                try:
+                    agent.flush()  # raises Conflict if the change does not count
+                except Unavailable as error:  # which would mean that nothing was stored
+                    raise in_doubt from error
         except OutcomeUnknown:  # made again, it could count twice
             raise
         except (Conflict, AgentOwned) as error:

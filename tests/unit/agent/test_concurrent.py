@@ -151,8 +151,6 @@ def test_a_caller_learns_its_outcome_after_another_has_settled_it(process, sessi
         append(session, "mine")
     process.log.losing, process.log.reporting = False, True
     other(append, session, "other")
-    with pytest.raises(InDoubt):
-        append(session, "mine")
     if lost:
         with pytest.raises((ChangesDropped, Conflict)):
             session.flush()

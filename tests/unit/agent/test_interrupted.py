@@ -21,7 +21,7 @@ from headwater import EVENTUAL, STRONG, WEAK, Level
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.reads import ReadOptions, Reads
-from headwater.errors import ChangesDropped, Conflict, InDoubt, RetryableError, Unavailable
+from headwater.errors import ChangesDropped, Conflict, Unavailable
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.scheduling import first_by_default
 from tests.support.sessions import append
@@ -195,16 +195,17 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
         # What replace() would write holds no change that was interrupted before it was sent; and
         # reading the state of a session in doubt does not take its change back.
         copied = session.copy()
-        assert session._needs_settling or copied == process.log.look(AGENT).state, where
+        was_in_doubt = session._needs_settling
+        assert was_in_doubt or copied == process.log.look(AGENT).state, where
         if claim and number % 2:  # the acknowledgement arrives before the program continues
             await_reports(process, session)
         try:
             with session.change():
                 pass
-        except RetryableError:
-            settle(session)
+        except (ChangesDropped, Conflict):
+            assert session.copy() == made[0], where
         else:
-            assert session.copy() == copied, where
+            assert was_in_doubt or session.copy() == copied, where
         assert session.copy() in made, where
         assert session.copy() == process.log.look(AGENT).state, where
         check(process, session, where)
@@ -257,9 +258,8 @@ def test_replace_does_not_overwrite_an_interrupted_change(process, monkeypatch, 
         with monkeypatch.context() as patch, pytest.raises(Unavailable):
             patch.setattr("headwater.agent.doubt.claim_again", partial(fail, Unavailable("down")))
             session.flush()
-    with pytest.raises(InDoubt):
+    with pytest.raises(Conflict, match="interrupted change is in the log"):
         replace(session)
-    assert session.flush().applied == (2,)
     replace(session)
     assert process.log.look(AGENT).state.messages == ["kept", "interrupted", "replaced"]
 
