@@ -99,7 +99,7 @@ def setting_lines(cls: type[Config | CheckpointPolicy]) -> Iterator[str]:
             sys.exit(f"{cls.__name__}.{setting.name} needs a docstring")
         if setting.name in HEADINGS:
             yield f"\n## {HEADINGS[setting.name]}\n"
-        if setting.repr:
+        if setting.repr and setting.init:
             yield entry(setting.name, texts[setting.name], setting.default)
 
 

@@ -53,7 +53,7 @@ log = logging.getLogger("headwater.retention")
 
 T = TypeVar("T")
 
-_LAYOUT = 2
+_LAYOUT = 3
 """Raise it with each change of the tables, of their values, or of the rules of a plan."""
 _TEMPORARY, _MEMORY = "", ":memory:"
 _KEY_PLACE = b"retention cache"

@@ -64,6 +64,8 @@ def _ends_of_periods(agent: Followed, policy: RetentionPolicy) -> Iterator[int]:
     history_ms, grace_ms = policy.history_ms, policy.grace_ms
     for entry in agent.index.values():
         yield entry.written_at + history_ms
+    for deletion in agent.deletions.values():
+        yield deletion.at + history_ms
     for record in agent.snapshots.values():
         yield record.written_at + history_ms
         if record.increments:

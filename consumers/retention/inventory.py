@@ -35,6 +35,7 @@ _VALUES: dict[str, type] = {
     "checkpoints": Marked,
     "states": State,
     "erasures": Deletion,
+    "deletions": Deletion,
 }
 
 
@@ -67,6 +68,7 @@ class Followed(msgspec.Struct, omit_defaults=True):
     states: dict[bytes, State] = {}
     policies: dict[str, bytes] = {}
     erasures: dict[str, Deletion] = {}
+    deletions: dict[str, Deletion] = {}
     finished: dict[str, bool] = {}
     position: int = 0
     backup: BackupPin | None = None
@@ -110,6 +112,7 @@ class Followed(msgspec.Struct, omit_defaults=True):
             checkpoints=self.checkpoints,
             states=self.states,
             erasures=self.erasures,
+            deletions=self.deletions,
             policies=self.policies,
             position=self.position,
             events_start=events_start,
@@ -227,13 +230,19 @@ def checkpoint_update(message: Message) -> InventoryUpdate | None:
     if key.startswith(b"!"):
         return None
     if is_deletion_key(key):
-        if value is None or not (deletion := decode_deletion(value)).erases:
-            return None
-        # By the compactor's clock, like all periods; never before the erasure itself.
-        erasure = replace(deletion, at=message.timestamp()[1])
-        return InventoryUpdate("erasures", deletion.agent_id, erasure)
+        return None if value is None else _deletion_update(message, value)
     field, decode = ("states", _state) if is_state_key(key) else ("checkpoints", marked)
     return InventoryUpdate(field, key, None if value is None else decode(message, key, value))
+
+
+def _deletion_update(message: Message, value: bytes) -> InventoryUpdate | None:
+    # By the compactor's clock, like all periods; never before the deletion itself.
+    deletion = replace(decode_deletion(value), at=message.timestamp()[1])
+    if deletion.erases:
+        return InventoryUpdate("erasures", deletion.agent_id, deletion)
+    if is_inbox(deletion.agent_id):  # it has no requested checkpoints
+        return None
+    return InventoryUpdate("deletions", deletion.agent_id, deletion)
 
 
 def marked(message: Message, key: bytes, value: bytes) -> Marked:

@@ -18,11 +18,12 @@ HELD = "HELD"
 UNREADABLE = "UNREADABLE"
 """The kind of an undecodable record. It is never deleted."""
 
+_REQUESTED_RANK = 3
 _RANKS = {
     CheckpointType.AUTOMATIC.value: 0,
     CheckpointType.EMERGENCY.value: 2,
-    CheckpointType.MANUAL.value: 3,
-    CheckpointType.MILESTONE.value: 3,
+    CheckpointType.MANUAL.value: _REQUESTED_RANK,
+    CheckpointType.MILESTONE.value: _REQUESTED_RANK,
 }
 _TRIGGERED_MILESTONE_RANK = 1
 
@@ -93,6 +94,11 @@ class Marked(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             return _TRIGGERED_MILESTONE_RANK
         return _RANKS[self.type]
 
+    @property
+    def is_requested(self) -> bool:
+        """Whether it is manual, or a milestone that no trigger has made."""
+        return self.rank == _REQUESTED_RANK
+
 
 class State(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The record that refers to a checkpoint's own snapshot."""
@@ -112,7 +118,7 @@ class PartitionRecords:
 
     ``chunks``: keys and sizes by the snapshot that they belong to. ``position`` is the compactor's,
     ``young`` the offset of the first event that the policy keeps by its age. ``policies`` are
-    agents' own settings for checkpoints.
+    agents' own settings for checkpoints. ``deletions`` has each id's last one that did not erase.
     """
 
     partition: int
@@ -123,6 +129,7 @@ class PartitionRecords:
     states: Mapping[bytes, State] = field(default_factory=dict)
     policies: Mapping[str, bytes] = field(default_factory=dict)
     erasures: Mapping[str, Deletion] = field(default_factory=dict)
+    deletions: Mapping[str, Deletion] = field(default_factory=dict)
     position: int = 0
     events_start: int = 0
     young: int = 0

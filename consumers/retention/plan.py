@@ -9,7 +9,8 @@ that a running backup has not copied yet can still be recovered. So it keeps
 - the events since the first one that is young enough, that the compactor or a backup has not read,
   or that a checkpoint needs. All older changes are in snapshots.
 
-The snapshots and checkpoints of an erased agent are kept for the grace period only.
+Requested checkpoints stay until they or their agent are deleted, unless a user has set a limit. The
+snapshots and checkpoints of an erased agent are kept for the grace period only.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.config.tables import with_own_policy
 from headwater.errors import ConfigError
+from headwater.log.deletions import Deletion
 
 from .chains import Range, StoredChain, chains_of, count, held, minus, redundant, union
 from .model import HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored
@@ -97,11 +99,12 @@ def _ms(span: timedelta) -> int:
 
 @dataclass(slots=True, kw_only=True)
 class AgentRecords:
-    """The records of one agent."""
+    """The records of one agent. ``deletion`` is the id's last one that did not erase."""
 
     agent_id: str
     entry: Indexed | None = None
     policy: bytes = b""
+    deletion: Deletion | None = None
     snapshots: list[Stored] = field(default_factory=list)
     checkpoints: list[Marked] = field(default_factory=list)
     states: list[State] = field(default_factory=list)
@@ -129,6 +132,8 @@ class AgentRetention:
     ``keep``: keys of snapshots, with the reason. ``live``: keys of checkpoints. ``held``: those of
     them that have their own snapshot after ``holds`` were written. ``needs``: the offset of the
     first event that a checkpoint needs. ``stuck``: no snapshot could be written for a checkpoint.
+    ``hopeless``: keys of such checkpoints that are too old to hold back events. ``undoing``: the
+    record that shows that the agent's deletion was undone, while older checkpoints depend on it.
     """
 
     keep: dict[str, str] = field(default_factory=dict)
@@ -137,6 +142,8 @@ class AgentRetention:
     holds: list[Hold] = field(default_factory=list)
     needs: int | None = None
     stuck: bool = False
+    hopeless: set[bytes] = field(default_factory=set)
+    undoing: Marked | None = None
 
 
 def plan_agent(
@@ -154,6 +161,7 @@ def plan_agent(
     checkpoints = policy.checkpoints.of(agent.agent_id)
     if agent.policy:
         checkpoints = with_own_policy(checkpoints, agent.policy)
+    _choose_checkpoints(agent, checkpoints, now_ms, policy.history_ms, verdict)
     _keep_checkpoints(agent, chains, checkpoints, now_ms, cannot, verdict)
     for chain, end in zip(chains, _ends(agent, chains), strict=True):
         _keep_chain(agent, chain, end, policy, now_ms, verdict)
@@ -167,6 +175,30 @@ def plan_agent(
     return verdict
 
 
+def _choose_checkpoints(
+    agent: AgentRecords,
+    policy: CheckpointPolicy,
+    now_ms: int,
+    history_ms: int,
+    verdict: AgentRetention,
+) -> None:
+    """The requested checkpoints of a deleted agent stay while its last version does, so that they
+    return if the deletion is undone. Afterwards they are limited like any other.
+    """
+    deletion, born_version, undoing = agent.deletion, 0, None
+    if deletion is not None:
+        undoings = (each for each in agent.checkpoints if deletion.is_undone_by(each.checkpoint_id))
+        undoing = max(undoings, key=lambda each: each.offset, default=None)
+        if undoing is None and now_ms - deletion.at >= history_ms:
+            born_version = deletion.version
+    live = staying(agent.checkpoints, policy, now_ms, born_version)
+    if deletion and undoing and any(each.version < deletion.version for each in live):
+        verdict.undoing = undoing  # without it, they would count as a predecessor's
+        if not undoing.deleted:
+            live.append(undoing)
+    verdict.live = {checkpoint.key: checkpoint for checkpoint in live}
+
+
 def _keep_checkpoints(
     agent: AgentRecords,
     chains: Sequence[StoredChain],
@@ -175,8 +207,6 @@ def _keep_checkpoints(
     cannot: frozenset[bytes],
     verdict: AgentRetention,
 ) -> None:
-    for checkpoint in staying(agent.checkpoints, policy, now_ms):
-        verdict.live[checkpoint.key] = checkpoint
     states = {state.checkpoint_id: state for state in agent.states}
     by_version = held(agent.snapshots)
     for key, checkpoint in verdict.live.items():
@@ -196,7 +226,10 @@ def _keep_checkpoints(
             )
             verdict.holds.append(hold)
             verdict.held.add(key)
-        verdict.stuck |= key in cannot
+        if key in cannot and _is_older(checkpoint, policy.keep, now_ms):
+            verdict.hopeless.add(key)
+        elif key in cannot:
+            verdict.stuck = True
     versions = {verdict.live[key].version for key in verdict.held}
     for version, record in by_version.items():
         if version in versions:
@@ -207,23 +240,33 @@ def _is_older(checkpoint: Marked, age: timedelta, now_ms: int) -> bool:
     return now_ms - checkpoint.made_at >= _ms(age)
 
 
-def staying(checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int) -> list[Marked]:
+def staying(
+    checkpoints: Iterable[Marked], policy: CheckpointPolicy, now_ms: int, born_version: int = 0
+) -> list[Marked]:
     """The checkpoints of one agent that are kept, oldest first.
 
     Deletes expired ones. If there are still too many, deletes automatic ones first, then the
     milestones of triggers, then emergency ones, and manual ones and requested milestones last. Of
     one rank it deletes the oldest first. It spares the newest checkpoint, but deletes none of a
     higher rank in its place, so there can be one more than ``max_kept``.
+
+    A limit that no user has set ignores the requested checkpoints from ``born_version`` on.
     """
+
+    def is_limited(checkpoint: Marked, limit: str) -> bool:
+        is_protected = checkpoint.is_requested and checkpoint.version >= born_version
+        return limit in policy.limits_on_requested or not is_protected
+
     live = [
         c
         for c in sorted(checkpoints, key=lambda c: (c.sequence, c.made_at, c.offset))
-        if not c.deleted and not _is_older(c, policy.keep, now_ms)
+        if not c.deleted and not (is_limited(c, "keep") and _is_older(c, policy.keep, now_ms))
     ]
-    surplus = len(live) - policy.max_kept
+    counted = [c for c in live if is_limited(c, "max_kept")]
+    surplus = len(counted) - policy.max_kept
     if surplus > 0:
-        going = sorted(live, key=lambda c: c.rank)[:surplus]
-        gone = {c.key for c in going} - {live[-1].key}
+        going = sorted(counted, key=lambda c: c.rank)[:surplus]
+        gone = {c.key for c in going} - {counted[-1].key}
         live = [c for c in live if c.key not in gone]
     return live
 
@@ -293,7 +336,7 @@ def _pin(agent: AgentRecords, chains: Sequence[StoredChain], verdict: AgentReten
             needed = [r for r in chains[place].records if r.key not in merged]
             for record in (*needed, *_path(chains, checkpoint.version), *stones):
                 verdict.keep.setdefault(record.key, "checkpoint")
-        if not _path(chains, checkpoint.version):
+        if not _path(chains, checkpoint.version) and key not in verdict.hopeless:
             _keep_events(chains, checkpoint.version, verdict)
 
 
@@ -512,7 +555,8 @@ def _by_agent(holdings: PartitionRecords) -> dict[str, AgentRecords]:
     def of(name: str) -> AgentRecords:
         if name not in agents:
             entry, own = holdings.index.get(name), holdings.policies.get(name, b"")
-            agents[name] = AgentRecords(agent_id=name, entry=entry, policy=own)
+            deletion = holdings.deletions.get(name)
+            agents[name] = AgentRecords(agent_id=name, entry=entry, policy=own, deletion=deletion)
         return agents[name]
 
     for record in holdings.snapshots.values():
@@ -528,7 +572,8 @@ def _drops(holdings: PartitionRecords, agent: AgentRecords, verdict: AgentRetent
     pin = holdings.backup
     drops = []
     live = {checkpoint.checkpoint_id for checkpoint in verdict.live.values()}
-    records: tuple[Marked | State, ...] = (*agent.checkpoints, *agent.states)
+    checkpoints = (each for each in agent.checkpoints if each is not verdict.undoing)
+    records: tuple[Marked | State, ...] = (*checkpoints, *agent.states)
     for record in records:
         if record.checkpoint_id in live or (pin is not None and record.offset >= pin.checkpoints):
             continue

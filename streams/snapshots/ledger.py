@@ -17,6 +17,7 @@ from confluent_kafka import Message
 from msgspec.structs import replace
 
 from headwater.config.checkpoint_policy import CheckpointPolicies
+from headwater.config.tables import merge_own_policy
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.outcomes import header_pairs
@@ -56,7 +57,7 @@ from headwater.log.lives import (
     life_in,
     may_hide_wait,
 )
-from headwater.log.notes import CheckpointType, Forget, read_note, read_policy
+from headwater.log.notes import CheckpointType, Forget, PolicyChange, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, Pointer, decode_entry
 from headwater.text import Content, Throttle, suggested
@@ -446,7 +447,7 @@ class Ledger:
                 # Counts towards the next commit, which reads it again.
                 self._pending.size_bytes += len(change.patch)
             elif (own := read_policy(change)) is not None:
-                self._set_policy(self._agent(change), own)
+                self._change_policy(self._agent(change), own)
             elif change.patch:
                 self._note(self._agent(change), change)
             elif change.agent_id != READERS:
@@ -559,6 +560,10 @@ class Ledger:
             self._note(agent, change)
         elif change.kind == "DELETE":
             self._set_policy(agent, b"")
+
+    def _change_policy(self, agent: Tracked, change: PolicyChange) -> None:
+        before = self.index.get(POLICY_KEY, agent.key)
+        self._set_policy(agent, merge_own_policy(before, change.policy, change.names))
 
     def _set_policy(self, agent: Tracked, own: bytes) -> None:
         if own == self.index.get(POLICY_KEY, agent.key) or is_inbox(agent.key):

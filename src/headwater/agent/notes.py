@@ -6,6 +6,7 @@ a checkpoint is made or deleted, and marks the head that it follows in the log.
 
 from __future__ import annotations
 
+import json
 import secrets
 import time
 from collections.abc import Iterable, Mapping
@@ -15,7 +16,7 @@ from typing import Any
 from headwater.agent.context import Context
 from headwater.agent.lease import Lease
 from headwater.clock import wall_ms
-from headwater.config.tables import encode_own_policy
+from headwater.config.tables import encode_own_policy, merge_own_policy
 from headwater.errors import (
     ConfigError,
     HeadwaterError,
@@ -32,11 +33,13 @@ from headwater.log.notes import (
     CheckpointType,
     Forget,
     Note,
+    PolicyChange,
     PolicyNote,
     encode_note,
     pack_metadata,
 )
 from headwater.log.records import Kind, encode_outside
+from headwater.recovery.checkpoints import own_policy_of
 from headwater.state.types import NO_TYPES
 from headwater.threads import pause
 
@@ -54,7 +57,7 @@ class Sent(DeliveryReport):
 
     __slots__ = ("agent_id", "note", "queued")
 
-    def __init__(self, agent_id: str, note: Note | Forget | PolicyNote | bytes) -> None:
+    def __init__(self, agent_id: str, note: Note | Forget | PolicyChange | bytes) -> None:
         what = "a part of a change" if isinstance(note, bytes) else "a note"
         super().__init__(f"{what} of agent {agent_id!r}")
         self.agent_id, self.note, self.queued = agent_id, note, False
@@ -64,7 +67,7 @@ class Sent(DeliveryReport):
         """Whether it lacks an offset, and a second copy would do no harm: a part counts only where
         a change names it, and an id's first note wins. A policy could replace a newer one.
         """
-        return isinstance(self.error, UnprovenDelivery) and not isinstance(self.note, PolicyNote)
+        return isinstance(self.error, UnprovenDelivery) and not isinstance(self.note, PolicyChange)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,25 +92,34 @@ def send_emergency(
     ]
 
 
-def send_policy(context: Context, agent_id: str, settings: Mapping[str, Any]) -> None:
-    """Replace an agent's own settings for checkpoints, and wait for the acknowledgement."""
-    send_note(context, agent_id, _policy_note(context, encode_own_policy(settings)))
+def send_policy(
+    context: Context, agent_id: str, settings: Mapping[str, Any], *, must_exist: bool = False
+) -> None:
+    """Change some of an agent's own settings for checkpoints, or remove all if none is given, and
+    wait for the acknowledgement.
+    """
+    policy, names = encode_own_policy(settings), tuple(sorted(settings))
+    # The note repeats the other settings, for older compactors, which do not merge.
+    before = own_policy_of(context.recovery, agent_id, must_exist=must_exist)
+    policy = merge_own_policy(before, policy, names)
+    send_note(context, agent_id, _policy_change(context, policy, names))
 
 
 def queue_policy(context: Context, agent_id: str, policy: bytes) -> Sent:
     """:func:`send_policy` for encoded settings, without waiting for the acknowledgement: the note
     shares the request of the agent's next change.
     """
-    _queue(context, sent := Sent(agent_id, _policy_note(context, policy)), block=True)
+    change = _policy_change(context, policy, tuple(json.loads(policy)))
+    _queue(context, sent := Sent(agent_id, change), block=True)
     return sent
 
 
-def _policy_note(context: Context, policy: bytes) -> PolicyNote:
+def _policy_change(context: Context, policy: bytes, names: tuple[str, ...]) -> PolicyChange:
     context.recovery.formats.require()  # older services would ignore it
-    return PolicyNote(policy=policy)
+    return PolicyChange(policy, names)
 
 
-def send_note(context: Context, agent_id: str, note: Note | Forget | PolicyNote) -> int:
+def send_note(context: Context, agent_id: str, note: Note | Forget | PolicyChange) -> int:
     """Write one note, and return its offset once it is acknowledged.
 
     Raises :class:`Unavailable` where that takes too long; the note may still arrive then.
@@ -160,12 +172,7 @@ def _queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
         return True
     partition = context.recovery.partition_of(sent.agent_id)
     try:
-        note = sent.note
-        value = (
-            outside_record(context.lease, sent.agent_id, Kind.PART, note)
-            if isinstance(note, bytes)
-            else outside_record(context.lease, sent.agent_id, Kind.BARRIER, encode_note(note))
-        )
+        value = _record_of(context.lease, sent)
         context.publisher.send(partition, sent.agent_id.encode(), value, sent, block=block)
     except BufferError:
         return False
@@ -176,13 +183,29 @@ def _queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
     return True
 
 
+def _record_of(lease: Lease, sent: Sent) -> bytes:
+    note = sent.note
+    if isinstance(note, bytes):
+        return outside_record(lease, sent.agent_id, Kind.PART, note)
+    if isinstance(note, PolicyChange):
+        patch = encode_note(PolicyNote(policy=note.policy))
+        return outside_record(lease, sent.agent_id, Kind.BARRIER, patch, request_id=note.request_id)
+    return outside_record(lease, sent.agent_id, Kind.BARRIER, encode_note(note))
+
+
 def outside_record(
-    lease: Lease, agent_id: str, kind: Kind, patch: bytes = b"", prev: bytes | None = None
+    lease: Lease,
+    agent_id: str,
+    kind: Kind,
+    patch: bytes = b"",
+    prev: bytes | None = None,
+    request_id: str | None = None,
 ) -> bytes:
     """:func:`encode_outside` for this connection, now."""
     return encode_outside(
         agent_id, kind, patch,
         node_id=lease.node_id, incarnation=lease.incarnation, created_at=wall_ms(), prev=prev,
+        request_id=request_id,
     )  # fmt: skip
 
 

@@ -297,7 +297,8 @@ def policy(agent_id: str | None, own: bool, as_json: bool) -> None:
     """Show when agents get checkpoints, and how long these are kept.
 
     Shows the configured policies by patterns of agent ids: the first one that matches applies. With
-    an ID, shows the one that matches it.
+    an ID, shows the one that matches it. MANUAL names the limits that also apply to manual
+    checkpoints and requested milestones, which otherwise stay until they are deleted.
     """
     policies = load_config(bootstrap_servers=NO_SERVER).checkpoints
     found = policies.all if agent_id is None else ((agent_id, policies.of(_checked(agent_id))),)
@@ -313,7 +314,7 @@ def policy(agent_id: str | None, own: bool, as_json: bool) -> None:
     if as_json:
         emit_json([{"agents": agents} | _policy_json(each) for agents, each in found])
     else:
-        columns = "AGENTS TRIGGER INTERVAL STEPS KEEP MAX COMPRESS CODEC"
+        columns = "AGENTS TRIGGER INTERVAL STEPS KEEP MAX MANUAL COMPRESS CODEC"
         emit_columns(columns, (_policy_cells(*each) for each in found), "STEPS MAX")
 
 
@@ -321,6 +322,7 @@ def _policy_json(policy: CheckpointPolicy) -> dict[str, Any]:
     durations = {f"{name}_s": name for name in ("interval", "keep", "compress_after")}
     return {
         **record_json(policy, "enabled trigger every_steps max_kept compression"),
+        "limits_on_requested": list(policy.limits_on_requested),
         **{key: getattr(policy, name).total_seconds() for key, name in durations.items()},
     }
 
@@ -333,6 +335,7 @@ def _policy_cells(agents: str, policy: CheckpointPolicy) -> dict[str, object]:
         "STEPS": policy.every_steps,
         "KEEP": format_duration(policy.keep),
         "MAX": policy.max_kept,
+        "MANUAL": ",".join(policy.limits_on_requested) or "unlimited",
         "COMPRESS": format_duration(policy.compress_after),
         "CODEC": policy.compression,
     }

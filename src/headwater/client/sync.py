@@ -1185,13 +1185,17 @@ class Client:
         :class:`AgentNotFound`, and errors as there.
 
         Notes:
+        - The types "manual" and "milestone" stay until you delete them or the agent, unless you set
+          ``keep`` or ``max_kept``. A deleted agent keeps them for ``snapshots_keep``, or until they
+          are ``keep`` old if that is later. If you undo the deletion, they stay.
         - If an agent has too many checkpoints, retention deletes the type "automatic" first, then
           the milestones that a trigger made, then "emergency", and "milestone" and "manual" last.
         - ``metadata`` takes built-in values, but no objects, subclasses of builtins, ``timedelta``,
           ``time`` or dict keys other than text. A datetime must be naive, or have a ``timezone`` or
           ``ZoneInfo``.
         - A checkpoint does not copy the state. Retention keeps the snapshots and events that it
-          needs, until it gets its own copy after ``compress_after``.
+          needs, until it gets its own copy after ``compress_after``. If damage prevents the copy,
+          the events stay until the checkpoint is ``keep`` old.
         - You can recover every listed checkpoint. It is verified against the log's hash chain, and
           against the state's hash if it has one, as by ``headwater checkpoint show``.
         - ``Session.checkpoint`` records that hash. Without a claim, it raises ``Conflict`` if
@@ -1228,10 +1232,11 @@ class Client:
         Notes:
         - The policy is stored in the agent's log, so running services apply it and backups include
           it. A restore keeps it, a fork does not copy it, and a deletion removes it.
+        - Concurrent calls that name different settings all count, unless the compactor is older
+          than 0.13.0.
         """
         self._check()
-        head = head_of(self._recovery, check_agent_id(agent_id))
-        send_policy(self._context, head.agent_id, settings)
+        send_policy(self._context, check_agent_id(agent_id), settings, must_exist=True)
 
     @_confirming
     def delete_checkpoint(

@@ -18,7 +18,7 @@ TRIGGERS = ("time", "state", "step", "hybrid")
 
 
 class PolicySettings(TypedDict, total=False):
-    """The fields of :class:`CheckpointPolicy` as keyword arguments; None leaves one unset."""
+    """The fields of :class:`CheckpointPolicy` as keyword arguments; None unsets one."""
 
     enabled: bool | None
     trigger: str | None
@@ -28,6 +28,17 @@ class PolicySettings(TypedDict, total=False):
     max_kept: int | None
     compress_after: DurationLike | None
     compression: str | None
+
+
+class _DefaultAge(timedelta):
+    """Tells the default of ``keep`` from an equal value that a user has set."""
+
+
+class _DefaultCount(int):
+    """Tells the default of ``max_kept`` from an equal value that a user has set."""
+
+
+_KEEP, _MAX_KEPT = _DefaultAge(days=7), _DefaultCount(20)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,16 +59,26 @@ class CheckpointPolicy:
     """For ``time``: how long to wait from the first change after the last checkpoint."""
     every_steps: int = 10
     """For ``step``: a checkpoint is due when ``state.step`` is a multiple of this."""
-    keep: timedelta = timedelta(days=7)
-    """How long checkpoints are kept."""
-    max_kept: int = 20
-    """How many checkpoints an agent keeps. The newest always stays, so there can be one more."""
+    keep: timedelta = _KEEP
+    """How long checkpoints are kept; requested ones only if set."""
+    max_kept: int = _MAX_KEPT
+    """How many checkpoints an agent keeps, plus its newest; requested ones only if set."""
     compress_after: timedelta = timedelta(hours=1)
     """The age at which a checkpoint gets its own copy of the state."""
     compression: str = "by-size"
     """That copy's codec: ``by-size``, ``adaptive``, ``none``, ``gzip``, ``lz4`` or ``snappy``."""
+    limits_on_requested: tuple[str, ...] = field(init=False)
+    """Which of ``keep`` and ``max_kept`` were set. Only these apply to *requested* checkpoints,
+    which are manual ones, and milestones that no trigger has made.
+    """
 
     def __post_init__(self) -> None:
+        limits = tuple(
+            name
+            for name in ("keep", "max_kept")
+            if not isinstance(getattr(self, name), _DefaultAge | _DefaultCount)
+        )
+        object.__setattr__(self, "limits_on_requested", limits)
         if self.trigger not in TRIGGERS:
             raise ConfigError(
                 f"trigger must be one of {', '.join(TRIGGERS)}, not {describe(self.trigger)}"

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import Field, fields, replace
 from functools import lru_cache
 from typing import Any
 
 from headwater.config import convert
-from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
+from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy, PolicySettings
 from headwater.errors import ConfigError, UndecodableRecord, describe, is_huge_number
 
 _MOST_PROPERTIES, _LONGEST_NAME = 10_000, 255
@@ -88,7 +88,7 @@ def _as_policies(value: object, name: str) -> CheckpointPolicies:
 
 
 def _changed(policy: CheckpointPolicy, settings: Mapping[str, Any], table: str) -> CheckpointPolicy:
-    known = {each.name: each for each in fields(CheckpointPolicy)}
+    known = {each.name: each for each in fields(CheckpointPolicy) if each.init}
     try:
         convert.check_names(settings, known, "settings")
         changes = {name: converted(known[name], value) for name, value in settings.items()}
@@ -101,12 +101,26 @@ def _changed(policy: CheckpointPolicy, settings: Mapping[str, Any], table: str) 
 
 def encode_own_policy(settings: Mapping[str, Any]) -> bytes:
     """One agent's settings for checkpoints as the log has them. Raises :class:`ConfigError`."""
+    convert.check_names(settings, PolicySettings.__annotations__, "settings")
     given = {name: value for name, value in settings.items() if value is not None}
     policy = _changed(CheckpointPolicy(), given, "checkpoints")
     values = {name: getattr(policy, name) for name in sorted(given)}
     text = json.dumps(values, default=lambda span: f"{span.total_seconds():f}")
     _changed(policy, json.loads(text), "checkpoints")  # text has a lower limit than a timedelta
     return text.encode() if values else b""
+
+
+def merge_own_policy(before: bytes, own: bytes, names: Collection[str]) -> bytes:
+    """The encoded settings ``before``, with those that have ``names`` as they are in ``own``.
+    Without names, ``own`` replaces them all. Raises :class:`UndecodableRecord`.
+    """
+    for each in (before, own) if names else (own,):
+        with_own_policy(CheckpointPolicy(), each)  # raises if it is invalid
+    if not names:
+        return own
+    values = {name: each for name, each in json.loads(before or b"{}").items() if name not in names}
+    values |= {name: each for name, each in json.loads(own or b"{}").items() if name in names}
+    return json.dumps(values, sort_keys=True).encode() if values else b""
 
 
 @lru_cache(1024)

@@ -69,6 +69,12 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         place = {name: getattr(self, name) for name in names}
         return msgspec.structs.replace(genesis(self.agent_id), deleted=True, **place)
 
+    def is_undone_by(self, checkpoint_id: str) -> bool:
+        """Whether this is the checkpoint that a restore has made of the deleted agent. Its id says
+        so, and stays the key of a record even if the checkpoint is deleted.
+        """
+        return checkpoint_id.startswith(f"{CheckpointType.AUTOMATIC.value}-{self.version}-")
+
     def covers(self, change: StateChange) -> bool:
         """Whether an event is the deleted agent's, even if it arrived late and was refused."""
         if change.kind in OUTSIDE:

@@ -8,7 +8,7 @@ marks the head that precedes it in the log.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -19,6 +19,7 @@ from headwater.state.values import pack, shallow, unpack
 
 MAX_NOTE_BYTES = 64 << 10
 MAX_REASON = 1000
+_NAMES_PREFIX = "policy:"
 
 
 class CheckpointType(StrEnum):
@@ -52,9 +53,27 @@ class Forget(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class PolicyNote(msgspec.Struct, frozen=True, kw_only=True):
-    """Replaces the agent's own settings for checkpoints: JSON, or empty to remove them."""
+    """All of an agent's own settings for checkpoints: JSON, or empty to remove them. If the
+    record's request id is ``policy:`` and a list of names, only those settings change.
+    """
 
     policy: bytes
+
+
+class PolicyChange(NamedTuple):
+    """The settings with these ``names`` become as in ``policy``; without names, all do.
+
+    Releases before 0.13.0 refuse a further field in the note, and a further key in its JSON. So the
+    names are in the request id, which they ignore.
+    """
+
+    policy: bytes
+    names: tuple[str, ...] = ()
+
+    @property
+    def request_id(self) -> str | None:
+        """That of its record."""
+        return _NAMES_PREFIX + ",".join(self.names) if self.names else None
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -73,14 +92,17 @@ def pack_metadata(metadata: dict[str, Any] | None) -> bytes:
     return pack(dict(metadata or {}), ("metadata",))
 
 
-def read_policy(change: StateChange) -> bytes | None:
-    """The settings in a record, if it has a :class:`PolicyNote`."""
+def read_policy(change: StateChange) -> PolicyChange | None:
+    """What a record changes, if it has a :class:`PolicyNote`."""
     if change.kind != "BARRIER" or not change.patch.startswith(_POLICY_START):
         return None
     try:
-        return msgspec.msgpack.decode(shallow(change.patch), type=PolicyNote).policy
+        policy = msgspec.msgpack.decode(shallow(change.patch), type=PolicyNote).policy
     except msgspec.DecodeError:
         return None  # `read_note` reports it
+    if not (request_id := change.request_id or "").startswith(_NAMES_PREFIX):
+        return PolicyChange(policy)
+    return PolicyChange(policy, tuple(request_id.removeprefix(_NAMES_PREFIX).split(",")))
 
 
 def read_note(change: StateChange) -> Note | Forget | None:

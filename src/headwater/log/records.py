@@ -145,6 +145,7 @@ def encode_outside(
     incarnation: bytes,
     created_at: int,
     prev: bytes | None = None,
+    request_id: str | None = None,
 ) -> bytes:
     """A barrier or a part: a record that is outside of every chain. Readers ignore ``prev``."""
     return codec("StateChange").encode(
@@ -155,7 +156,7 @@ def encode_outside(
             "epoch": 0,
             "nonce": None,
             "session_id": "",
-            "request_id": None,
+            "request_id": request_id,
             "node_id": node_id,
             "incarnation": incarnation,
             "lease_ms": 0,

@@ -10,7 +10,7 @@ import msgspec
 from confluent_kafka import Message
 
 from headwater.config.checkpoint_policy import CheckpointPolicy
-from headwater.config.tables import with_own_policy
+from headwater.config.tables import merge_own_policy, with_own_policy
 from headwater.errors import AgentNotFound, PointNotFound, UndecodableRecord, UnsupportedFormat
 from headwater.log.checkpoints import (
     POLICY_KEY,
@@ -22,7 +22,7 @@ from headwater.log.checkpoints import (
     noted,
     split_key,
 )
-from headwater.log.deletions import DELETED, ERASED, deletion_mark
+from headwater.log.deletions import DELETED, ERASED, Deletion, deletion_mark
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
 from headwater.log.notes import Forget, read_note, read_policy
@@ -43,10 +43,13 @@ def list_checkpoints(
     not list them.
     """
     held = _read(recovery, agent_id, until)
-    kept = [each for each in map(held.get, held.checkpoints) if each and not each.deleted]
-    if held.head.exists and (deletion := held.get(DELETED)) is not None:
+    stored = [each for each in map(held.get, held.checkpoints) if each]
+    kept = [each for each in stored if not each.deleted]
+    if held.head.exists and (marked := held.get(DELETED)) is not None:
+        deletion = Deletion.of(marked)
         later = [each for each in kept if each.version >= deletion.version]
-        if not any(_restores_before(each, deletion.version) for each in later):
+        is_undone = any(deletion.is_undone_by(each.checkpoint_id) for each in stored)
+        if not (is_undone or any(_restores_before(each, deletion.version) for each in later)):
             kept = later
     # The sort is stable: of several with one sequence, the last written comes first in the result.
     kept.sort(key=lambda each: each.sequence)
@@ -123,6 +126,14 @@ def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:
 
     Raises :class:`AgentNotFound`.
     """
+    own = own_policy_of(recovery, agent_id, must_exist=True)
+    return with_own_policy(recovery.config.checkpoints.of(agent_id), own)
+
+
+def own_policy_of(recovery: Recovery, agent_id: str, *, must_exist: bool) -> bytes:
+    """An id's own settings at the end of the log, encoded; empty if it has none. Raises
+    :class:`AgentNotFound` if the agent ``must_exist``.
+    """
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
     if (index := recovery.other_records(partition, [key, POLICY_KEY + key])) is None:
         index = IndexPartition(skips=recovery.skips)
@@ -131,8 +142,9 @@ def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:
     held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
     held.policy = index.others.get(POLICY_KEY + key, b"")
     _read_tail(recovery, agent_id, held, index.next_offset, None)
-    _existing(held.head)
-    return with_own_policy(recovery.config.checkpoints.of(agent_id), held.policy)
+    if must_exist:
+        _existing(held.head)
+    return held.policy
 
 
 def _existing(head: Head) -> Head:
@@ -183,8 +195,7 @@ class _AgentCheckpoints:
         if change.kind == "DELETE":
             self.policy = b""
         elif (own := read_policy(change)) is not None:
-            with_own_policy(CheckpointPolicy(), own)  # raises if it is invalid
-            self.policy = own
+            self.policy = merge_own_policy(self.policy, own.policy, own.names)
         note = read_note(change)
         if note is None or not self.head.exists:
             return

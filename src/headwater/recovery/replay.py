@@ -402,7 +402,8 @@ def _description(change: StateChange, noted: set[str]) -> str:
         noted.add(note.id)
         return f"makes {note.type} checkpoint {note.id!r} {note.label}".rstrip()
     if (own := read_policy(change)) is not None:
-        return f"sets the checkpoint policy to {own.decode(errors='replace') or 'the default'}"
+        settings = own.policy.decode(errors="replace") or "the default"
+        return f"sets the checkpoint policy to {settings}"
     return _change_description(change)
 
 

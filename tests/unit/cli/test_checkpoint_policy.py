@@ -25,9 +25,9 @@ def configured(tmp_path: Path) -> list[str]:
 def test_policies_are_shown_by_pattern_and_by_agent(configured: list[str]) -> None:
     shown = CliRunner().invoke(cli, configured)
     assert [line.split() for line in shown.stdout.splitlines()] == [
-        ["AGENTS", "TRIGGER", "INTERVAL", "STEPS", "KEEP", "MAX", "COMPRESS", "CODEC"],
-        ["scratch-*", "off", "5m", "10", "36h", "5", "1h", "by-size"],
-        ["*", "time", "5m", "10", "7d", "5", "1h", "by-size"],
+        ["AGENTS", "TRIGGER", "INTERVAL", "STEPS", "KEEP", "MAX", "MANUAL", "COMPRESS", "CODEC"],
+        ["scratch-*", "off", "5m", "10", "36h", "5", "keep,max_kept", "1h", "by-size"],
+        ["*", "time", "5m", "10", "7d", "5", "max_kept", "1h", "by-size"],
     ]
     (found,) = json.loads(CliRunner().invoke(cli, [*configured, "scratch-7", "--json"]).stdout)
     assert found == {
@@ -38,6 +38,7 @@ def test_policies_are_shown_by_pattern_and_by_agent(configured: list[str]) -> No
         "every_steps": 10,
         "keep_s": 129_600,
         "max_kept": 5,
+        "limits_on_requested": ["keep", "max_kept"],
         "compress_after_s": 3600,
         "compression": "by-size",
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -14,6 +15,7 @@ from consumers.retention import (
     make_plan,
 )
 from consumers.retention.chains import chains_of, count, minus, redundant, union
+from consumers.retention.due import outlook_of
 from consumers.retention.inventory import Followed, snapshot_update
 from consumers.retention.model import (
     HELD,
@@ -27,6 +29,7 @@ from consumers.retention.model import (
 from consumers.retention.plan import Deleted, count_losses, staying
 from headwater.agent.notes import new_note
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
+from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import ConfigError, UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, held_id, state_key
@@ -206,7 +209,7 @@ def test_which_checkpoints_go_first() -> None:
         "012345", "02345", "0235", "0235", "035", "35",
     ]  # fmt: skip
     old = marked("x", 9, at=NOW - 8 * 24 * HOUR, type_="milestone")
-    assert staying([old], CheckpointPolicy(), NOW) == []
+    assert staying([old], CheckpointPolicy(keep=timedelta(days=7)), NOW) == []
 
 
 @pytest.mark.parametrize("knows_version", [True, False])
@@ -231,7 +234,7 @@ def test_milestones_of_triggers_go_before_requested_checkpoints(knows_version: b
 
 
 def test_an_automatic_checkpoint_displaces_no_requested_one():
-    policy = CheckpointPolicy()
+    policy = CheckpointPolicy(max_kept=20)
     requested = [marked(f"m{n}", n, type_="manual") for n in range(policy.max_kept)]
     kept = requested
     for version in range(30, 33):
@@ -242,9 +245,99 @@ def test_an_automatic_checkpoint_displaces_no_requested_one():
     assert staying([*kept, another], policy, NOW) == [*requested[1:], another]
 
 
+LAST_MONTH = NOW - 30 * 24 * HOUR
+
+
+def with_checkpoints(*marks: Marked, **more: Any) -> PartitionRecords:
+    return holdings(*TWO_CHAINS, listed=[3], checkpoints={c.key: c for c in marks}, **more)
+
+
+def lost(part: PartitionRecords, **more: Any) -> set[str]:
+    return gone(planned(part, **more)) & {c.checkpoint_id for c in part.checkpoints.values()}
+
+
+def deleted(version: int, at: int) -> dict[str, Deletion]:
+    place = {"version": version, "epoch": 1, "sequence": version, "hash": b""}
+    return {"a": Deletion(agent_id="a", erases=False, at=at, **place)}
+
+
+def test_the_default_limits_neither_delete_nor_count_requested_checkpoints():
+    requested = [marked(f"manual-{n}", n, LAST_MONTH) for n in range(25)]
+    requested.append(marked("milestone-25-ab", 25, LAST_MONTH, "milestone"))
+    expired = [
+        marked(f"{kind}-26", 26, LAST_MONTH, kind)
+        for kind in ("automatic", "milestone", "emergency")
+    ]
+    young = [marked(f"automatic-{n}", n, type_="automatic") for n in range(30, 52)]
+    kept = staying([*requested, *expired, *young], CheckpointPolicy(), NOW)
+    assert kept == [*requested, *young[2:]]
+
+
+@pytest.mark.parametrize(
+    ("configured", "own", "expected"),
+    [
+        ({}, b"", 0),
+        ({"interval": "1m", "a*": {"compression": "gzip"}}, b'{"enabled": false}', 0),
+        ({"b*": {"keep": "7d"}}, b"", 0),
+        ({"keep": "7d"}, b"", 25),
+        ({"keep": "7d", "a*": {"interval": "1m"}}, b'{"enabled": false}', 25),
+        ({"a*": {"max_kept": 20}}, b"", 5),
+        ({}, b'{"keep": "604800.000000"}', 25),
+        ({}, b'{"keep": "7776000.000000"}', 0),
+        ({}, b'{"max_kept": 20}', 5),
+    ],
+)
+def test_a_limit_that_was_set_applies_even_if_it_equals_the_default(configured, own, expected):
+    policies = Config(bootstrap_servers="none:1", checkpoints=configured).checkpoints
+    marks = (marked(f"m{n}", n, LAST_MONTH) for n in range(25))
+    part = with_checkpoints(*marks, policies={"a": own})
+    assert len(lost(part, policy=RetentionPolicy(checkpoints=policies))) == expected
+
+
+def test_a_copy_of_a_policy_knows_which_limits_were_set():
+    assert replace(CheckpointPolicy(), enabled=False).limits_on_requested == ()
+    assert replace(CheckpointPolicy(), max_kept=20).limits_on_requested == ("max_kept",)
+    assert CheckpointPolicy(max_kept=20) != CheckpointPolicy()
+
+
+def test_requested_checkpoints_go_with_the_last_version_of_their_deleted_agent():
+    marks = marked("old", 3, LAST_MONTH), marked("young", 4), marked("next", 7, LAST_MONTH)
+    assert lost(with_checkpoints(*marks, deletions=deleted(6, YOUNG))) == set()
+    assert lost(with_checkpoints(*marks, deletions=deleted(6, OLD))) == {"old"}
+
+
+def test_retention_is_due_when_the_history_of_a_deleted_agent_ends():
+    mark, own = marked("c", 4, LAST_MONTH), stored(8, 4, kind=HELD)
+    place = {"version": 4, "held_at": OLD, "offset": 8, "size": 1}
+    state = State(key=state_key("a", "c"), agent_id="a", checkpoint_id="c", **place)
+    agent = Followed(
+        snapshots={own.key: own},
+        checkpoints={mark.key: mark},
+        states={state.key: state},
+        deletions=deleted(6, YOUNG),
+    )
+    assert outlook_of(agent, RetentionPolicy(), NOW, None).due_at == YOUNG + 24 * HOUR
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_checkpoint_of_an_undoing_stays_as_long_as_older_ones(is_deleted):
+    undoing = marked("automatic-6-ab", 6, LAST_MONTH, "automatic", deleted=is_deleted)
+    deletions = deleted(6, LAST_MONTH)
+    assert lost(with_checkpoints(marked("c", 3, LAST_MONTH), undoing, deletions=deletions)) == set()
+    assert lost(with_checkpoints(undoing, deletions=deletions)) == {"automatic-6-ab"}
+
+
+@pytest.mark.parametrize(("at", "low_water"), [(OLD, 50), (LAST_MONTH, 400)])
+def test_a_checkpoint_that_cannot_be_copied_holds_events_back_only_for_a_time(at, low_water):
+    mark = marked("c", 7, at)
+    plan = planned(with_checkpoints(mark), cannot=frozenset([mark.key]))
+    assert "c" not in gone(plan)
+    assert plan.partitions[0].low_water == low_water
+
+
 def test_checkpoints_are_kept_by_the_policy_of_their_agent() -> None:
     """Longer than by default, and with a copy that is compressed in another way."""
-    old = marked("c", 4, at=NOW - 8 * 24 * HOUR)
+    old = marked("c", 4, at=NOW - 8 * 24 * HOUR, type_="automatic")
     part = holdings(*TWO_CHAINS, listed=[3], checkpoints={old.key: old})
     assert "c" in gone(planned(part))
     audited = CheckpointPolicy(keep=timedelta(days=30), compression="adaptive")
