@@ -50,3 +50,34 @@ def test_a_transaction_that_fails_sends_nothing():
             tx.send("invoices", None)
         assert [each.value for each in harness.sent("invoices")] == [None]
         assert (harness.agents(), harness.state("stock").step) == (["stock"], 7)
+
+
+@pytest.mark.parametrize(
+    ("record", "error", "problem"),
+    [
+        ({"value": b"x" * 1_000_000}, headwater.TerminalError, "MSG_SIZE_TOO_LARGE"),
+        ({"key": b"x" * 1_000_000}, headwater.TerminalError, "MSG_SIZE_TOO_LARGE"),
+        ({"headers": {"a": "é" * 500_000}}, headwater.TerminalError, "MSG_SIZE_TOO_LARGE"),
+        ({"topic": "my invoices"}, headwater.ConfigError, "topic's name"),
+        ({"topic": "x" * 250}, headwater.ConfigError, "topic's name"),
+        ({"partition": "1"}, headwater.ConfigError, "partition"),
+        ({"partition": -2}, headwater.ConfigError, "partition"),
+        ({"key": 17}, headwater.UnsupportedValue, "key"),
+        ({"headers": {"a": 1}}, headwater.UnsupportedValue, "header 'a'"),
+        ({"headers": 1}, headwater.UnsupportedValue, "headers"),
+    ],
+)
+def test_a_record_that_kafka_would_refuse_fails_its_transaction(record, error, problem):
+    with Harness() as harness:
+        with pytest.raises(error, match=problem), harness.hw.transaction() as tx:
+            tx.change("stock").step += 1
+            tx.send("invoices", b"before")
+            tx.send(**{"topic": "invoices", "value": b"17", **record})
+        assert (harness.sent("invoices"), harness.agents()) == ([], [])
+
+
+def test_the_limit_of_a_record_is_the_producers_setting():
+    with Harness(kafka={"message.max.bytes": "2000000"}) as harness:
+        with harness.hw.transaction() as tx:
+            tx.send("invoices", b"x" * 1_500_000)
+        assert len(harness.sent("invoices")) == 1

@@ -14,7 +14,7 @@ from headwater.agent.receiving import on_node_loop
 from headwater.agent.session import Session
 from headwater.agent.transaction import Transaction
 from headwater.errors import HeadwaterError
-from headwater.kafka.writer import Headers
+from headwater.kafka.user_records import RecordData, RecordHeaders
 from headwater.log.records import IdLike
 from headwater.state.draft import StateView
 from headwater.threads import in_session_thread, in_thread
@@ -59,11 +59,11 @@ class AsyncTransaction:
     def send(
         self,
         topic: str,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: RecordData,
+        key: RecordData = None,
         *,
         partition: int = -1,
-        headers: Headers = None,
+        headers: RecordHeaders = None,
     ) -> None:
         """Write a record to any topic; see :meth:`Transaction.send`."""
         self.transaction.send(topic, value, key, partition=partition, headers=headers)

@@ -51,11 +51,20 @@ from headwater.errors import (
     Unavailable,
     UndecodableRecord,
     Unprovable,
+    UnsupportedValue,
 )
 from headwater.kafka.access import CLIENT
 from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER
-from headwater.kafka.writer import Headers, TransactionalWriter, take_over_id
+from headwater.kafka.user_records import (
+    RecordData,
+    RecordHeaders,
+    RecordParts,
+    as_partition,
+    as_parts,
+    as_topic,
+)
+from headwater.kafka.writer import TransactionalWriter, take_over_id
 from headwater.log.chain import genesis_hash, record_digest
 from headwater.log.fold import Admission, Head, admit
 from headwater.log.records import IdLike, Kind, as_id, check_agent_id, parse
@@ -320,6 +329,8 @@ def _open(config: Config, name: str) -> TransactionalWriter:
         message_timeout_ms=min(_LONGEST_MS, round(timeout_s * 1000)),
         # The coordinator rejects a transaction that begins right after another: retry soon.
         retry_backoff_ms=2,
+        # For a user's topics: Java's rule, where librdkafka's default is CRC-32.
+        partitioner="murmur2_random",
     )
 
 
@@ -328,9 +339,7 @@ class _Output(NamedTuple):
 
     topic: str
     partition: int
-    key: bytes | None
-    value: bytes | None
-    headers: Headers
+    parts: RecordParts
 
 
 class Transaction:
@@ -405,17 +414,24 @@ class Transaction:
     def send(
         self,
         topic: str,
-        value: bytes | None,
-        key: bytes | None = None,
+        value: RecordData,
+        key: RecordData = None,
         *,
         partition: int = -1,
-        headers: Headers = None,
+        headers: RecordHeaders = None,
     ) -> None:
         """Write a record to any topic, if the transaction commits. Consumers have to read committed
         records, which is librdkafka's default but not Java's.
+
+        Notes:
+        - Text becomes UTF-8. Another type raises ``UnsupportedValue``, and an illegal topic name
+          raises ``ConfigError``. A record of over 1 MB fails the commit.
+        - Without ``partition``, a key goes to the partition that Java's producers choose, unless
+          you set ``HEADWATER_KAFKA_PARTITIONER``. A record without a key goes to any partition.
         """
         self._check_open()
-        self._outputs.append(_Output(topic, partition, key, value, headers))
+        parts = as_parts(value, key, headers, UnsupportedValue)
+        self._outputs.append(_Output(as_topic(topic), as_partition(partition), parts))
 
     def consume(self, consumer: Consumer, *messages: Message) -> None:
         """Mark ``messages`` as consumed if the transaction commits. ``consumer`` must have read
@@ -666,8 +682,8 @@ class Transaction:
             headers += [] if member is None else member._step_marks.headers()
             writer.put(events, partition, key.encode(), value, written, headers=headers)
             crash_point("transaction.event_sent")
-        for output in self._outputs:
-            writer.put(*output[:4], headers=output.headers)
+        for topic, partition, parts in self._outputs:
+            writer.put(topic, partition, parts.key, parts.value, headers=parts.headers)
         writer.settle()
         if self._input is not None:
             writer.add_offsets(*self._input.validate(self._timeout_s))

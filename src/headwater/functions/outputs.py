@@ -7,8 +7,6 @@ change before it. A failed transaction would take them back, and parallel calls 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,19 +16,15 @@ from headwater.agent.ledger_writer import OutcomeId
 from headwater.agent.transaction import Transaction
 from headwater.client import Client
 from headwater.config import Config
-from headwater.errors import AuthenticationFailed, ConfigError, TopicMismatch, Unavailable, describe
+from headwater.errors import AuthenticationFailed, ConfigError, TopicMismatch, Unavailable
 from headwater.functions.planned import PlannedCall, StatedCall, state_call
 from headwater.functions.replay import Halt, Replay
 from headwater.kafka.topic_specs import ALL, FLEET, KEYS
+from headwater.kafka.user_records import RecordData, RecordHeaders, as_parts, as_topic
 from headwater.state.draft import StateView
 from headwater.state.journal import EFFECT
 from headwater.state.ledger import LedgerEntries
 from headwater.state.ledger_notes import StepCall
-
-RecordData = bytes | str | None
-RecordHeaders = Mapping[str, RecordData] | Iterable[tuple[str, RecordData]] | None
-
-_is_topic = re.compile(r"(?!\.\.?$)[a-zA-Z0-9._-]{1,249}").fullmatch
 
 
 def produce(*_: object) -> None:
@@ -46,33 +40,11 @@ def state_output(
     headers: RecordHeaders = None,
 ) -> StatedCall:
     """The call for the arguments of ``ctx.produce``. Raises :class:`ConfigError` for wrong ones."""
-    if not (isinstance(topic, str) and _is_topic(topic)):
-        raise ConfigError(f"a topic's name has letters, digits and ._-, not {describe(topic)}")
+    topic = as_topic(topic)
     if topic in (config.topic(each.name) for each in (*ALL, *FLEET, KEYS)):
         raise ConfigError(f"the topic {topic!r} is Headwater's; produce to a topic of your own")
-    pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
-    parts = _as_bytes(value, "value"), _as_bytes(key, "key"), list(map(_as_header, pairs))
-    return state_call(EFFECT, produce, [str.__str__(topic), *parts], {}, is_async=False)
-
-
-def _as_header(pair: object) -> tuple[str, bytes | None]:
-    match pair:
-        case (str(name), value):
-            return name, _as_bytes(value, f"header {name!r}")
-    raise ConfigError("headers must be a dict, or pairs of a name and a value")
-
-
-def _as_bytes(data: object, what: str) -> bytes | None:
-    if isinstance(data, bytes | bytearray | memoryview):
-        return bytes(data)
-    if isinstance(data, str):
-        return data.encode()
-    if data is not None:
-        raise ConfigError(
-            f"a record's {what} must be bytes or text, not {type(data).__name__}; serialize it "
-            "first, for example with json.dumps() or str()"
-        )
-    return None
+    parts = as_parts(value, key, headers, ConfigError)
+    return state_call(EFFECT, produce, [topic, *parts], {}, is_async=False)
 
 
 class OutputWriter:

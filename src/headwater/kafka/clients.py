@@ -41,6 +41,9 @@ _client_log = ClientLog(log)
 atexit.register(_client_log.summarise)
 flush_log = _client_log.flush
 
+MAX_RECORD_BYTES = 1_000_000
+"""Unless the user sets ``message.max.bytes``. A broker's default limit is slightly higher."""
+
 _LAST_REPORTS_S = 1.0
 # Connecting can hang, too. One attempt of 30 s, the default, would use up a whole read timeout.
 _CONNECT_TIMEOUT_MS = 10_000
@@ -158,7 +161,7 @@ def producer(config: Config, **properties: Any) -> Producer:
         "message.timeout.ms": round(config.send_timeout.total_seconds() * 1000),
         "queue.buffering.max.kbytes": max(1, config.max_in_flight_bytes // 1024),
         "queue.buffering.max.messages": 1_000_000,
-        "message.max.bytes": 1_000_000,
+        "message.max.bytes": MAX_RECORD_BYTES,
         "throttle_cb": Throttling(),
     }
     if config.retries is not None and "message.send.max.retries" not in config.kafka:

@@ -8,7 +8,8 @@ from typing import Any, NoReturn
 
 from headwater.agent.context import Context
 from headwater.agent.transaction import NamedWriter, Patches, Transaction, TransactionWriters
-from headwater.errors import ConfigError, UnsupportedValue, describe
+from headwater.errors import ConfigError
+from headwater.kafka.user_records import RecordParts, check_record_size
 from headwater.testing.memory import MemoryProcess
 
 _NAME = "headwater.harness"
@@ -77,11 +78,8 @@ class _MemoryWriter:
         headers: Any = None,
     ) -> None:
         if topic != self._cluster.config.topic("events"):
-            pairs = headers.items() if isinstance(headers, dict) else headers or ()
-            record = SentRecord(
-                value=_as_bytes(value), key=_as_bytes(key), partition=partition,
-                headers=[(name, _as_bytes(each)) for name, each in pairs],
-            )  # fmt: skip
+            check_record_size(self._cluster.config, topic, RecordParts(value, key, headers))
+            record = SentRecord(value=value, key=key, partition=partition, headers=headers)
             self._outputs.append((topic, record))
         elif key != _NAME.encode():  # the marker of a transaction that changes no agent
             self._events.append((key, value, written))
@@ -105,11 +103,3 @@ class _MemoryWriter:
         """Nothing is written before the commit."""
 
     settle = begin
-
-
-def _as_bytes(value: object) -> bytes | None:
-    if value is None or isinstance(value, bytes):
-        return value
-    if not isinstance(value, str):
-        raise UnsupportedValue(f"a record takes bytes, not {describe(value)}")
-    return value.encode()
