@@ -125,6 +125,10 @@ class RuntimeEntries(TypedDict, total=False):
     retries: about(dict[str, int], "How often each child was retried.")
     topics: about(dict[str, str], "The topic of each child that does not report to `children`.")
     started_at: about(int, "The time of the start, in ms since 1970. Missing before 0.9.0.")
+    first_task: about(
+        tuple[bytes, bytes, int],
+        "Digests of the start's task, without and with its classes, and its state version.",
+    )
     spawned: about(int, "In a child: a version of the parent's life that gets the outcome.")
     reported: about(bool, "In a child: the parent has the outcome.")
     retry: about(int, "In a child: the number of its last retry.")
@@ -244,6 +248,11 @@ InboxMetadata = optional_fields(
             "last asked for a run.",
         ),
         "traces": about(dict[str, str], "By message id, the sender's W3C traceparent."),
+        "digests": about(
+            dict[str, tuple[bytes, bytes]],
+            "By the id of a caller's message with a key: digests of its topic and payload, without "
+            "and with its classes. A message without an entry is not compared.",
+        ),
     },
 )
 

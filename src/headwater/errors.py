@@ -21,6 +21,7 @@
     │   ├── PointNotFound           no such version, moment, checkpoint or open effect of an agent
     │   ├── KeyNotFound             a storage tier has no such key
     │   ├── AgentExists             an agent with the new agent's id exists already
+    │   ├── KeyReused               a message's key was used for other content, which is stored
     │   ├── AgentFailed             an agent ended without a result
     │   │   └── AgentCancelled          because it was cancelled
     │   ├── CallFailed              an agent refused a call, or will not reply to it
@@ -242,7 +243,11 @@ class KeyNotFound(TerminalError):
 
 
 class AgentExists(TerminalError):
-    """A new agent was to be made, and there is one of that name."""
+    """The id of a new agent is taken, or was started with another kind, task or labels."""
+
+
+class KeyReused(TerminalError):
+    """A message's key was used before, with another topic or payload. The first one is stored."""
 
 
 class AgentFailed(TerminalError):

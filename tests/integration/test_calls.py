@@ -107,7 +107,7 @@ def test_a_large_reply_and_a_repeat_after_a_timeout(hw, till):
     with pytest.raises(headwater.ResultTimeout, match="has not replied"):
         hw.call(till, None, topic="defer", key="k", timeout=0)
     hw.send(till, large := os.urandom(1_040_000), topic="answer")
-    assert hw.call(till, None, key="k") == large
+    assert hw.call(till, None, topic="defer", key="k") == large
 
 
 def test_a_queued_agent_answers_when_it_gets_a_place(hw, threads):

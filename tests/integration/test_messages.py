@@ -214,6 +214,55 @@ def test_what_was_taken_stays_taken_and_a_fork_gets_nothing(hw, name):
     assert payloads(hw.inbox(f"{name}-fork")) == ["own"]
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_of_rival_messages_under_one_key_one_is_stored(hw, other, name, is_async):
+    def send(client, amount):
+        try:
+            return client.send(name, amount, key="k")
+        except headwater.KeyReused as error:
+            return error
+
+    async def send_all(client):
+        sends = (headwater.AsyncClient(client).send(name, n, key="k") for n in amounts)
+        return await asyncio.gather(*sends, return_exceptions=True)
+
+    def run(client):
+        if is_async:
+            return asyncio.run(send_all(client))
+        with ThreadPoolExecutor(4) as threads:
+            return list(threads.map(partial(send, client), amounts))
+
+    amounts = [1, 2, 3, 1, 2, 3]
+    with ThreadPoolExecutor(2) as pool:
+        results = list(pool.map(run, (hw, other)))
+    (stored,) = hw.inbox(name)
+    expected = [stored.id if n == stored.payload else headwater.KeyReused for n in amounts]
+    assert [[e if type(e) is int else type(e) for e in each] for each in results] == [expected] * 2
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("knows_inbox", [False, True])
+def test_a_cancelled_agent_refuses_all_but_repetitions(hw, other, is_async, knows_inbox):
+    def send(agent_id, payload, key):
+        if is_async:
+            return asyncio.run(headwater.AsyncClient(hw).send(agent_id, payload, key=key))
+        return hw.send(agent_id, payload, key=key)
+
+    names = written_to, quiet = [f"order-{secrets.token_hex(4)}" for _ in range(2)]
+    for each in names:
+        other.start(each, kind="Undeployed")
+    first = (hw if knows_inbox else other).send(written_to, "paid", key="k")
+    other.cancel(*names)
+    for each in names:
+        with pytest.raises(headwater.AgentCancelled):
+            send(each, "paid", "later")
+    assert send(written_to, "paid", "k") == first
+    assert (payloads(hw.inbox(written_to)), hw.inbox(quiet)) == (["paid"], [])
+    other.delete(written_to)
+    other.start(written_to, kind="Undeployed")
+    assert send(written_to, "again", "k") > first
+
+
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_a_new_agent_inherits_no_message_and_no_key(hw, other, name, interrupted, monkeypatch):
     other.send(name, "old", key="k")
@@ -221,9 +270,8 @@ def test_a_new_agent_inherits_no_message_and_no_key(hw, other, name, interrupted
         if interrupted:
             patched.setattr(hw._inboxes, "delete", lambda *_, **__: None)
         hw.delete(name)
-    if not interrupted:
-        with pytest.raises(headwater.AgentNotFound):
-            other.send(name, "late", key="k")
+    with pytest.raises(headwater.AgentNotFound):
+        other.send(name, "late", key="k")
     with hw.agent(name):
         other.send(name, "new", key="k")
     with hw.agent(name) as agent:

@@ -313,7 +313,7 @@ def test_a_repair_repeats_the_reports_of_the_changes_that_it_leaves_out(headwate
         assert family.hw.repair(family.id).dropped
         assert family.take() == ["A"]
         with pytest.raises(headwater.CallFailed, match="without the call"):
-            family.hw.call(family.id, 30, key="order-17", timeout=10)
+            family.hw.call(family.id, 30, topic="refund", key="order-17", timeout=10)
 
 
 def test_a_quarantined_child_is_reported_again(hw):

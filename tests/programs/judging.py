@@ -98,17 +98,24 @@ class Judge:
         self.story.append(f"the caller of {order} gets {reply}")
         del self.calls[order]
 
+    def _send(self, name, topic, label):
+        try:
+            self.hw.send(name, None, topic=topic, key=f"{label} {next(self.numbers)}")
+        except headwater.AgentCancelled:
+            if self.hw.status(name) != "cancelled":
+                raise
+
     def _approve(self, name, _):
-        self.hw.send(name, None, topic="approve", key=f"approval {next(self.numbers)}")
+        self._send(name, "approve", "approval")
 
     def _go(self, name, _=0):
-        self.hw.send(name, None, topic="go", key=f"go {next(self.numbers)}")
+        self._send(name, "go", "go")
 
     def _pass(self, name, days):
         self._settle()
         self.stage.pass_time(days * self.stage.day_s)
         for _ in range(2):  # an inbox forgets old keys when it gets new messages
-            self.hw.send(name, None, topic="note", key=f"note {next(self.numbers)}")
+            self._send(name, "note", "note")
 
     # The operator's acts.
 

@@ -114,7 +114,9 @@ def what_a_step_returns(stage):
 def a_start_keeps_the_first_kind_task_and_labels(stage):
     hw = stage.hw
     assert hw.start("a", kind=Worker, labels={"user": 1})
-    assert not hw.start("a", kind=Worker, task="done", labels={"user": 2})
+    assert not hw.start("a", kind=Worker, labels={"user": 1})
+    raises(errors.AgentExists, hw.start, "a", kind=Worker, task="done")
+    raises(errors.AgentExists, hw.start, "a", kind=Worker, labels={"user": 2})
     raises(errors.AgentExists, hw.start, "a", kind=Parent)
     raises(errors.AgentExists, hw.send, "a", 1, start=Parent)
     equal((hw.get("a").state.task, hw.labels("a"), hw.inbox("a")), (None, {"user": "1"}, []))
@@ -204,7 +206,8 @@ def a_refused_send_stores_nothing(stage):
     hw = started(stage, Worker, a=None)
     raises(errors.TooLarge, hw.send, "a", "x" * (hw.config.max_message_bytes + 1))
     raises(errors.UnsupportedValue, hw.send, "a", object())
-    equal(hw.send("a", 1, key="k"), hw.send("a", 2, key="k"))
+    equal(hw.send("a", 1, key="k"), hw.send("a", 1, key="k"))
+    raises(errors.KeyReused, hw.send, "a", 2, key="k")
     for number in range(2, hw.config.max_inbox_messages + 1):
         hw.send("a", number)
     raises(errors.InboxFull, hw.send, "a", 0)

@@ -121,7 +121,8 @@ class CancellingWorld(LivesWorld):
         steps = {name: found["step"] for name, found in _family(hw, root)}
         self.returned[root] = is_cancelled, steps
         if rng.random() < 0.5:
-            hw.start(root, kind=Head, task=LATER)
+            with suppress(headwater.AgentExists):  # unless a rival has erased it
+                hw.start(root, kind=Head, task=LATER)
 
     def _use_ids_again(self):
         """While a caller is suspended within its cancellation."""

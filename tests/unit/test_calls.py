@@ -36,8 +36,10 @@ def test_a_key_gets_one_reply_wherever_the_node_dies_and_after_the_end():
         harness.advance("23h")  # it sleeps
         assert harness.hw.call("till", 7, topic="last", key=7) == Receipt(3, 7)
         assert harness.status("till") == "done"
-        assert harness.hw.call("till", "another payload", key="a") == Receipt(1, 5)
-        assert harness.hw.call("till", 7, key=7, timeout=0) == Receipt(3, 7)
+        assert harness.hw.call("till", 5, key="a") == Receipt(1, 5)
+        with pytest.raises(headwater.KeyReused):
+            harness.hw.call("till", "another payload", key="a")
+        assert harness.hw.call("till", 7, topic="last", key=7, timeout=0) == Receipt(3, 7)
 
     assert crash_at_every_point(scenario, Cashier) >= 8
 
@@ -89,7 +91,7 @@ def test_a_call_raises_when_the_agent_has_no_attempts_left():
 def test_a_repeat_after_a_timeout_gets_the_deferred_reply(harness):
     deferred(harness)
     harness.send("till", "late", topic="answer")
-    assert harness.hw.call("till", None, key="k") == "late"
+    assert harness.hw.call("till", None, topic="defer", key="k") == "late"
     assert kept(harness, "deferred") == {}
 
 
@@ -122,7 +124,7 @@ def test_a_restore_keeps_replies_and_ends_calls_that_its_state_does_not_know(har
     harness.hw.restore("till", version)
     assert harness.hw.call("till", 1, key="paid") == Receipt(1, 1)
     with pytest.raises(CallFailed):
-        harness.hw.call("till", None, key="k")
+        harness.hw.call("till", None, topic="defer", key="k")
 
 
 def test_a_restored_agent_does_not_change_its_reply(harness):
@@ -134,7 +136,7 @@ def test_a_restored_agent_does_not_change_its_reply(harness):
     harness.start("till", kind=Cashier)
     harness.send("till", "second", topic="answer")
     assert "call" not in harness.state("till").data
-    assert harness.hw.call("till", None, key="k") == "first"
+    assert harness.hw.call("till", None, topic="defer", key="k") == "first"
 
 
 def test_replies_are_bounded_by_size_and_age(harness):
@@ -142,7 +144,7 @@ def test_replies_are_bounded_by_size_and_age(harness):
         assert len(harness.hw.call("till", 300_000, topic="bytes", key=key)) == 300_000
     assert len(kept(harness, "replies")) == 3
     with pytest.raises(ReplyExpired):
-        harness.hw.call("till", 1, key=0)
+        harness.hw.call("till", 300_000, topic="bytes", key=0)
     harness.advance("25h")
     harness.hw.call("till", 1, key="next day")
     assert len(kept(harness, "replies")) == 1
@@ -170,7 +172,7 @@ def test_a_call_whose_message_is_set_aside_can_be_repeated_after_a_redelivery(ha
         harness.hw.call("till", "text", topic="bytes", key="k")
     harness.deploy(Frugal)
     harness.redeliver("till", run=False)
-    assert harness.hw.call("till", None, key="k") == "less"
+    assert harness.hw.call("till", "text", topic="bytes", key="k") == "less"
 
 
 def test_slips_in_a_reply_are_refused(harness, monkeypatch):
@@ -197,7 +199,7 @@ def test_slips_in_a_reply_are_refused(harness, monkeypatch):
     for key in "ab":
         harness.send("till", 1, topic="other", key=key)
     harness.call("till", program)
-    assert harness.hw.call("till", 1, key="a") is None
+    assert harness.hw.call("till", 1, topic="other", key="a") is None
 
 
 def test_an_agent_cannot_call_itself(harness):

@@ -115,7 +115,8 @@ def test_a_cancellation_leaves_a_clean_up_alone_unless_it_skips_clean_ups(clean_
         harness.advance("1d")
         assert harness.status("a") == "waiting"
         assert harness.cancel("a", clean_up=clean_up) == ["a"] * (not clean_up)
-        harness.send("a", None, topic="refunded")
+        if clean_up:
+            harness.send("a", None, topic="refunded")
         with pytest.raises(AgentFailed, match="no car" if clean_up else "cancelled") as raised:
             harness.result("a")
         assert isinstance(raised.value, AgentCancelled) != clean_up

@@ -10,6 +10,7 @@ from headwater import (
     CallFailed,
     Done,
     HostedAgent,
+    KeyReused,
     ReplyExpired,
     ResultTimeout,
     Wait,
@@ -186,7 +187,7 @@ def test_a_message_to_a_copy_has_one_id_everywhere():
         third = harness.send("copy", None, topic="poison", key="k")
         harness.wake("copy")
         with pytest.raises(CallFailed, match="set aside"):
-            harness.hw.call("copy", None, key="k")
+            harness.hw.call("copy", None, topic="poison", key="k")
         assert [each.id for each in harness.inbox("copy")] == [third]
         assert harness.redeliver("copy", third, run=False) == [third]
 
@@ -321,8 +322,12 @@ def test_the_key_of_an_undone_reply_is_free_after_its_day(is_undone, expected):
             hw.undo_restore("expense")
         hw.start("expense", kind=Expense)
         harness.advance("23h")
-        assert hw.call("expense", "yes", key="decision") == "no"
+        assert hw.call("expense", "no", key="decision") == "no"
+        with pytest.raises(KeyReused):
+            hw.call("expense", "yes", key="decision")
         harness.advance("2h")
-        assert hw.call("expense", "yes", key="decision") == expected
-        assert hw.call("expense", "maybe", key="decision") == expected
+        assert hw.call("expense", expected, key="decision") == expected
+        assert hw.call("expense", expected, key="decision") == expected
+        with pytest.raises(KeyReused):
+            hw.call("expense", "maybe", key="decision")
         assert harness.state("expense").data["answer"] == expected

@@ -1,6 +1,5 @@
 """Everyday mistakes that are reported, or do no harm."""
 
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
@@ -12,18 +11,6 @@ from headwater.fleet.processes import ProcessView
 from headwater.fleet.records import RouteStatus
 from headwater.node.developing import _awaited
 from headwater.testing import Harness
-
-
-@dataclass
-class Order:
-    items: set
-
-
-class Job(HostedAgent):
-    types = (Order,)
-
-    def step(self, agent):
-        return Done()
 
 
 @pytest.mark.parametrize(
@@ -39,25 +26,6 @@ def test_an_overdue_wait_ends_at_once(until):
     harness = Harness(Late)
     harness.start("late", kind=Late)
     assert harness.hw.status("late") == "done"
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "warns"),
-    [
-        ({"a": 1, "b": 2}, {"b": 2, "a": 1}, False),
-        (Order({1, 2}), Order({2, 1}), False),
-        ("secret", None, False),
-        ("secret", "other secret", True),
-        (None, Order({1}), True),
-        ("secret", object(), True),
-    ],
-)
-def test_a_start_with_another_task_warns(first, second, warns, caplog):
-    hw = Harness(Job).hw
-    assert hw.start("job", kind=Job, task=first)
-    assert not hw.start("job", kind=Job, task=second)
-    assert ("agent job exists with another task" in caplog.text) is warns
-    assert "secret" not in caplog.text
 
 
 @pytest.mark.parametrize("way", ["nothing", "change", "effect", "timedelta", "pause"])

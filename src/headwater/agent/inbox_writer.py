@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -17,26 +17,32 @@ from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant, may_be_undone
 from headwater.agent.context import Context
 from headwater.agent.group_commit import Contest, GroupCommit, Lead, QueuedWrite, TryAgain, repeat
+from headwater.agent.pending import Pending
 from headwater.agent.staging import (
     awaiting_report,
     glancing,
     looking_after_barrier,
+    reading_life,
     reading_version,
     seeing_admitted,
 )
 from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import (
+    AgentCancelled,
     AgentNotFound,
     AgentOwned,
     AuthenticationFailed,
     HeadwaterError,
     InDoubt,
+    KeyReused,
     Unavailable,
+    UndecodableRecord,
     Unprovable,
 )
 from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.deletions import ERASES, KEEPS
+from headwater.log.fold import Head
 from headwater.log.inboxes import (
     MAX_BATCH,
     AgentNeeds,
@@ -54,11 +60,14 @@ from headwater.log.inboxes import (
     seal_of,
 )
 from headwater.log.lives import ExpirySeal, LifeNote
+from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
 from headwater.recovery.checkpoints import head_of
+from headwater.recovery.followed_life import FollowedLife, KnownLife
 from headwater.state.calls import HeldKeys
 from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.state.life import cancel_reason
 from headwater.state.model import Document
 from headwater.state.patch import encode_patch
 from headwater.state.runtime import runtime_of
@@ -83,6 +92,8 @@ class _Parcel(NamedTuple):
     life: int | None
     asks_run: bool = False
     released: Collection[int] = ()
+    needs_reader: bool = False
+    """Whether it is refused if the agent can never read it."""
 
 
 _Outgoing = QueuedWrite[_Parcel]
@@ -106,6 +117,24 @@ def _fitting(parcels: Sequence[Sequence[Letter]]) -> int:
         if count and (messages > MAX_BATCH or size_bytes > _BATCH_BYTES):
             return count
     return len(parcels)
+
+
+def _has_ended(known: KnownLife | None) -> bool:
+    """Whether an agent was deleted, or is cancelled and has cleaned up. Any other one may read a
+    message: a send with ``start`` or a restore lets even a finished one run again.
+    """
+    if known is None:
+        return False
+    return known.head.deleted or (known.life.is_cancelled and bool(known.life.outcome))
+
+
+def _certain_version(head: Head) -> int:
+    """0 if the agent does not exist, or perhaps not."""
+    return head.version if head.exists and not may_be_undone(head) else 0
+
+
+def _needs_reader(batch: Iterable[_Outgoing]) -> bool:
+    return any(each.write.needs_reader for each in batch)
 
 
 class AgentExpiring(AgentNotFound):
@@ -156,6 +185,9 @@ class InboxWriter(GroupCommit[_Parcel]):
         """Only a rebuild loses such records, so only then is the agent read to find that out."""
         self._outcomes: _Outcomes = {}
         """Those that hold if the record that was sent is admitted."""
+        self._life = FollowedLife(context.recovery, agent_id)
+        self._refusal: AgentCancelled | AgentNotFound | None = None
+        """Why the agent can never read a message of the present batch."""
         self._born: tuple[int, int] = -1, 0
         """The ``step`` of an inbox, and the version of the deletion that came before its life."""
         self.used_s = time.monotonic()
@@ -176,10 +208,16 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._needs_agent = False
 
     def sending(
-        self, message: StoredMessage, limits: InboxLimits | None, life: int | None = None
+        self,
+        message: StoredMessage,
+        limits: InboxLimits | None,
+        life: int | None = None,
+        *,
+        needs_reader: bool = False,
     ) -> Staged[int]:
-        """Store a message, and return its id; see ``InboxStore.send``."""
-        receipt = yield from self._storing(_Parcel([(message, None)], limits, life))
+        """Store a message, and return its id; see ``InboxStore.send`` and ``posting``."""
+        parcel = _Parcel([(message, None)], limits, life, needs_reader=needs_reader)
+        receipt = yield from self._storing(parcel)
         return receipt.only_id() + receipt.shift
 
     def calling(
@@ -208,6 +246,8 @@ class InboxWriter(GroupCommit[_Parcel]):
             if self._needs_agent:
                 with suppress(Unprovable):
                     self.note_agent((yield from glancing(recovery, self._agent_id)).agent.document)
+        if (yield from in_wave()) and parcel.needs_reader:
+            agent_version = yield from self._reading_life((found or inbox).next_offset)
         if not (yield from in_wave()):
             receipt: InboxReceipt = self._write_all([parcel])[0]
             return receipt
@@ -215,7 +255,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             agent_version = yield from reading_version(recovery, self._agent_id)
 
         def ahead(lead: Lead) -> Staged[None]:
-            lead(partial(self._send_ahead, found, agent_version))
+            lead(partial(self._send_ahead, found, agent_version, parcel.needs_reader))
             if (sent := inbox.sent) is not None:
                 yield from awaiting_report(self._context, sent)
                 lead(lambda: self._lead_once() if inbox.sent is sent else None)
@@ -223,21 +263,25 @@ class InboxWriter(GroupCommit[_Parcel]):
         receipt = yield from self._writing(parcel, ahead)
         return receipt
 
-    def _send_ahead(self, found: Recovered | None, agent_version: int) -> None:
-        """:meth:`_propose`, if that needs no request. The next leader reads the record back."""
+    def _reading_life(self, next_offset: int) -> Staged[int]:
+        """:meth:`_read_life` in a wave, after the inbox was read to ``next_offset``."""
+        with suppress(UndecodableRecord, Unprovable):
+            if self._life.glance() is None:
+                head, life = yield from reading_life(self._context.recovery, self._agent_id)
+                self._life.known = KnownLife(head, life, next_offset)
+                return _certain_version(head)
+        return 0
+
+    def _send_ahead(self, found: Recovered | None, agent_version: int, has_life: bool) -> None:
+        """:meth:`_propose`, if that needs no request. The next leader reads the record back.
+        ``has_life``: the caller has just brought the agent's life up to date.
+        """
         inbox = self._inbox
         if inbox.sent is not None:
             return
         if found is not None and not inbox.is_loaded and found.next_offset >= inbox.next_offset:
             inbox.adopt(found)
-        if (
-            not inbox.read_arrived()
-            or inbox.rivals.is_contended
-            or self._needs_agent
-            or inbox.head.version < self._least_version
-            or seal_of(inbox.agent.document)
-            or may_be_successors(inbox.agent)
-        ):
+        if not inbox.read_arrived() or inbox.rivals.is_contended or self._needs_further_reads():
             return
         if not inbox.head.exists:
             if not agent_version:
@@ -245,12 +289,25 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._context.recovery.formats.require()
         with self._changed:
             self._batch = self._choose([each for each in self._waiting if not each.done])
+        if _needs_reader(self._batch) and (not has_life or _has_ended(self._life.known)):
+            self._batch = ()
+            return
+        self._refusal = None
         change, outcomes, has_grown = self._plan(self._batch)
         if (ops := change.ops(agent_version)) and not (has_grown and inbox.head.exists):
             self._outcomes = outcomes
             self._append("CHANGE", encode_patch(ops))
         else:
             self._batch = ()
+
+    def _needs_further_reads(self) -> bool:
+        inbox = self._inbox
+        return (
+            self._needs_agent
+            or inbox.head.version < self._least_version
+            or seal_of(inbox.agent.document) is not None
+            or may_be_successors(inbox.agent)
+        )
 
     def _choose(self, waiting: list[_Outgoing]) -> Sequence[_Outgoing]:
         if self._inbox.sent is not None:
@@ -271,6 +328,8 @@ class InboxWriter(GroupCommit[_Parcel]):
                 outcomes = self._outcomes if self._is_admitted() else {}
             except HeadwaterError as error:
                 outcomes = dict.fromkeys(batch, self._failure_after_sending(error))
+            else:
+                outcomes = outcomes | self._too_late(outcomes, self._inbox.sent)
         if self._inbox.next_offset > self.next_offset:
             self.messages = messages_of(self._inbox.agent.document)
             self.next_offset = self._inbox.next_offset
@@ -284,12 +343,46 @@ class InboxWriter(GroupCommit[_Parcel]):
         if not outcomes:
             raise TryAgain(self._timed_out())
 
+    def _too_late(self, outcomes: _Outcomes, sent: Pending) -> _Outcomes:
+        """The errors for the new messages in an admitted record, if the agent's end precedes that
+        in the log. The follower may not have had the end when the record was sent.
+        """
+        first_id = sent.version * MAX_BATCH
+        new = [
+            each
+            for each, outcome in outcomes.items()
+            if each.write.needs_reader
+            and isinstance(outcome, InboxReceipt)
+            and any(message_id >= first_id for message_id in outcome.ids)
+        ]
+        with suppress(HeadwaterError):  # the message is stored, which another error would deny
+            has_ended = new and _has_ended(self._life.advance(sent.offset))
+            if has_ended and (refusal := self._refusal_at(sent.offset)):
+                return dict.fromkeys(new, refusal)
+        return {}
+
+    def _refusal_at(self, until: int) -> AgentCancelled | AgentNotFound | None:
+        try:
+            found = self._context.recovery.look(self._agent_id, until=until)
+        except Unprovable:  # the agent gets its messages after its repair
+            return None
+        if found.head.deleted:
+            return AgentNotFound(f"agent {self._agent_id!r} was deleted")
+        document = found.agent.document
+        if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
+            return AgentCancelled(self._agent_id, cancel_reason(document) or "")
+        return None
+
     def _propose(self, batch: Sequence[_Outgoing]) -> _Outcomes:
         """Send a record; or, if there is nothing to add, return the outcomes."""
         if self._needs_agent:
             with suppress(AgentNotFound):
                 self._read_agent()
-        known_version = self._load()
+        self._refusal, needs_reader = None, _needs_reader(batch)
+        known_version = self._load(with_life=needs_reader)
+        if needs_reader and _has_ended(self._life.known):
+            self._sync()  # an isolated broker may not know that the id was reused
+            self._refusal = self._refusal_at(self._inbox.next_offset)
         if self._inbox.rivals.wait_s():  # loading the inbox has revealed a queue
             return {}
         head, agent_version = self._inbox.head, 0
@@ -317,9 +410,9 @@ class InboxWriter(GroupCommit[_Parcel]):
         change, outcomes, _ = self._plan(batch)
         return {} if change.ops() else outcomes
 
-    def _load(self) -> int:
+    def _load(self, *, with_life: bool) -> int:
         """Read the inbox. Returns its agent's version if the inbox is new, and that was read
-        meanwhile; else 0.
+        meanwhile; else 0. ``with_life``, it also reads the agent's life.
         """
 
         def load() -> None:
@@ -327,15 +420,27 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._inbox.read_arrived(block=True)
 
         def version() -> int:
+            if with_life and (known := self._read_life()):
+                return known
             with suppress(HeadwaterError):  # reported if the inbox needs it
                 return self._version_at(None)
             return 0
 
         if self._inbox.is_loaded or not self._context.recovery.is_distant:
             load()
-            return 0
-        found = together(load, version)[1]
+            found = self._read_life() if with_life else 0
+        else:
+            found = together(load, version)[1]
         return 0 if self._inbox.head.sequence else found
+
+    def _read_life(self) -> int:
+        """Bring the agent's life up to date, which needs no request while the follower has its
+        records. Returns the agent's version if it did need one; else 0.
+        """
+        with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
+            if self._life.glance() is None:
+                return _certain_version(self._life.read().head)
+        return 0
 
     def _skip_lost_versions(self, agent_version: int) -> None:
         """Raise the inbox's version, from which senders of all releases compute their ids. An id
@@ -419,9 +524,16 @@ class InboxWriter(GroupCommit[_Parcel]):
     def _add(self, change: InboxChange, parcel: _Parcel) -> InboxReceipt | HeadwaterError:
         if parcel.life is not None and parcel.life < self._born_version():
             return AgentNotFound(f"agent {self._agent_id!r} was deleted")
-        return change.add_all(
-            parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released
-        )
+        if parcel.needs_reader and self._refusal is not None:
+            is_cancelled = isinstance(self._refusal, AgentCancelled)
+            if not (is_cancelled and change.is_repeated(parcel.letters[0][0])):
+                return self._refusal
+        try:
+            return change.add_all(
+                parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released
+            )
+        except KeyReused as error:
+            return error
 
     def _born_version(self) -> int:
         """Read after the inbox, whose head a later life moves before it begins."""

@@ -59,6 +59,7 @@ from headwater.log.fold import Head
 from headwater.log.inboxes import (
     InboxLimits,
     InboxReceipt,
+    KeyedMessage,
     Letter,
     former_offsets,
     has_key,
@@ -78,6 +79,7 @@ from headwater.state.ids import check_id_of_record
 from headwater.state.inbox import StoredMessage, WakeRequest
 from headwater.state.model import Document
 from headwater.state.replies import CALLER, ReplyTerms
+from headwater.state.requests import request_digests
 from headwater.state.types import Types
 from headwater.tracing import current_traceparent
 from headwater.waves import Staged, alone
@@ -99,6 +101,13 @@ def new_message(
     _, packed = types.store(payload, ("payload",))
     topic, sender = _as_name(topic, "topic"), _as_name(sender, "sender")
     return StoredMessage(0, topic, packed, name, sender, now_ms, trace=current_traceparent())
+
+
+def as_request(message: StoredMessage, payload: Any, types: Types) -> StoredMessage:
+    """A caller's :func:`new_message`, which is compared with any earlier one that has its key."""
+    if message.key is None:
+        return message
+    return KeyedMessage.of(message, request_digests(payload, types, message.topic))
 
 
 def message_key(key: object) -> str | None:
@@ -255,6 +264,14 @@ class Inboxes:
         message, limits = self._prepare(agent_id, payload, topic, key, sender, unlimited)
         return self._writer(agent_id).sending(message, limits, life)
 
+    def posting(
+        self, agent_id: str, payload: Any, topic: str, key: object, sender: object
+    ) -> Staged[int]:
+        """See :class:`InboxStore`."""
+        message, limits = self._prepare(agent_id, payload, topic, key, sender, False)
+        message = as_request(message, payload, self.context.recovery.types)
+        return self._writer(agent_id).sending(message, limits, needs_reader=True)
+
     def calling(
         self,
         agent_id: str,
@@ -266,6 +283,7 @@ class Inboxes:
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
         message, limits = self._prepare(agent_id, payload, topic, key, CALLER, False)
+        message = as_request(message, payload, self.context.recovery.types)
         return self._writer(agent_id).calling(message, limits, life, released)
 
     def _prepare(

@@ -85,6 +85,13 @@ class InboxStore(Protocol):
     ) -> Staged[int]:
         """:meth:`send` as a call of a wave."""
 
+    def posting(
+        self, agent_id: str, payload: Any, topic: str, key: object, sender: object
+    ) -> Staged[int]:
+        """:meth:`sending` for ``Client.send``. Unlike Headwater's own messages, it raises
+        `KeyReused`, and is refused if the agent can never read it.
+        """
+
     def calling(
         self,
         agent_id: str,
@@ -95,7 +102,7 @@ class InboxStore(Protocol):
         released: Collection[int],
     ) -> Staged[int]:
         """:meth:`sending` for a call, which gets the stored id. The keys of the ``released``
-        messages count as unused.
+        messages count as unused. Raises `KeyReused`.
         """
 
     def note_agent(self, agent_id: str, agent: Document) -> None:

@@ -87,6 +87,7 @@ def start(
 
     New agents need --kind. Stopped agents resume with the state that they had. With --task or
     --label, or while no node runs, the start is kept until a node of this kind takes it.
+    Another kind, task or label than in an agent's first start is an error.
     """
     from headwater.threads import together
 
@@ -105,6 +106,7 @@ def start(
         if node_id or force or not kind:
             raise
         config, routes, views = load_config(), {}, []
+    kept = kept or _has_other_kind(routes, kind, is_placed=bool(node_id or force))
     nodes = [p for p in views or () if not kept and (p.role, p.mode) == ("NODE", "RUNNING")]
     if not kind:
         _check_known(agent_ids, routes, "; for a new agent, pass its class with --kind")
@@ -118,8 +120,6 @@ def start(
             lambda hw, name: hw.start(name, kind=kinds[name], task=task, labels=labels),
             options,
         )
-    # A start changes the kind only of an agent that does not run.
-    kinds |= {agent_id: route.kind for agent_id, route in routes.items() if route.is_asleep}
     arguments = {"timeout_s": options["timeout"].total_seconds()} | (
         {"force": True} if force else {}
     )
@@ -128,6 +128,20 @@ def start(
             config, "start", {node_id: list(kinds.items())}, arguments, routes=routes, **options
         )
     return _start_anywhere(config, kinds, nodes, arguments, routes, **options)
+
+
+def _has_other_kind(routes: Mapping[str, Route], kind: str | None, *, is_placed: bool) -> bool:
+    """Whether any agent has another kind. A node would not refuse that start, so ``hw.start`` has
+    to decide. That cannot choose a node, so a start that ``is_placed`` raises `AgentExists` here.
+    """
+    others = {name: route.kind for name, route in routes.items() if kind and route.kind != kind}
+    if others and is_placed:
+        name, stored = min(others.items())
+        raise AgentExists(
+            f"agent {name!r} is of kind {stored!r}, not {kind!r}. That first request is stored; "
+            "leave out --kind, or use another id"
+        )
+    return bool(others)
 
 
 def _processes(config: Config, *, are_needed: bool) -> list[ProcessView] | None:

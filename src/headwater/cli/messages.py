@@ -32,7 +32,7 @@ _SHOWN = 60
 @agent_argument()
 @click.argument("payload", metavar="PAYLOAD")
 @click.option("--topic", default="", metavar="NAME", help="The message's name.")
-@click.option("--key", metavar="KEY", help="Send nothing if a message with this key was sent.")
+@click.option("--key", metavar="KEY", help="Makes it safe to repeat the same message.")
 @click.option("--text", is_flag=True, help="Send PAYLOAD as text, even if it looks like JSON.")
 @click.option(
     "--start", metavar="KIND", help="Start the agent as this kind, or reopen it if it has finished."

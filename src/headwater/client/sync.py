@@ -433,17 +433,21 @@ class Client:
     ) -> int:
         """Send a message to an agent, running or not; returns its id once it is stored. A function
         gets it exactly once, from the ``ctx.receive`` or ``ctx.ask`` that waits for its ``topic``.
-        A class uses ``state.inbox.take``. A repeated ``key`` sends nothing, and returns the first
-        id.
+        A class uses ``state.inbox.take``. A repetition with the same ``key`` sends nothing, and
+        returns the first id. Another topic or payload under that key raises :class:`KeyReused`.
 
         With a kind as ``start``, the agent is started if it does not exist, with ``task`` and
         ``labels``, and reopened if it has finished or finishes without taking the message. Raises
-        :class:`AgentExists` if it is of another kind, and :class:`AgentCancelled`.
+        :class:`AgentExists` if it is of another kind.
 
-        Raises :class:`AgentNotFound`, :class:`InboxFull`, :class:`TooLarge` and
-        :class:`Unavailable` if nothing was stored, and :class:`InDoubt` if that is not known.
+        Raises :class:`AgentNotFound`, :class:`AgentCancelled`, :class:`InboxFull`,
+        :class:`TooLarge` and :class:`Unavailable` if nothing was sent, and :class:`InDoubt` if that
+        is not known.
 
         Notes:
+        - Payloads are compared as :meth:`start` compares tasks, and ``sender`` is not compared. Nor
+          are messages whose key a source, or a release before 0.13.0, has used first.
+        - A cancelled agent accepts messages without ``start`` until it has cleaned up.
         - The ``topic``, ``key`` and ``sender`` can each have 1,024 bytes. ``sender`` is free text.
         - It also stores nothing if it raises ``UnsupportedValue``, or ``OutdatedService`` because a
           node or service is too old for the agent's first message.
@@ -465,7 +469,7 @@ class Client:
         agent_id = check_not_own(agent_id)
         if first is not None:
             return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
-        return (yield from self._inboxes.sending(agent_id, payload, **options))
+        return (yield from self._inboxes.posting(agent_id, payload, **options))
 
     def call(
         self,
@@ -693,9 +697,17 @@ class Client:
         """Have a node run an agent of ``kind``, with ``task`` in its state; whether this call was
         its first start. Returns once that is in the log, even if no node runs yet.
 
-        A repeated start keeps the first task and labels. It resumes a stopped agent, but never a
-        finished one. Raises :class:`AgentExists` if the agent is of another kind. After
-        :class:`InDoubt` or :class:`Unavailable`, the agent may have started; call it again.
+        A repeated start resumes a stopped agent, but never a finished one. It may omit the task and
+        the labels. Raises :class:`AgentExists` if it gives another kind, task or labels than the
+        first. After :class:`InDoubt` or :class:`Unavailable`, the agent may have started; call it
+        again.
+
+        Notes:
+        - Equal data counts as equal, as JSON or as its class. Objects of two classes differ. The
+          fields that a Pydantic model fills itself, such as a new id, are ignored.
+        - It does not matter whether the agent has changed ``state.task`` since. After a migration,
+          the migrated task also counts, and so do the labels from ``set_labels``.
+        - Starts that a release before 0.13.0 has stored are compared only by their kind.
         """
         return alone(self._starting(agent_id, kind, task, labels))
 
@@ -705,9 +717,11 @@ class Client:
         self._check()
         start = StartRecord(kind_name(kind), as_labels(labels))
         version, former = state_version_of(kind), former_names(kind)
-        agent_id = check_agent_id(agent_id)
+        migrations = getattr(kind, "migrations", None)
+        upgrade = (migrations or self._upgrades).upgraded
+        agent_id, starting = check_agent_id(agent_id), self._life.lives.starting
         return self._confirmed_start(
-            agent_id, partial(self._life.lives.starting, agent_id, start, task, version, former)
+            agent_id, partial(starting, agent_id, start, task, version, former, upgrade)
         )
 
     def _confirmed_start(

@@ -2,27 +2,23 @@
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 from urllib.parse import quote
 
-import msgspec
-
 from headwater.agent.call_inputs import captured_by, digest_of
 from headwater.functions.sites import users_frames
+from headwater.state.defaults import is_default
 from headwater.state.ids import as_id
 from headwater.state.journal import MODEL, UNDO, CallNote
-from headwater.state.objects import MODELS, family_of
+from headwater.state.objects import family_of
 
-_NO_DEFAULT = object()
 _PLAIN = frozenset({str, int, float, bool, bytes, type(None)})
-_CONTAINERS = list, dict, set, tuple, frozenset
 
 
 def label_of(value: object, what: str = "key") -> str:
@@ -152,30 +148,11 @@ def _essence(value: Any) -> Any:
     if cls in _PLAIN:
         return value
     if (family := family_of(cls)) is not None:
-        defaults, fields = _defaults_of(cls), {}
+        fields = {}
         for name, item in family.fields(value).items():
-            default = defaults.get(name, _NO_DEFAULT)
-            if not (name.startswith("_") or (type(item) is type(default) and item == default)):
+            if not (name.startswith("_") or is_default(cls, name, item)):
                 fields[name] = _essence(item)
         return cls.__name__, fields
     if isinstance(value, dict):
         return {key: _essence(item) for key, item in value.items()}
     return cls(map(_essence, value)) if cls in (list, tuple) else value
-
-
-@lru_cache(1024)
-def _defaults_of(cls: Any) -> dict[str, Any]:
-    if family_of(cls) is MODELS:
-        return {name: _default_of(field) for name, field in cls.model_fields.items()}
-    if issubclass(cls, msgspec.Struct):
-        return {each.name: _default_of(each) for each in msgspec.structs.fields(cls)}
-    if dataclasses.is_dataclass(cls):
-        return {each.name: _default_of(each) for each in dataclasses.fields(cls)}
-    return dict(getattr(cls, "_field_defaults", {}))
-
-
-def _default_of(field: Any) -> Any:
-    """Any other factory may count, or open a connection."""
-    factory = field.default_factory
-    is_data = factory in _CONTAINERS or (isinstance(factory, type) and family_of(factory))
-    return factory() if is_data else field.default

@@ -16,9 +16,9 @@ Notes:
   does so if the message is set aside, and can then be repeated after a redelivery.
 - A new call to a finished agent stores nothing. If a call raises while its message is unread, the
   agent can still take the message after it is resumed or reopened.
-- A repeated key gets the first reply, whatever its payload or name, also after the agent has
-  finished or was restored. That includes a key from ``send``, but a hosted graph replies only to
-  calls. Keys and replies end with a deletion or an expiry, and a fork gets neither.
+- A repeated call with its key gets the first reply, also after the agent has finished or was
+  restored. That includes a key from ``send``, but a hosted graph replies only to calls. Keys and
+  replies end with a deletion or an expiry, and a fork gets neither.
 - An agent keeps 10,000 replies to keys, within a quarter of ``max_state_bytes``. If a reply had to
   make room, its key raises `ReplyExpired` while it is among the inbox's newest 10,000 keys. After
   that, the key makes a new call.

@@ -20,6 +20,7 @@ from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.inbox_writer import AgentExpiring, portions
 from headwater.agent.inboxes import (
     RepeatedLetters,
+    as_request,
     limits_for,
     message_types,
     new_message,
@@ -111,12 +112,18 @@ class Deliveries:
         context = self._context()
         types = message_types(context.config, context.recovery.types, agent_id)
         message = new_message(types, payload, topic, key, sender, context.now_ms())
+        message = as_request(message, payload, types)
         deliver = partial(self._deliver, agent_id, first, [(message, None)])
         try:
             receipt = yield from deliver()
         except (AgentCancelled, AgentExists):  # nothing was stored
             yield from apart()
-            receipt = ask_again(context, [agent_id], lambda: alone(deliver()))
+            try:
+                receipt = ask_again(context, [agent_id], lambda: alone(deliver()))
+            except AgentCancelled:
+                if not (message.key and context.inboxes.has_key(agent_id, message.key)):
+                    raise
+                return alone(context.inboxes.posting(agent_id, payload, topic, key, sender))
         return receipt.only_id() + receipt.shift
 
     def deliver(self, agent_id: str, kind: KindLike, *args: Any) -> int:

@@ -20,7 +20,6 @@ Notes:
 
 from __future__ import annotations
 
-import logging
 import operator
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -65,6 +64,7 @@ from headwater.kafka.round_trips import round_trips_of
 from headwater.life.children import Children, ParentVersion
 from headwater.life.confirming import confirmed
 from headwater.life.locating import may_have_resumed, stands_in
+from headwater.life.repetitions import Upgrade, check_repetition, first_task_entry
 from headwater.life.selecting import resting, route_of_life
 from headwater.log.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.fold import Head
@@ -78,6 +78,7 @@ from headwater.state.draft import StateView
 from headwater.state.ids import check_first_start, is_built_in
 from headwater.state.inbox import has_set_aside
 from headwater.state.life import (
+    FIRST_TASK,
     FRESH,
     NODES_VERSION,
     SPAWNED,
@@ -96,12 +97,9 @@ from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.spawns import Spawn
 from headwater.state.types import Stored
-from headwater.state.values import same
 from headwater.threads import check_cancelled
 from headwater.tracing import current_traceparent
 from headwater.waves import Staged, alone, apart, shared
-
-log = logging.getLogger("headwater.client")
 
 _ASK_AGAIN_S = 2.0
 _WAKES_AT_ONCE = 16
@@ -127,6 +125,7 @@ class AgentLives:
         task: Any,
         version: int | None = None,
         former: Collection[str] = (),
+        upgrade: Upgrade | None = None,
         *,
         parent_version: ParentVersion | None = None,
         send: Callable[[Document, bool], Staged[None]] | None = None,
@@ -136,7 +135,8 @@ class AgentLives:
         """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
         names. ``send`` gets the state, and whether it is new, before the agent is routed, so that
         its first step finds the messages; a stopped agent then stays stopped. ``found`` is a glance
-        at the agent, which the caller no longer uses.
+        at the agent, which the caller no longer uses. With ``send`` or ``parent_version``, the task
+        and the labels are only for a new agent, and are not compared.
         """
         context = self._context()
         context.recovery.formats.require()  # older nodes would ignore its waits and its outcome
@@ -164,13 +164,13 @@ class AgentLives:
         # A node writes the present name of a renamed kind into the route.
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
             raise AgentExists(
-                f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}; use another id, or "
-                "delete this agent first"
+                f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}. That first request "
+                "is stored; use another id, or delete this agent first"
             )
         if send is not None:
             yield from send(document, is_new)
-        elif not (created or task is None or parent_version or is_built_in(start.kind)):
-            self._warn_of_other_task(agent_id, task, document)
+        elif not (created or parent_version or is_built_in(start.kind)):
+            check_repetition(context.recovery, found, task, start.labels, upgrade)
         if outcome_of(document) is not None:
             return if_finished is not None and (yield from if_finished())
         # If this call wrote a start and the document has none, the id was deleted and reused.
@@ -180,16 +180,6 @@ class AgentLives:
         elif may_resume and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
-
-    def _warn_of_other_task(self, agent_id: str, task: Any, document: Document) -> None:
-        with suppress(Exception):  # a task that cannot be stored is another one
-            if same(self._context().recovery.types.store(task)[0], document["task"]):
-                return
-        log.warning(
-            "agent %s exists with another task, which it keeps; for the new task, use a new id or "
-            "delete this agent first",
-            agent_id,
-        )
 
     def _route(self, agent_id: str) -> Route | None:
         recovery, directory = self._context().recovery, self._context().directory
@@ -284,6 +274,9 @@ class AgentLives:
         if task is not None:
             state.task = task
         set_runtime(state._recorder, START, start._asdict())
+        types, version = self._context().recovery.types, version or session._code_version
+        entry = first_task_entry(task, state._recorder.document, version, types)
+        set_runtime(state._recorder, FIRST_TASK, entry)
         set_runtime(state._recorder, STARTED_AT, self._context().now_ms())
         set_runtime(state._recorder, SPAWNED, spawned)
         if trace := current_traceparent():

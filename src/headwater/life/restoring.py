@@ -134,10 +134,12 @@ def _return_keys(session: Session, target: Recovered, document: Document) -> Non
     """
     context, agent_id = session._context, session.agent_id
     held = HeldKeys.of(runtime_of(document), context.now_ms())
-    keys = _deleted_inbox(context, agent_id)["data"] if held.ids else {}
-    if keys := {digest: entry for digest, entry in keys.items() if held.includes(entry[0])}:
+    if not held.ids:
+        return
+    inbox = _deleted_inbox(context, agent_id)
+    if keys := {key: entry for key, entry in inbox["data"].items() if held.includes(entry[0])}:
         _note_undo(session, target)
-        context.inboxes.request(agent_id, InboxRequest.to_continue(0, keys))
+        context.inboxes.request(agent_id, InboxRequest.to_continue(0, keys, inbox))
 
 
 def _note_undo(session: Session, target: Recovered) -> None:

@@ -13,7 +13,8 @@
              ``seal``: an `ExpirySeal`, which a sender has to call off before it writes;
              ``full``: its unread messages when a waiting record last asked for a run;
              ``reading``: the highest of its positions; ``former``: `offsets_of` its predecessor;
-             ``shift``: the agent's `SHIFT`, which senders add to the ids that they return
+             ``shift``: the agent's `SHIFT`, which senders add to the ids that they return;
+             ``digests``: by id, the `RequestDigests` of a message whose key names a request
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
@@ -31,7 +32,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from headwater.errors import InboxFull
+from headwater.errors import InboxFull, KeyReused
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent
 from headwater.log.lives import ExpirySeal
@@ -41,6 +42,7 @@ from headwater.state.life import REOPENED, outcome_of, reopening_message
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
 from headwater.state.replies import CALLER
+from headwater.state.requests import RequestDigests
 from headwater.state.runtime import CANCELLED, NEXT, runtime_of
 from headwater.state.values import pack, unpack
 
@@ -61,7 +63,9 @@ _STORED_FIELDS = 6
 _KEY_PREFIX = INBOX_PREFIX.encode()
 _WAKE, _REDELIVER, _REUSED, _FULL = "wake", "redeliver", "reused", "full"
 _RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
-_READING, _FORMER, _SHIFT = "reading", "former", "shift"
+_READING, _FORMER, _SHIFT, _DIGESTS = "reading", "former", "shift", "digests"
+_SPARE_DIGESTS = 100
+"""So many digests of forgotten keys may stay, so that most changes need not search for them."""
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
 RUN_MARK = RUN_REQUEST[1].encode()
@@ -105,6 +109,21 @@ class InboxReceipt(NamedTuple):
         return self.ids[0]
 
 
+class KeyedMessage(StoredMessage):
+    """A caller's message whose key names one request: other content under that key is refused.
+    ``digests`` is no field, because a function's journal stores those, and older releases read it.
+    """
+
+    digests: RequestDigests
+
+    @classmethod
+    def of(cls, message: StoredMessage, digests: RequestDigests) -> KeyedMessage:
+        """A message with the digests of its topic and payload."""
+        keyed = cls(*message)
+        keyed.digests = digests
+        return keyed
+
+
 class InboxRequest(StoredMessage):
     """Is written like a message, but changes the inbox's ``metadata``."""
 
@@ -121,9 +140,15 @@ class InboxRequest(StoredMessage):
         return cls(0, _REDELIVER, pack({str(k): n for k, n in attempts.items()}), None, "", 0)
 
     @classmethod
-    def to_continue(cls, shift: int, keys: Mapping[str, Sequence[int]]) -> InboxRequest:
-        """For an agent with a new state: its `SHIFT`, and entries of a former inbox's ``data``."""
-        return cls(0, _SHIFT, pack([shift, dict(keys)]), None, "", 0)
+    def to_continue(
+        cls, shift: int, keys: Mapping[str, Sequence[int]], former: Document | None = None
+    ) -> InboxRequest:
+        """For an agent with a new state: its `SHIFT`, and entries of a former inbox's ``data``.
+        With that ``former`` inbox, the keys keep their digests.
+        """
+        known = {} if former is None else former["metadata"].get(_DIGESTS, {})
+        digests = {str(id_): known[str(id_)] for id_, _ in keys.values() if str(id_) in known}
+        return cls(0, _SHIFT, pack([shift, dict(keys), digests]), None, "", 0)
 
 
 @lru_cache(1 << 14)
@@ -188,6 +213,12 @@ def id_of_key(inbox: Document, key: str) -> int | None:
     if known := inbox["data"].get(_digest(key)):
         return int(known[0])
     return next((each[0] for each in inbox["messages"] if each[3] == key), None)
+
+
+def digests_of(inbox: Document, message_id: int) -> RequestDigests | None:
+    """None unless it is a `KeyedMessage`; sources, Headwater and older releases store none."""
+    entry = inbox["metadata"].get(_DIGESTS, {}).get(str(message_id))
+    return None if entry is None else RequestDigests(*entry[:2])
 
 
 def key_entries(keys: Iterable[str], message_id: int, sent_at: int) -> dict[str, list[int]]:
@@ -324,6 +355,7 @@ class InboxChange:
         taken = (each for each in stored if not cursor.is_unread(each.id))
         self._taken_keys = {m.key: m.id for m in taken if m.key and self._held.includes(m.id)}
         self._returned_keys: dict[str, list[int]] = {}
+        self._digests: dict[str, list[bytes]] = {}
         self._keys = {each.key: each.id for each in unread}
         self._keys.update(self._taken_keys.items())
         self._unread = unread
@@ -341,11 +373,12 @@ class InboxChange:
         self, message: StoredMessage, limits: InboxLimits | None, released: Collection[int] = ()
     ) -> int | InboxFull:
         """The id that the message gets, or that an earlier one with its key has, unless that one is
-        ``released``.
+        ``released``. Raises :class:`KeyReused`.
         """
         if isinstance(message, InboxRequest):
             return self._request(message.topic, unpack(message.payload))
         if (known := self._sent_before(message, released)) is not None:
+            self._check_same(message, known)
             return known
         size_bytes = self.size_bytes + len(message.payload)
         if limits and not self._has_room(message, limits):
@@ -358,8 +391,21 @@ class InboxChange:
         message_id = self._next_id()
         self._added.append(message._replace(id=message_id))
         self._keys[message.key] = message_id
+        if isinstance(message, KeyedMessage):
+            self._digests[str(message_id)] = list(message.digests)
         self.count, self.size_bytes = self.count + 1, size_bytes
         return message_id
+
+    def _check_same(self, message: StoredMessage, first_id: int) -> None:
+        added = self._digests.get(str(first_id))
+        first = RequestDigests(*added) if added else digests_of(self._inbox.document, first_id)
+        if isinstance(message, KeyedMessage) and first and not first.matches(message.digests):
+            shown_id = first_id + self._inbox.document["metadata"].get(_SHIFT, 0)
+            raise KeyReused(
+                f"agent {self._agent_id!r}: this key was used for message {shown_id}, which has "
+                "another topic or payload. That first request is stored, and this one was not "
+                "sent; give each request its own key"
+            )
 
     def _has_room(self, message: StoredMessage, limits: InboxLimits) -> bool:
         size_bytes = len(message.payload)
@@ -398,6 +444,10 @@ class InboxChange:
         assert self._used_ids < MAX_BATCH
         self._used_ids += 1
         return (self._inbox.head.version + 1) * MAX_BATCH + self._used_ids - 1
+
+    def is_repeated(self, message: StoredMessage) -> bool:
+        """Whether an earlier message has its key."""
+        return self._sent_before(message, ()) is not None
 
     def add_all(
         self,
@@ -445,6 +495,7 @@ class InboxChange:
         elif name == _SHIFT:
             self._requests[name] = max(value[0], before or 0)
             self._returned_keys |= value[1]
+            self._digests |= value[2]
         else:
             merged = sorted([*(before or {}).items(), *value.items()])
             self._requests[name] = {k: n for k, n in merged if self._cursor.is_unread(int(k))}
@@ -463,7 +514,7 @@ class InboxChange:
         """The patch; empty if nothing was added. It replaces or removes an earlier seal."""
         if not (self._added or self._requests or self._positions or self._runs or seal):
             return []
-        ops = self._without_taken() + self._key_ops()
+        ops = self._without_taken() + self._key_ops() + self._digest_ops()
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
         ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
         ops += self._by_id(_TRACES, {str(m.id): m.trace for m in self._added if m.trace})
@@ -522,6 +573,17 @@ class InboxChange:
         kept = self._returned_keys | {_digest(k): [n, now_ms] for k, n in self._taken_keys.items()}
         ops: list[Op] = [(REMOVE, ("data", digest)) for digest in gone]
         return ops + [(SET, ("data", d), entry) for d, entry in kept.items() if d not in keys]
+
+    def _digest_ops(self) -> list[Op]:
+        """Add the new digests, and at times remove those whose key and message are gone. Older
+        releases remove keys too, and leave the digests.
+        """
+        inbox, ops = self._inbox.document, list[Op]()
+        known = inbox["metadata"].get(_DIGESTS, ())
+        if len(known) > len(inbox["data"]) + len(inbox["messages"]) + _SPARE_DIGESTS:
+            kept = {str(each[0]) for each in (*inbox["data"].values(), *inbox["messages"])}
+            ops = [(REMOVE, ("metadata", _DIGESTS, each)) for each in known if each not in kept]
+        return ops + self._entries_set(_DIGESTS, self._digests)
 
     def old_keys(self) -> dict[str, bool]:
         """By digest, the keys that are past their time or number, and whether each is held."""

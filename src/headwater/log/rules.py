@@ -137,7 +137,7 @@ quarantined  ignore  keep     keep    keep        keep      ignore      raise
 done         ignore  keep     reopen  reopen      ignore    ignore      return
 failed       ignore  keep     reopen  reopen      ignore    ignore      raise
 cancelling   ignore  step     refuse  step        step      move        wait
-cancelled    ignore  keep     refuse  refuse      ignore    ignore      raise
+cancelled    ignore  refuse   refuse  refuse      ignore    ignore      raise
 """
 
 _CONTROL = """

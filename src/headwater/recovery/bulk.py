@@ -135,10 +135,15 @@ def life_as_of(recovery: Recovery, found: Recovered) -> LifeEntry:
 
 def noted_agent(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry]:
     """:func:`noted_life`, with the head. Raises :class:`UndecodableRecord` for its index entry."""
+    return noted_until(recovery, agent_id)[:2]
+
+
+def noted_until(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry, int]:
+    """:func:`noted_agent`, with the offset after the records that it has read."""
     key = agent_id.encode()
-    index, tails, _ = _indexed(recovery, recovery.partition_of(agent_id), {key}, lives=True)
+    index, tails, end = _indexed(recovery, recovery.partition_of(agent_id), {key}, lives=True)
     head = (index.entry(key) or _no_entry(key)).head
-    return _folded(recovery, head, index.life(key), tails.get(key, ()))
+    return *_folded(recovery, head, index.life(key), tails.get(key, ())), end
 
 
 def _folded(

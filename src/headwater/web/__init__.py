@@ -41,9 +41,10 @@ def app(
     Any other exception is logged and gives 500, unless you have added a handler for it to this app.
 
     Notes:
-    - A start returns 201, or 200 if the agent exists, which then keeps its first task. Messages,
-      cancellations and stops return 202. A cancellation's body may have a ``reason``.
-    - A repeated ``Idempotency-Key`` sends nothing, whatever the body, for up to 24 hours.
+    - A start returns 201, or 200 if it is a repetition. Messages, cancellations and stops return
+      202. A cancellation's body may have a ``reason``.
+    - A repeated ``Idempotency-Key`` sends nothing, for up to 24 hours. Each caller has its own keys
+      for each topic. Another body under a used id or key gets a 422.
     - ``?wait=SECONDS`` can be at most 30, and a list's ``?limit=`` at most 1,000. Its ids are
       sorted.
     - An answer returns the agent's next reply or its result, or else null. If the agent returns

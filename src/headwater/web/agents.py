@@ -31,8 +31,9 @@ from headwater.errors import (
 from headwater.fleet.status import LifeStatus, as_statuses, stages_of
 from headwater.functions.journal import QUESTIONS
 from headwater.kafka.round_trips import round_trips_of
-from headwater.life.confirming import confirmed
+from headwater.life.confirming import ask_again, confirmed
 from headwater.life.outcomes import WatchOutcome, stored_outcome
+from headwater.life.repetitions import check_repetition
 from headwater.life.selecting import Selection
 from headwater.log.lives import LifeEntry
 from headwater.log.waits import INTERRUPT
@@ -100,15 +101,34 @@ class CallerAgents:
         def exists() -> bool:
             if (found := self._newest(agent_id)).head.exists and not self._may_reach(found):
                 raise AgentExists(agent_id)
+            if found.head.exists:
+                self._check_task(found, task)
             return found.head.exists
 
-        if await self._in_turn(exists):
+        def exists_for_certain() -> bool:
+            """An isolated broker may still have a deleted agent with another task."""
+            try:
+                return exists()
+            except RequestRefused:
+                return ask_again(self._life.context, [agent_id], exists)
+
+        if await self._in_turn(exists_for_certain):
             return False
         starting = self._hw.start(agent_id, kind=self._exposed.kind, task=task, labels=labels)
-        is_created = await self._in_time(starting)
+        is_created = False
+        with suppress(AgentExists):  # a rival came first; the next read chooses the status
+            is_created = await self._in_time(starting)
         if not (is_created or await self._in_time(in_thread(exists))):
             raise AgentExists(agent_id)
         return is_created
+
+    def _check_task(self, found: Recovered, task: Any) -> None:
+        upgrade = None if self._migrations is None else self._migrations.upgraded
+        try:
+            check_repetition(self._life.recovery, found, task, {}, upgrade)
+        except AgentExists:
+            detail = "this id was started with another body; that first request is stored"
+            raise RequestRefused(422, "AgentExists", detail) from None
 
     async def read(self, url_id: str) -> WebAgent:
         """The status is read first, so that "done" comes with the final state."""

@@ -17,7 +17,8 @@ from starlette.requests import ClientDisconnect
 
 from headwater.errors import ConfigError, UnsupportedValue
 from headwater.state.objects import classes_in
-from headwater.state.types import Stored, Types
+from headwater.state.requests import ParsedJson
+from headwater.state.types import Types
 from headwater.web.declarations import Exposed, WebLimits
 from headwater.web.responses import RequestRefused, invalid
 
@@ -27,15 +28,16 @@ _BEFORE_VALIDATOR = re.compile("'function-(before|wrap)'")
 
 
 class ValidBody(NamedTuple):
-    """A body's stored form, and the JSON that it came as."""
+    """A body's stored form, the JSON that it came as, and the value that was validated."""
 
     stored: Any
     given: Any
+    value: Any = None
 
     @property
-    def payload(self) -> Stored:
+    def payload(self) -> ParsedJson:
         """For a connection, which need not have named its classes."""
-        return Stored(self.stored)
+        return ParsedJson(self.stored, self.value, self.given)
 
     @property
     def digest(self) -> str:
@@ -73,7 +75,8 @@ class BodyType:
         except (ValueError, RecursionError) as error:
             raise invalid([{"loc": (), "msg": f"not valid JSON ({error})"}], *place) from None
         try:
-            return ValidBody(self._stored(self._validated(text), text), given)
+            value = self._validated(text)
+            return ValidBody(self._stored(value, text), given, value)
         except ValidationError as error:
             raise invalid(_problems(error), *place) from None
         except UnsupportedValue as error:

@@ -16,9 +16,9 @@ from headwater.log.inboxes import id_of_key, inbox_id, messages_of
 from headwater.log.waits import INTERRUPT
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import Document
+from headwater.state.requests import ParsedJson
 from headwater.state.runtime import runtime_of
 from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
-from headwater.state.types import Stored
 from headwater.state.values import pack
 from headwater.threads import in_thread
 from headwater.web.agents import CallerAgents, asks
@@ -45,7 +45,7 @@ class _Answer(NamedTuple):
     topic: str
     question: str
     key: str
-    payload: Any
+    payload: ParsedJson
 
 
 def _graph_input(id_: str, text: str) -> dict[str, Any]:
@@ -157,7 +157,7 @@ class ChatRequest(CallerAgents):
         for key, payload in texts.items():
             self._run.texts.append(await self._send(self._topic, key, payload))
 
-    def _new_texts(self) -> dict[str, Any]:
+    def _new_texts(self) -> dict[str, ParsedJson]:
         """The payloads to send, by key. If the last message was sent before, the run reports its
         reply. It ignores the replies to earlier ones, whose turns may have failed or been stopped.
         """
@@ -167,8 +167,12 @@ class ChatRequest(CallerAgents):
         for number in unanswered(self._messages)[-1:]:
             if repeated := id_of_key(self._inbox, prefix + self._messages[number].id):
                 run.repeated.append(repeated)
+        if self._exposed.is_graph:
+            new = {id_: _graph_input(id_, payload) for id_, payload in new.items()}
+        # If another request sends the same id meanwhile, the texts are compared as they were typed.
+        typed = {each.id: each.text() for each in self._messages if each.id in new}
         return {
-            prefix + id_: _graph_input(id_, payload) if self._exposed.is_graph else payload
+            prefix + id_: ParsedJson(payload, typed[id_], typed[id_])
             for id_, payload in new.items()
             if id_of_key(self._inbox, prefix + id_) is None
         }
@@ -211,7 +215,7 @@ class ChatRequest(CallerAgents):
                 if last and InboxCursor.of(runtime_of(run.document)).is_unread(last):
                     run.answers[question] = last
                 else:
-                    yield _Answer(topic, question, key, body.stored)
+                    yield _Answer(topic, question, key, body.payload)
 
     def _last_sent(self, topic: str, question: str, answer: Any) -> tuple[int, str]:
         """The id under which this answer was last sent, or 0; and its next key."""
@@ -220,17 +224,17 @@ class ChatRequest(CallerAgents):
             last, key = known, self._key(key)
         return last, key
 
-    async def _send(self, topic: str, key: str, payload: Any) -> int:
+    async def _send(self, topic: str, key: str, payload: ParsedJson) -> int:
         """The id of a call that does not wait. The run reads its reply from the state."""
         end, self._deadline_s = self._run.state.next_offset, self._new_deadline_s()
-        call = self._hw.client._call(self._name, Stored(payload), topic, key, 0, end)
+        call = self._hw.client._call(self._name, payload, topic, key, 0, end)
         try:
             with suppress(ResultTimeout):
                 await self._in_time(call.wait_async())
         except (AgentFailed, CallFailed, ReplyExpired):
             if not call.message_id:
                 raise
-        self._note_sent(call.message_id, topic, key, payload)
+        self._note_sent(call.message_id, topic, key, payload._stored())
         return call.message_id
 
     def _note_sent(self, message_id: int, topic: str, key: str, payload: Any) -> None:

@@ -42,6 +42,7 @@ _ERRORS: dict[type[Exception], tuple[int, str]] = {
     errors.CallFailed: (409, "the agent has refused the call, or will not reply to it"),
     errors.ReplyExpired: (410, "the agent has taken the call, and no longer keeps its reply"),
     errors.TooLarge: (413, "body: it is too large for the agent"),
+    errors.KeyReused: (422, "this key was used with another body; that first request is stored"),
     errors.InboxFull: (429, "the agent has too many unread messages; repeat the request later"),
     errors.SessionClosed: (503, "this worker is stopping; repeat the request"),
     errors.StateTooNew: (503, "this worker has older code than the agent; repeat the request"),
@@ -52,7 +53,7 @@ _ERRORS: dict[type[Exception], tuple[int, str]] = {
 
 
 class WebStart(BaseModel):
-    """An agent that exists. Unless this request `created` it, it keeps its first task."""
+    """An agent that exists. This request has `created` it, or repeats the one that did."""
 
     id: str
     created: bool

@@ -201,7 +201,7 @@ class _KindRoutes:
         has_task = self._exposed.task is not None
 
         async def start(agents: _Agents, url_id: _Id, body: _Body) -> Response:
-            """Start the agent, unless it exists."""
+            """Start the agent, unless it exists. Another body for the same id gets a 422."""
             created = await agents.start(url_id, body.payload if has_task else None)
             return respond(web.WebStart(id=url_id, created=created), 201 if created else 200)
 
@@ -232,7 +232,7 @@ class _KindRoutes:
 
     def _add_messages(self, topic: str, payload: BodyType) -> None:
         async def send(agents: _Agents, url_id: _Id, key: _Key, body: _Body) -> Response:
-            """Send a message, once for each key."""
+            """Send a message, once for each key. Another body for the same key gets a 422."""
             message_id = await agents.send(url_id, topic, key, body)
             return respond(web.WebMessage(message_id=message_id), 202)
 

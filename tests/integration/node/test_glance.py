@@ -90,8 +90,18 @@ def test_a_start_that_the_follower_has_missed_still_counts(hw, other):
         assert other.start("missed", kind=Search, task="first")
         assert other.result("missed", timeout=PATIENCE) == {"found": "first"}
         assert not hw._recovery.glance("missed").head.exists
-        assert not hw.start("missed", kind=Search, task="second", labels={"late": "yes"})
+        with pytest.raises(headwater.AgentExists, match="another task"):
+            hw.start("missed", kind=Search, task="second", labels={"late": "yes"})
     assert (hw.result("missed"), hw.labels("missed")) == ({"found": "first"}, {})
+
+
+def test_a_cancellation_that_the_follower_has_missed_still_counts(hw, other):
+    hw.start("called-off", kind="Undeployed")
+    hw.send("called-off", "in time")
+    with stalled(hw):
+        other.cancel("called-off")
+        with pytest.raises(headwater.AgentCancelled):
+            hw.send("called-off", "too late")
 
 
 @pytest.mark.parametrize("call", ["send", "result"])

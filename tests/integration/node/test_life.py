@@ -74,12 +74,17 @@ def test_each_child_sends_its_parent_a_result_or_a_failure(hw):
 
 def test_of_rival_starts_one_counts_and_a_finished_agent_stays_finished(hw):
     def start(number):
-        return hw.start("rival", kind=Search, task=number, labels={"n": number})
+        try:
+            return hw.start("rival", kind=Search, task=number, labels={"n": number})
+        except AgentExists:
+            return "refused"
 
     with ThreadPoolExecutor(4) as pool:
-        (first,) = (n for n, created in enumerate(pool.map(start, range(4))) if created)
+        outcomes = list(pool.map(start, range(4)))
+    first = outcomes.index(True)
+    assert outcomes.count("refused") == 3
     assert hw.result("rival", timeout=PATIENCE) == {"found": first}
-    assert not start(9)
+    assert (start(first), start(9)) == (False, "refused")
     assert (hw.labels("rival"), steps["rival"]) == ({"n": str(first)}, 1)
     with pytest.raises(AgentExists, match="of kind 'Search'"):
         hw.start("rival", kind=Echo)
@@ -165,6 +170,14 @@ def test_the_command_line(hw, config):
         "ID",
         "cli",
     ]
+    run("start", "cli", "--kind", "Search", "--task", "[1.0]")
+    for other in ("--task=[2]", "--label=by=c", "--kind=Echo"):
+        assert "first request is stored" in run(
+            "start", "cli", "--kind=Search", other, "--json", code=1
+        )
+    run("start", "cli", "--kind=Echo", "--force", code=1)
+    for payload, code in (("1", 0), ("1", 0), ("2", 1)):
+        run("send", "cli", payload, "--key=k", code=code)
     run("start", "later", "--kind", "Undeployed", "--task", "some text")
     run("result", "later", "--timeout", "0.1s", code=5)
     run("stop", "later")

@@ -147,7 +147,7 @@ def test_a_sleeping_agent_is_paused_resumed_stopped_and_woken_by_kind(hw):
     with hw.agent("ordered"):
         assert hw.locate("ordered").kind == "Echo"
     falls_asleep(hw, "ordered")
-    command(hw.config, "start", "ordered", "--kind", "Search", "--yes")
+    command(hw.config, "start", "ordered", "--yes")
     falls_asleep(hw, "ordered")
     assert hw.locate("ordered").kind == "Echo"
     order("pause")

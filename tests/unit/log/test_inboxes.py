@@ -5,6 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from headwater import KeyReused
 from headwater.log import inboxes
 from headwater.log.chain import partition_of
 from headwater.log.fold import new_agent
@@ -12,7 +13,9 @@ from headwater.state.draft import Recorder
 from headwater.state.inbox import InboxCursor, StoredMessage
 from headwater.state.model import new_document
 from headwater.state.patch import apply_patch, decode_patch
+from headwater.state.requests import request_digests
 from headwater.state.runtime import replay_runtime, runtime_of
+from headwater.state.types import NO_TYPES
 from headwater.state.values import pack
 
 
@@ -82,3 +85,21 @@ def test_an_inbox_is_in_the_partition_of_its_agent(partitions):
     for name in ("a", "größe", "x" * 512):
         key = inboxes.inbox_id(name, partitions).encode()
         assert partition_of(key, partitions) == partition_of(name.encode(), partitions)
+
+
+def test_the_digests_of_forgotten_keys_are_removed():
+    def send(number, payload):
+        message = StoredMessage(0, "", pack(payload), str(number), "", number * 3_600_000)
+        change = inboxes.InboxChange("a", box.inbox, InboxCursor.of(runtime_of(box.document)))
+        change.add(inboxes.KeyedMessage.of(message, request_digests(payload, NO_TYPES)), None)
+        apply_patch(box.inbox.document, change.ops())
+        box.inbox.head = replace(box.inbox.head, version=box.inbox.head.version + 1)
+
+    box = Box()
+    for number in range(300):
+        send(number, "first")
+        box.take()
+        with pytest.raises(KeyReused):
+            send(max(0, number - 20), "other")
+    assert len(box.inbox.document["metadata"]["digests"]) < 130
+    assert {len(entry) for entry in box.inbox.document["data"].values()} == {2}  # as 0.12.0 needs

@@ -20,6 +20,7 @@ from headwater import (
     AgentNotFound,
     HeadwaterError,
     InboxFull,
+    KeyReused,
     ResultTimeout,
     TooLarge,
     UnsupportedValue,
@@ -33,7 +34,8 @@ from headwater.text import Content, error_text
 log = logging.getLogger("headwater.langgraph")
 
 _CAUSED_BY_A_TURN = (
-    AgentExists, AgentFailed, AgentNotFound, InboxFull, ResultTimeout, TooLarge, UnsupportedValue,
+    AgentExists, AgentFailed, AgentNotFound, InboxFull, KeyReused, ResultTimeout, TooLarge,
+    UnsupportedValue,
 )  # fmt: skip
 _UNFINISHED = "The turn failed before this call returned a result."
 
