@@ -23,6 +23,7 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain
+from headwater.agent.returned_fields import ObservedFields, check_result
 from headwater.agent.transaction import Transaction
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.clock import wall_ms
@@ -157,6 +158,17 @@ class FieldVersion:
         writers = [each for each in self.vector.counters if each not in self.others]
         return {**self.others, **dict.fromkeys(writers[:1], last)}
 
+    def after_last(self, seen: VersionVector | None) -> VersionVector:
+        """What a reader has seen once it gets the last value, if it had ``seen`` before."""
+        if not self.others:
+            return self.vector
+        before = {} if seen is None else seen.counters
+        counters = {
+            each: before.get(each, 0) if each in self.others else counter
+            for each, counter in self.vector.counters.items()
+        }
+        return VersionVector(counters, self.vector.at)
+
     def unseen(self, values: Mapping[str, Any], seen: VersionVector, writer: str) -> dict[str, Any]:
         """Those of the field's values that ``writer`` has not read."""
         return {
@@ -198,11 +210,20 @@ class FieldWrite:
             values = known.values(plain(data.get(name)))
             others = known.unseen(values, self.seen, self.writer)
         elif concurrent and callable(self.resolution) and value is not _DELETED and name in data:
-            value = _called(self.resolution, name, plain(data[name]), plain(value))
+            for theirs in self._rivals(known, plain(data[name])):
+                value = _called(self.resolution, name, theirs, plain(value))
             writer += _RESOLVED
         _put(data, name, value)
         _record(state, name, known, others, writer, mine.counters[self.writer])
         return concurrent
+
+    def _rivals(self, known: FieldVersion, last: Any) -> list[Any]:
+        """The values that a custom function has to resolve, oldest first. There are several where
+        other writers use MULTI_VALUE.
+        """
+        if not known.others:
+            return [last]
+        return list(map(plain, known.unseen(known.values(last), self.seen, self.writer).values()))
 
 
 def _called(function: Callable[..., T], *args: Any) -> T:
@@ -424,13 +445,20 @@ class SharedState:
         self._seen: dict[str, VersionVector] = {}
 
     def read(self) -> dict[str, Any]:
-        """The fields, as of the end of the log; a plain copy. Empty if nothing was written yet."""
-        return {name: values[-1] for name, values in self.read_all().items()}
+        """The fields, as of the end of the log; a plain copy. Empty if nothing was written yet.
+
+        Notes:
+        - Of a field with several values, it returns the last. Only that one counts as read.
+        """
+        return {name: values[-1] for name, values in self._read(shows_all=False).items()}
 
     def read_all(self) -> dict[str, list[Any]]:
         """Return each field's concurrently written values, oldest first. A field has several values
         only with MULTI_VALUE.
         """
+        return self._read(shows_all=True)
+
+    def _read(self, *, shows_all: bool) -> dict[str, list[Any]]:
         try:
             state = self._recover().state
         except AgentNotFound:
@@ -439,7 +467,10 @@ class SharedState:
         entries = state.metadata.get(VERSIONS, {})
         known = {name: FieldVersion.of(entries.get(name)) for name in state.data}
         with self._lock:
-            self._seen = {name: version.vector for name, version in known.items()}
+            self._seen = {
+                name: version.vector if shows_all else version.after_last(self._seen.get(name))
+                for name, version in known.items()
+            }
         return {name: [*known[name].others.values(), value] for name, value in state.data.items()}
 
     def write(self, fields: Mapping[str, Any] = {}, /, **more: Any) -> tuple[str, ...]:
@@ -493,23 +524,26 @@ class SharedState:
         commits, which raises :class:`Conflict` if another write comes first.
 
         Notes:
-        - The function cannot be async. Its return value is never stored, even if it is a dict.
+        - The function cannot be async. If it returns a dict with new values for the fields, such as
+          ``{**data, "count": 2}``, the call raises ``ChangeRejected`` and writes nothing. To return
+          a result that could be mistaken for the fields, put it inside a tuple.
+        - Of a field with several values, the function gets the last. Those that this object has not
+          read stay.
         - What it returns or raises is based on the newest state, even if it changes nothing.
         """
         # No copy: a later read replaces the dict, and own writes add nothing about other writers.
         seen = self._seen
 
         def apply(state: StateView, version: int) -> tuple[int, dict[str, bool], T]:
-            before = len(state._recorder.ops)
-            result = _called(function, state.data)
+            before, given = len(state._recorder.ops), ObservedFields(state.data)
+            result = _called(function, given)
             changed = {name: name in state.data for name in _changed_fields(state, before)}
+            check_result(self._agent_id, result, given, state.data, changed)
             if self._resolution is not None:
                 for name in changed:
                     known = FieldVersion.of(_versions(state).get(name))
-                    others: dict[str, Any] = {}
-                    if self._resolution is MULTI_VALUE:  # the function has seen the last value only
-                        read = seen.get(name, VersionVector())
-                        others = known.unseen(known.others, read, self._writer)
+                    read = seen.get(name, VersionVector())  # the function got the last value only
+                    others = known.unseen(known.others, read, self._writer)
                     _record(state, name, known, others, self._writer, version)
             return version, changed, _detached(result)
 
