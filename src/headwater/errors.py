@@ -47,7 +47,7 @@
         ├── AgentOwned              another process owns the agent
         ├── InboxFull               an agent has too many unread messages
         ├── ResultTimeout           an agent has not finished or replied yet (also a TimeoutError)
-        ├── InDoubt                 an earlier change is undecided until the log has been read
+        ├── InDoubt                 this call's write was sent, and its outcome is unknown
         ├── ChangesDropped          changes that were sent, but are not in the log
         └── Unavailable             the brokers did not answer in time
             ├── KeyUnavailable          an encryption key is missing or wrong; the data is untouched
@@ -404,12 +404,13 @@ class ResultTimeout(RetryableError, TimeoutError):
 
 
 class InDoubt(RetryableError):
-    """An earlier change is undecided until the log has been read.
+    """The write of this call was sent, and may or may not be in the log.
 
     Notes:
-    - Repeating a change, a ``send`` without a key or a shared state's ``update`` may apply it
-      twice. ``agent.flush()`` reports the outcome of a change, and ``tx.settle()`` that of a
-      transaction.
+    - ``agent.flush()`` reports the outcome of a change, and ``tx.settle()`` that of a transaction.
+      Until then, a session refuses the caller's next change once if this one is stored.
+    - Repeating a ``send`` without a key, a shared state's ``update``, or a transaction of agents
+      without an owner may apply it twice.
     """
 
 

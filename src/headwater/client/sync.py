@@ -557,8 +557,9 @@ class Client:
         - At STRONG and CAUSAL, a reader that has seen one of a transaction's changes sees all of
           them. That also holds at EVENTUAL, unless a broker is isolated. At BOUNDED and WEAK, each
           agent may be as stale as the level allows.
-        - After ``InDoubt``, the agents' open sessions raise it too, until you call ``tx.settle()``
-          or ``agent.flush()``.
+        - After ``InDoubt``, call ``tx.settle()``. Otherwise your next change of one of its sessions
+          finds out first, and raises once without running: ``ChangesDropped`` if the transaction
+          was aborted, and ``ChangeRejected`` if it was committed.
         - A transaction stays atomic if the client, Kafka's coordinator or a partition leader dies.
         - A dead client's open transaction delays snapshots and the consumers of its output, but not
           readers of other agents. A process that needs one of its agents aborts it after a second,
