@@ -91,7 +91,7 @@ def test_a_key_counts_once_even_after_its_message_was_removed(hw, other, name):
         for number in range(40):
             hw.send(name, number)
             take(agent)
-        assert other.send(name, "again", key=str(key)) == first
+        assert other.send(name, "x", key=str(key)) == first
         assert agent.state.messages == ["x", *range(40)]
     assert len(hw.recover(inbox_id(name, hw.partitions)).state.messages) < 32
     assert hw.inbox(name) == []

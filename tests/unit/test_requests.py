@@ -21,6 +21,7 @@ from headwater import (
     Source,
     Wait,
 )
+from headwater.fleet.records import RouteStatus
 from headwater.log.inboxes import inbox_id
 from headwater.state.life import FIRST_TASK
 from headwater.state.runtime import set_runtime
@@ -154,11 +155,38 @@ def test_every_first_start_names_its_task(harness):
             harness.start(name, kind=Desk, task=Item("coffee"))
 
 
+@pytest.mark.parametrize("other", [{"task": Item("coffee")}, {"kind": order}, {"labels": {"n": 1}}])
+def test_one_change_spawns_one_child_under_an_id(harness, other):
+    first = {"kind": Desk, "task": Item("tea")}
+    with harness.hw.agent("parent") as agent:
+        for name in ("first", "second"):
+            with agent.change() as state:
+                state.spawn(name, **first)
+                state.spawn(name, kind="Desk", task={"name": "tea"})
+                with pytest.raises(AgentExists, match="its own id"):
+                    state.spawn(name, **first | other)
+            with agent.change() as state:  # as a step does after a deploy
+                state.spawn(name, **first | other)
+            assert harness.state(name).task == Item("tea")
+
+
 def test_a_message_with_start_and_a_source_reach_an_agent_with_another_task(harness):
     harness.start("a", kind=Desk, task="tea")
     harness.send("a", 1, start=Desk, task="coffee", labels={"new": 1})
     harness.feed("letters", 2, key="a")
     assert (harness.state("a").task, harness.state("a").messages) == ("tea", [1, 2])
+
+
+def test_an_agent_that_only_a_command_has_started_is_compared_and_reopened(harness):
+    with harness.hw.agent("a") as agent, agent.change() as state:
+        state.task = "tea"
+    harness.hw._directory.set_status("a", "Desk", RouteStatus.DONE, agent.epoch)
+    assert not harness.start("a", kind=Desk, task="tea")
+    with pytest.raises(AgentExists):
+        harness.start("a", kind=Desk, task="coffee")
+    assert harness.status("a") == "done"
+    harness.send("a", 1, start=Desk)
+    assert harness.state("a").messages == [1]
 
 
 def test_what_an_older_release_has_stored_is_not_compared(harness):

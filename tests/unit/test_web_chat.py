@@ -565,6 +565,21 @@ def test_an_answer_that_another_overtakes_is_reported_as_unused(page, kind):
 
 
 @both
+@pytest.mark.parametrize(("text", "outcome"), [("tea", "success"), ("rum", 422)])
+def test_a_text_whose_id_another_request_takes_meanwhile_is_compared(page, kind, text, outcome):
+    def authorize(_, action):
+        if action.verb == "call":
+            other.run(messages=[user("raced", "tea")])
+        return Caller("a")
+
+    chat, other = page(kind, authorize), page(kind)
+    other.run("hello")
+    assert chat.run(messages=[user("raced", text)]) == outcome
+    other.run()
+    assert other.texts == ["hello", "You said hello", "tea", "You said tea"]
+
+
+@both
 def test_an_answer_that_its_agent_has_never_taken_is_reported_as_unused(page, kind, harness):
     (chat := page(kind)).run("pay")
     [answer] = chat.answer(True)

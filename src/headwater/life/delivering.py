@@ -49,7 +49,7 @@ from headwater.log.lives import with_runtime
 from headwater.log.records import StateChange
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_life
+from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.inbox import InboxCursor, Message, StoredMessage
 from headwater.state.life import (
@@ -61,6 +61,7 @@ from headwater.state.life import (
     former_names,
     kind_name,
     outcome_of,
+    reopening_message,
     start_of,
     state_version_of,
 )
@@ -239,6 +240,18 @@ class Deliveries:
                 yield from apart()
                 with closing(_AgentWatch(recovery, found)) as watch:
                     self._reopen(watch, kind)
+            elif found.head.exists and start_of(found.agent.document) is None:
+                yield from apart()
+                self._run_again_by_status(found, receipt.until)
+
+    def _run_again_by_status(self, found: Recovered, until: int) -> None:
+        """An agent that only a command has started stores no outcome for ``DONE``."""
+        context, agent_id = self._context(), found.agent_id
+        head, life = noted_agent(context.recovery, agent_id)
+        if life.is_finished and not life.outcome:
+            document = context.recovery.look(agent_id).agent.document
+            if reopening_message(document, context.inboxes.run_requests(agent_id, until)):
+                context.directory.set_status(agent_id, life.kind, RouteStatus.RUNNING, head.epoch)
 
     def _start_and_store(
         self, agent_id: str, first: FirstStart, letters: Sequence[Letter], unused: Recovered | None
