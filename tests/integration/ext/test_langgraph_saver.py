@@ -123,7 +123,7 @@ def act(graph, config, n, seed):
 @pytest.mark.parametrize("case", range(20))
 @pytest.mark.long
 def test_two_alternating_savers_behave_like_the_one_in_memory(small, name, case):
-    options = {"serde": AES, "on_conflict": "refuse"} if case % 2 else {"serde": SERDE}
+    options = {"serde": AES} if case % 2 else {"serde": SERDE, "on_conflict": "fork"}
     ours = [everything(HeadwaterSaver(small, **options)) for _ in range(2)]
     theirs, config, before = everything(InMemorySaver(serde=SERDE)), on(name), pages(small)
     for n in range(24):
@@ -296,8 +296,9 @@ def test_a_page_of_an_interrupted_writer_is_erased_with_its_thread(small, name, 
 
 @pytest.mark.parametrize("channel", ["plain", "transcript"])
 def test_concurrent_runs_fork(hw, other, name, channel):
-    graph = chat(HeadwaterSaver(other), channel)
-    with held_run(lambda wait: chat(HeadwaterSaver(hw), channel, wait), on(name)) as run:
+    first, second = (HeadwaterSaver(each, on_conflict="fork") for each in (hw, other))
+    graph = chat(second, channel)
+    with held_run(lambda wait: chat(first, channel, wait), on(name)) as run:
         say(graph, on(name), "fast")
         fast = graph.get_state(on(name)).config
     assert run.result() == said(graph, on(name)) == ["slow", "wols"]
@@ -305,13 +306,11 @@ def test_concurrent_runs_fork(hw, other, name, channel):
 
 
 def test_the_run_that_saves_second_is_refused(hw, other, name):
-    first, second = (HeadwaterSaver(each, on_conflict="refuse") for each in (hw, other))
+    first, second = HeadwaterSaver(hw), HeadwaterSaver(other)
     with held_run(lambda wait: chat(first, during=wait), on(name)) as run:
         say(chat(second), on(name), "fast")
     assert isinstance(run.exception(), headwater.Conflict)
     assert said(chat(first), on(name)) == ["slow", "fast", "tsaf"]
-    with pytest.raises(headwater.Conflict):
-        put(first, on(name), value="a second beginning")
 
 
 @pytest.mark.parametrize("subgraph", [False, True])

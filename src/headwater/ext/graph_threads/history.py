@@ -124,10 +124,17 @@ class ThreadHistory:
                 best = max(best, self._page(page).latest.get(ns, ""))
         return best or None
 
-    def has_child(self, ns: str, id_: str) -> bool:
-        """Whether a checkpoint is the parent of another."""
-        segments = self._segments(lambda page: page.last > id_ and page.may_have(ns))
-        return any((ns, id_) in segment.parents for segment in segments)
+    @property
+    def highest_id(self) -> str:
+        """The highest checkpoint id of all namespaces; empty if there is none."""
+        return max([self.head.highest_id, *(page.last for page in self.pages)])
+
+    def child(self, ns: str, id_: str) -> CheckpointInfo | None:
+        """A checkpoint that has this one as its parent."""
+        for segment in self._segments(lambda page: page.last > id_ and page.may_have(ns)):
+            if (ns, id_) in segment.children:
+                return segment.children[ns, id_]
+        return None
 
     def transcript(self, ns: str, id_: str) -> list[TranscriptRow] | None:
         """All rows of a transcript."""

@@ -157,7 +157,10 @@ class HistorySegment:
         """About its size before compression."""
         self.checkpoints: dict[CheckpointKey, CheckpointEntry] = {}
         self.latest: dict[str, str] = {}
-        self.parents: set[tuple[str, str | None]] = set()
+        self.highest_id = ""
+        """Of the checkpoints of all namespaces."""
+        self.children: dict[tuple[str, str | None], CheckpointInfo] = {}
+        """By the key of a parent: its last child."""
         self.transcripts: dict[tuple[str, str], list[TranscriptRow]] = {}
         self._writes: dict[CheckpointKey, dict[tuple[str, int], tuple[str, str, int, str, int]]]
         self._writes = {}
@@ -211,7 +214,8 @@ class HistorySegment:
             info = entry.info
             self.checkpoints[info.ns, info.id] = entry
             self.latest[info.ns] = max(info.id, self.latest.get(info.ns, ""))
-            self.parents.add((info.ns, info.parent))
+            self.highest_id = max(info.id, self.highest_id)
+            self.children[info.ns, info.parent] = info
         elif isinstance(entry, _WritesEntry):
             known = self._writes.setdefault(entry.key, {})
             for row in entry.rows:
@@ -254,6 +258,11 @@ class HistorySegment:
     def writes(self, key: CheckpointKey) -> list[tuple[str, str, int, str, int]]:
         """A checkpoint's writes in LangGraph's order, with the numbers of their values."""
         return sorted(self._writes.get(key, {}).values())
+
+    def written(self, key: CheckpointKey, task: str, index: int) -> Serialized | None:
+        """The value of one of a checkpoint's writes, if it is stored."""
+        row = self._writes.get(key, {}).get((task, index))
+        return None if row is None else self.value(row[4])
 
     def inherited(self, entry: CheckpointEntry, channel: str) -> ChannelPast:
         """What a checkpoint holds of a channel's past."""

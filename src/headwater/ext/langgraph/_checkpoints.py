@@ -12,7 +12,7 @@ from langgraph.checkpoint.base import WRITES_IDX_MAP, Checkpoint, CheckpointTupl
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from msgspec import DecodeError, msgpack, structs
 
-from headwater import ConfigError, Conflict, PointNotFound
+from headwater import ConfigError, PointNotFound
 from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible, is_missing, require, upstream
 from headwater.ext.graph_threads.history import ThreadHistory
@@ -36,18 +36,13 @@ Transcript, TranscriptEntry, TranscriptRef, _TranscriptWrite = (
 PAST = ":past"
 """After a checkpoint's id: the id of the parent that stands for its deleted ancestors."""
 
+NO_TASK = "00000000-0000-0000-0000-000000000000"
+"""The task id of the writes that a ``Command`` makes as a run's input."""
+
 _DELTA_COUNTERS = "counters_since_delta_snapshot"
 _DELTA_SNAPSHOT_CODE = 7  # of LangGraph's MessagePack extension
 _INTERNAL_CHANNELS = ("__", "branch:", "join:")
-_is_generated_id = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-6[0-9a-f-]{21}").fullmatch  # UUID 6
-
-
-class AddressedId(str):
-    """The id of a checkpoint that was asked for by id. LangGraph passes it back as the parent of
-    the next one, which is then a deliberate fork, not a race.
-    """
-
-    __slots__ = ()
+is_generated_id = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-6[0-9a-f-]{21}").fullmatch  # UUID 6
 
 
 def place_of(config: RunnableConfig) -> tuple[str, str, str | None]:
@@ -66,7 +61,7 @@ def config_of(thread_id: str, ns: str, id_: str) -> RunnableConfig:
 
 def is_in_run(config: RunnableConfig) -> bool:
     """Whether a running graph makes the call."""
-    return "__pregel_runtime" in config["configurable"]
+    return "__pregel_runtime" in config.get("configurable", {})
 
 
 def dump_writes(
@@ -80,16 +75,16 @@ def dump_writes(
 
 
 def load_tuple(
-    serde: SerializerProtocol, thread_id: str, whole: WholeCheckpoint, *, addressed: bool
+    serde: SerializerProtocol, thread_id: str, whole: WholeCheckpoint
 ) -> CheckpointTuple:
     """A stored checkpoint as LangGraph reads it."""
-    info, load, as_id = whole.info, serde.loads_typed, AddressedId if addressed else str
+    info, load = whole.info, serde.loads_typed
     metadata = load(info.metadata)
     _check_readable(thread_id, whole, metadata)
     values = {name: load(value) for name, value in whole.values.items()}
     values |= {name: TranscriptRef(*pointer) for name, pointer in info.pointers.items()}
     return CheckpointTuple(
-        config_of(thread_id, info.ns, as_id(info.id)),
+        config_of(thread_id, info.ns, info.id),
         load(info.body) | {"channel_values": values},
         metadata,
         config_of(thread_id, info.ns, info.parent) if info.parent else None,
@@ -205,26 +200,11 @@ class NewCheckpoint:
             is_late = False
         else:
             begins_thread = is_in_run(self._config) and self._metadata.get("step") == -1
-            is_late = bool(_is_generated_id(info.parent)) and not begins_thread
+            is_late = bool(is_generated_id(info.parent)) and not begins_thread
         if is_late:
             raise PointNotFound(
                 f"thread {self._thread_id!r} has no checkpoint {info.parent or info.root} to "
                 "continue from: it was deleted, or never stored"
-            )
-
-    def check_no_rival(self, history: ThreadHistory) -> None:
-        """Raise if another run has continued from the same checkpoint."""
-        info, given = self.info, self._config["configurable"].get("checkpoint_id")
-        if isinstance(given, AddressedId) or self._metadata.get("source") == "fork":
-            return
-        if info.parent is None:
-            has_rival = not info.ns and history.latest("") is not None
-        else:
-            has_rival = history.has_child(info.ns, info.parent)
-        if has_rival and history.find(*info.key) is None:
-            raise Conflict(
-                f"thread {self._thread_id!r}: another run has continued it meanwhile, and "
-                "on_conflict is 'refuse'; look at its state, and invoke the graph again"
             )
 
     def whole(self, history: ThreadHistory | None = None) -> WholeCheckpoint:

@@ -14,6 +14,7 @@ from headwater import ConfigError, Conflict
 from headwater.ext._bounded import dump
 from headwater.ext.graph_threads.segment import WholeCheckpoint
 from headwater.ext.langgraph._checkpoints import (
+    NO_TASK,
     PAST,
     NewCheckpoint,
     TranscriptRef,
@@ -22,7 +23,6 @@ from headwater.ext.langgraph._checkpoints import (
 )
 from headwater.ext.langgraph._saver import HeadwaterSaver, as_names
 
-_NO_TASK = "00000000-0000-0000-0000-000000000000"
 _HAS_DELTA_HISTORY = hasattr(BaseCheckpointSaver, "get_delta_channel_history")
 
 
@@ -107,9 +107,7 @@ def _read(
     for n, (task_id, writes) in enumerate(tasks.items()):
         # Savers do not return task paths, only the order that follows from them.
         writes.sort(key=lambda write: write[0] in WRITES_IDX_MAP)
-        whole.writes += dump_writes(
-            serde, writes, task_id, "" if task_id == _NO_TASK else f"{n:08}"
-        )
+        whole.writes += dump_writes(serde, writes, task_id, "" if task_id == NO_TASK else f"{n:08}")
     for pointer in whole.info.pointers.values():
         entries = ask("get_transcript", config=config, ref=TranscriptRef(*pointer)).entries
         whole.transcripts[pointer[0]] = [(e.message_id, dump(serde, e.value)) for e in entries]

@@ -61,6 +61,17 @@ from headwater.ext.langgraph._checkpoints import (
     load_tuple,
     place_of,
 )
+from headwater.ext.langgraph._ordering import (
+    as_addressed,
+    check_follows_parent,
+    check_no_refused_call,
+    check_no_rival,
+    check_no_rival_answer,
+    check_no_rival_writes,
+    follow_ids,
+    is_continuation,
+    is_replay,
+)
 from headwater.threads import WakeUp
 
 if TYPE_CHECKING:
@@ -81,8 +92,9 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     """Stores LangGraph's threads in Headwater, for synchronous and asynchronous graphs.
 
     ``hw`` is a connection; without one, the first call connects with the settings of the
-    environment. Of two runs that continue from the same checkpoint, ``on_conflict="fork"`` stores
-    both, and ``"refuse"`` raises :class:`~headwater.Conflict` in the one that saves second.
+    environment. Of two runs that overlap on a thread, the one that saves second raises
+    :class:`~headwater.Conflict`. With ``on_conflict="fork"``, both are stored as branches, and the
+    thread's latest state has only one of them.
     ``labels`` are keys of a run's ``configurable`` or ``metadata`` whose values label its thread,
     for :meth:`threads`. Recently used threads stay in memory, up to about ``cache_bytes``.
 
@@ -90,8 +102,10 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     - ``hw`` can be synchronous or asynchronous, and ideally has ``follow_index=True`` and no
       ``migrations``. ``setup()`` and ``with`` are optional. They connect at once, and leaving the
       block closes nothing. If a call is interrupted, repeat it.
-    - A refused run's work is not undone. A run or an ``update_state`` that names a
-      ``checkpoint_id`` forks in both modes.
+    - A refused run's work is not undone, and the other run may continue from what it has stored. A
+      run or an ``update_state`` that names a ``checkpoint_id`` makes a branch in both modes.
+    - Reading a thread moves LangGraph's counter of checkpoint ids past that thread's ids, for the
+      whole process. So a wrong clock changes neither the order nor the latest checkpoint.
     - A label has the value from the last run that set it. :meth:`threads` may list a thread whose
       first write failed.
     - Older history moves to agents named ``langgraph-page/...``, which are deleted with the thread.
@@ -118,7 +132,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         hw: Client | AsyncClient | None = None,
         *,
         serde: SerializerProtocol | None = None,
-        on_conflict: Literal["fork", "refuse"] = "fork",
+        on_conflict: Literal["fork", "refuse"] = "refuse",
         labels: Iterable[str] = (),
         compress: bool = True,
         cache_bytes: int = 256 << 20,
@@ -208,11 +222,14 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         def select(history: ThreadHistory) -> WholeCheckpoint | None:
             if not ns and is_in_run(config):
                 thread.had_checkpoints = history.latest("") is not None
+            follow_ids(history.highest_id)
             return history.whole(ns, id_ or history.latest(ns))
 
         if (whole := thread.read(select)) is None:
             return None
-        found = load_tuple(self._serde, thread_id, whole, addressed=self._refuses and bool(id_))
+        found = load_tuple(self._serde, thread_id, whole)
+        if id_ and self._refuses:
+            found = as_addressed(found, config)
         if has_past(whole):
             return found._replace(parent_config=config_of(thread_id, ns, whole.info.id + PAST))
         return found
@@ -249,7 +266,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         for each_id, each_ns, thread_id in found:
             select = partial(ThreadHistory.whole, ns=each_ns, id_=each_id)
             if whole := self._store.thread(thread_id).read(select, fresh=False):
-                yield load_tuple(self._serde, thread_id, whole, addressed=self._refuses)
+                saved = load_tuple(self._serde, thread_id, whole)
+                yield as_addressed(saved, config) if config and is_replay(config) else saved
 
     def _search(self, matches: Callable[[CheckpointInfo], bool]) -> Sequence[str]:
         return self._store.search(
@@ -326,12 +344,15 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         thread.last_put = new.info.key
         labels = self._labels_in(config["configurable"], config.get("metadata") or {}, metadata)
         follows_tasks = metadata.get("source") not in ("input", "update", "fork")
+        keeps_order = is_continuation(config, metadata)
+        if keeps_order:
+            check_follows_parent(config, new.info)
 
         def write(history: ThreadHistory) -> None:
             thread.check_fence(config["configurable"].get(FENCE))
             new.check_not_late(history, thread.had_checkpoints)
-            if self._refuses:
-                new.check_no_rival(history)
+            if keeps_order and self._refuses:
+                check_no_rival(config, new.info, history)
             thread.add(new.whole(history), labels, history, follows_tasks=follows_tasks)
 
         return thread, write
@@ -366,7 +387,12 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             return thread, None
 
         def write(history: ThreadHistory) -> None:
-            thread.check_fence(config["configurable"].get(FENCE))
+            thread.check_fence(fence := config["configurable"].get(FENCE))
+            if self._refuses and is_in_run(config):
+                check_no_refused_call(config, rows)
+                check_no_rival_writes(config, rows, history)
+                if fence is None:  # a hosted run rearranges its answers, and has no rival
+                    check_no_rival_answer(config, rows, history, self._serde)
             thread.add_writes((ns, id_), rows, history, in_run=is_in_run(config))
 
         return thread, write
