@@ -44,7 +44,7 @@ def test_a_test_lists_and_deletes_threads():
     ("keep", "erase", "left"),
     [(True, False, ["langgraph/chat"]), (True, True, []), (False, False, [])],
 )
-def test_the_thread_outlives_only_a_plain_deletion_of_its_graph(keep, erase, left):
+def test_a_kept_thread_outlives_only_a_plain_deletion_of_its_graph(keep, erase, left):
     class Keeping(Chat):
         keep_thread = keep
 

@@ -8,7 +8,8 @@ from contextvars import ContextVar
 
 from headwater.agent.session import Session
 
-_current: ContextVar[Session | None] = ContextVar("headwater_agent", default=None)
+_enclosing: ContextVar[tuple[Session, ...]] = ContextVar("headwater_agent", default=())
+"""The sessions of the running step and of the open blocks, the innermost first."""
 
 
 def current_agent() -> Session | None:
@@ -17,7 +18,13 @@ def current_agent() -> Session | None:
 
     It is a context variable: tasks and ``asyncio.to_thread`` inherit it, other threads do not.
     """
-    return _current.get()
+    sessions = _enclosing.get()
+    return sessions[0] if sessions else None
+
+
+def enclosing_agents() -> tuple[Session, ...]:
+    """The current agent, and then those of the blocks and the step around it."""
+    return _enclosing.get()
 
 
 @contextmanager
@@ -28,8 +35,9 @@ def as_current(session: object) -> Iterator[None]:
     if not isinstance(session, Session):
         yield
         return
-    outer, attempt = _current.get(), session._effects.attempt
-    _current.set(session)
+    outer, attempt = _enclosing.get(), session._effects.attempt
+    # Without ended ones: a chain of tasks that each begin in a block would keep them all.
+    _enclosing.set((session, *(each for each in outer if not each.ended)))
     try:
         attempt.begin()
         yield
@@ -40,5 +48,5 @@ def as_current(session: object) -> Iterator[None]:
         attempt.end(None)
     finally:
         # Not reset(), which raises if a web framework ends the block in another context.
-        if _current.get() is session:
-            _current.set(outer)
+        if current_agent() is session:
+            _enclosing.set(outer)

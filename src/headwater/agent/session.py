@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -47,6 +47,7 @@ from headwater.log.checkpoints import Checkpoint
 from headwater.log.fold import VERSIONED, Head
 from headwater.log.notes import encode_note
 from headwater.recovery.travel import Moment, PastState, travel
+from headwater.state.conversations import attach_copies
 from headwater.state.draft import StateView
 from headwater.state.ledger import restore_ledger
 from headwater.state.model import AgentState, Document, state_hash
@@ -225,21 +226,25 @@ class Session(WritingSession):
             ) from error
 
     @former_patch
-    def _put(self, document: Document) -> int:
+    def _put(self, document: Document, *, attached: Mapping[str, bool] | None = None) -> int:
         """Replace the whole state, but for the ledger of effects, by ``document``: one RESTORE,
-        which depends on nothing before it. Returns the bytes of its patch.
+        which depends on nothing before it. It also attaches the agents in ``attached``, each with
+        its ``keep``. Returns the bytes of its patch.
         """
-        return int(self._in_turn(self._replacing, self._put_in_turn, document))
+        return int(self._in_turn(self._replacing, self._put_in_turn, document, False, attached))
 
     def _put_repaired(self, document: Document) -> int:
         """:meth:`_put` for a session without a proved state: runtime entries are the document's."""
         return self._in_turn(self._put_in_turn, document, True)
 
-    def _put_in_turn(self, document: Document, repaired: bool = False) -> int:
+    def _put_in_turn(
+        self, document: Document, repaired: bool = False, attached: Mapping[str, bool] | None = None
+    ) -> int:
         self._prepare()
         restore_ledger(document, self._document)
         if not repaired:
             self._take_runtime(document, restore_runtime)
+        attach_copies(document, attached or {})
         return self._write_restore(document)
 
     def _write_restore(self, document: Document) -> int:

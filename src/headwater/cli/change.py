@@ -215,25 +215,28 @@ def fork(
 ) -> None:
     """Create an agent from another one's state.
 
-    The state is copied: neither agent affects the other. MOMENT is a version (42), a time
-    (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or snapshot. First lists the
-    effects since that moment that the fork may repeat.
+    The state and the agent's own conversation are copied: neither agent affects the other. MOMENT
+    is a version (42), a time (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or
+    snapshot. First lists the effects since that moment that the fork may repeat.
     """
     from headwater.cli.repeated_effects import RepeatedEffects, repeated_effects
 
     with connected() as client:
-        if now := client.recover(agent_id, upgrade=False) if moment is None else None:
-            repeated = RepeatedEffects(agent_id=agent_id, version=now.version)
+        if moment is None:
+            origin = client.recover(agent_id, upgrade=False)
+            repeated = RepeatedEffects(agent_id=agent_id, version=origin.version)
         else:
-            repeated = repeated_effects(client, client.at(agent_id, moment))
+            origin = client.at(agent_id, moment)
+            repeated = repeated_effects(client, origin)
         version = repeated.version
+        client._history.plan_copy(agent_id, origin.agent.document, _checked(new_id))  # may refuse
         what = f"create agent {new_id!r} with the state of {agent_id!r} at version {version}"
         warning = repeated.warning("--later-effects", is_used=later_effects)
         made = None
         if confirm("\n".join([what, *warning]), yes=yes, dry_run=dry_run):
             made = client.fork(
                 agent_id,
-                version if now else moment,
+                version if moment is None else moment,
                 new_id,
                 session=session,
                 later_effects=later_effects,

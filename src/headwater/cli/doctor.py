@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -16,6 +17,7 @@ from headwater.cli.encryption import describe_keys
 from headwater.cli.errors import Exit
 from headwater.cli.exposure import exposures
 from headwater.cli.kafka_tools import KafkaTools
+from headwater.cli.left_conversations import CHECKED_BY_DEFAULT, find_left_conversations
 from headwater.cli.options import json_option
 from headwater.cli.output import age, counted, echo, emit_json, record_json, say, size
 from headwater.cli.topics import ROLE, fix_settings
@@ -55,6 +57,7 @@ _HANDLING_MS = 30_000
 """How long a failure may wait for a strategy."""
 _OPEN_MS = 15_000
 """How long a transaction may take; usually it is a fraction of a second."""
+_LISTED = 10
 _COLOURS = {"ok": "green", "warning": "yellow", "problem": "red"}
 
 
@@ -93,15 +96,21 @@ def _problem(check: str, message: str, advice: str, **details: Any) -> CheckResu
     default="operator",
     help="Check the topics and this role's rights; run it with the role's credentials.",
 )
+@click.option(
+    "--all-conversations",
+    is_flag=True,
+    help=f"Check all conversations for deleted agents, not {CHECKED_BY_DEFAULT:,} of each adapter.",
+)
 @json_option
-def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
+def doctor(fix: bool, role: Role, all_conversations: bool, as_json: bool) -> Exit:
     """Check the installation and say how to fix problems.
 
     Checks versions, Kafka and whether it is supported, access rights, topics and their settings,
     whether they are a copy or were recreated or truncated,
     hanging transactions, replication, the compactor and its lag, which services run, blocked
     partitions, refused records, dead letters, the backup, failures that were not repaired,
-    alerts, and Kafka's round trip. Exits with 1 if there is a problem; warnings do not count.
+    alerts, conversations of deleted agents, and Kafka's round trip. Exits with 1 if there is a
+    problem; warnings do not count.
     """
     silence_client_logs()
     config = load_config()
@@ -109,7 +118,7 @@ def doctor(fix: bool, role: Role, as_json: bool) -> Exit:
     if fix:
         _fix_topics(config)
     findings = []
-    for each in diagnose(config, role):
+    for each in diagnose(config, role, all_conversations):
         findings.append(each)
         if not as_json:  # at once: on a slow Kafka, the checks take a minute or more
             echo(f"  {each.check}: {each.message}", lead=f"{each.level:7}", fg=_COLOURS[each.level])
@@ -135,7 +144,7 @@ def _fix_topics(config: Config) -> None:
         say(str(error))  # the checks explain it
 
 
-def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
+def diagnose(config: Config, role: Role, all_conversations: bool = False) -> Iterator[CheckResult]:
     """Run all checks; stops at the first problem that makes further ones impossible. For another
     role than operator and reader, only those whose answer it may read.
     """
@@ -176,6 +185,7 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
         yield from _compactor(config, cluster)
         yield from _fleet(config, cluster)
         yield from (_warning(*each) for each in exposures(config, cluster))
+        yield from _conversations(config, None if all_conversations else CHECKED_BY_DEFAULT)
         ended = []
     except KeyUnavailable as error:
         ended = [_problem("encryption", str(error), "nothing is damaged; see docs/security.md")]
@@ -185,6 +195,29 @@ def diagnose(config: Config, role: Role) -> Iterator[CheckResult]:
     except HeadwaterError as error:
         ended = [_problem("settings", str(error), "fix it, then run `headwater doctor` again")]
     yield from (*_round_trip(config), *ended)  # what ended the checks is the last finding
+
+
+def _conversations(config: Config, limit: int | None) -> Iterator[CheckResult]:
+    """Older releases did not delete a conversation with its agent."""
+    try:
+        with reading(config) as recovery:
+            ids, is_complete = find_left_conversations(recovery, limit)
+    except HeadwaterError as error:  # another check names the cause
+        yield _warning("conversations", f"not checked: {error}", "run `headwater doctor` again")
+        return
+    details = {"agent_ids": ids, "complete": is_complete}
+    scope = "" if is_complete else " among the first ones; --all-conversations checks the rest"
+    if not ids:
+        yield _ok("conversations", f"none left by deleted agents{scope}", **details)
+        return
+    advice = [
+        "erase each one that nothing uses any more; keep_thread = True keeps a thread on purpose",
+        *(printable(f"headwater delete --erase {shlex.quote(each)}") for each in ids[:_LISTED]),
+    ]
+    if len(ids) > _LISTED:
+        advice.append(f"and {len(ids) - _LISTED:,} more, which --json lists as agent_ids")
+    message = f"{len(ids):,} left by deleted agents{scope}"
+    yield _warning("conversations", message, "\n".join(advice), **details)
 
 
 def _round_trip(config: Config) -> Iterator[CheckResult]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 from headwater.agent.context import Context
 from headwater.agent.notes import send_note
 from headwater.agent.owning import releasing
 from headwater.agent.session import Session
+from headwater.client.conversations import ConversationCopier, check_exportable
 from headwater.encryption import keyring_of
 from headwater.encryption.exports import decrypt_export, encrypt_export
 from headwater.errors import (
@@ -38,6 +40,8 @@ from headwater.state.model import Document, check_structure
 from headwater.state.values import copy_value
 from headwater.wire.compression import check_codec
 
+_CONVERSATION_SESSION = "copy"
+
 
 class AgentHistories:
     """Implements the calls of :class:`Client` that have the same names. ``own`` claims an agent for
@@ -48,6 +52,8 @@ class AgentHistories:
         self._context = context
         self._recovery = context.recovery
         self._own = own
+        beginning = partial(self._beginning, session=_CONVERSATION_SESSION)
+        self._conversations = ConversationCopier(context, beginning, self._erase)
 
     def fork(
         self,
@@ -66,9 +72,34 @@ class AgentHistories:
         if later_effects:
             restore_ledger(document, self._forked(self._newest(trip.recovered)))
         note_inherited(document)
+        write = self.plan_copy(agent_id, trip.recovered.agent.document, new_id)
         with self._beginning(new_id, session) as opened:
-            opened._put(document)
+            write(opened, document)
         return self._written(new_id)
+
+    def plan_copy(
+        self, agent_id: str, stored: Document, new_id: str
+    ) -> Callable[[Session, Document], None]:
+        """Raise unless a copy of an agent's state ``stored`` can be whole. Returns what writes the
+        new agent's conversations, and then its state.
+        """
+        if self._recovery.look(new_id).head.exists:
+            raise _exists(new_id)
+        copier = self._conversations
+        if (conversation := copier.as_conversation(agent_id, stored, new_id)) is not None:
+            return lambda opened, _: copier.write(opened, conversation)
+        copies = copier.plan(agent_id, stored, new_id)
+        attached = {each.agent_id: each.keep for each in copies if each.keep is not None}
+
+        def write(opened: Session, document: Document) -> None:
+            copier.write_all(opened, copies)
+            opened._put(document, attached=attached)
+
+        return write
+
+    def _erase(self, agent_id: str) -> None:
+        with releasing(self._own(agent_id, _CONVERSATION_SESSION)) as opened:
+            opened.delete(erase=True)
 
     def _forked(self, origin: Recovered) -> Document:
         document: Document = copy_value(origin.agent.document)
@@ -132,6 +163,7 @@ class AgentHistories:
         trip = travel(self._recovery, agent_id, checkpoint_id)
         if trip.checkpoint is None:
             raise PointNotFound(f"agent {agent_id!r}: {checkpoint_id!r} is no checkpoint")
+        check_exportable(agent_id, trip.recovered.agent.document)
         data = encode_export(trip.checkpoint, trip.recovered.agent.document, codec)
         return encrypt_export(keyring_of(self._recovery.config), data)
 
@@ -142,10 +174,11 @@ class AgentHistories:
         checkpoint, document = read_export(decrypt_export(keyring_of(self._recovery.config), data))
         check_not_own(new_id)
         check_structure(document, checkpoint.agent_id)
+        write = self.plan_copy(checkpoint.agent_id, document, new_id)
         _continue_last_step(document, None)
         note_inherited(document)
         with self._beginning(new_id, session) as opened:
-            opened._put(document)
+            write(opened, document)
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
             details = {**checkpoint.details, "imported": origin}
             opened.checkpoint(checkpoint.type, checkpoint.label, details)

@@ -38,7 +38,9 @@ from headwater.ext._openai_responses import (
     load_response,
     load_stream,
 )
+from headwater.ext._owned import attach_to_owner_async
 from headwater.ext._unclaimed import read, update
+from headwater.state.conversations import SESSION_PREFIX
 from headwater.state.types import NO_TYPES
 
 with needs_extra("openai-agents"):
@@ -108,6 +110,7 @@ class HeadwaterSession:
     repeated step reads what its first attempt read, and writes nothing twice.
 
     Notes:
+    - A session that an agent writes under its own id is attached to that agent.
     - An id that is too long, or is not valid text, is hashed. ``agent_id`` has the result.
     - Each call reads the whole conversation. ``session_settings`` sets the default limit.
     - A write finishes even if its task is cancelled. ``Unavailable`` means that nothing was stored.
@@ -134,7 +137,7 @@ class HeadwaterSession:
         durable: bool = False,
     ) -> None:
         self.session_id = str(session_id)
-        self.agent_id = agent_id("openai-agents/", session_id)
+        self.agent_id = agent_id(SESSION_PREFIX, session_id)
         self.session_settings: SessionSettings | None = coerce_session_settings(
             session_settings or {}
         )
@@ -284,8 +287,11 @@ class HeadwaterSession:
         return await asyncio.to_thread(lambda: read(client_of(self._hw), self.agent_id, select))
 
     async def _update(self, edit: Callable[[Any], T]) -> T:
-        writing = asyncio.to_thread(lambda: update(client_of(self._hw), self.agent_id, edit))
-        return await await_session_mutation(writing)
+        async def write() -> T:
+            await attach_to_owner_async(self.agent_id)
+            return await asyncio.to_thread(lambda: update(client_of(self._hw), self.agent_id, edit))
+
+        return await await_session_mutation(write())
 
 
 class DurableModel(Model):

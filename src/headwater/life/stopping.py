@@ -111,9 +111,9 @@ def _is_under_way(agent_id: str, document: Document) -> bool:
 
 
 def _is_graph(agent_id: str, document: Document) -> bool:
-    """A fork has no thread until its first step."""
+    """Before its first input, a chat has only its thread, which another agent can have too."""
     has_thread = prefixed_id(THREAD_PREFIX, agent_id) in runtime_of(document).get(ATTACHED, ())
-    return has_thread or "run_id" in document["data"]
+    return (has_thread and document["status"] == "idle") or "run_id" in document["data"]
 
 
 def _is_queued(document: Document, messages: Sequence[StoredMessage]) -> bool:

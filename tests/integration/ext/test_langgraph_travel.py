@@ -15,10 +15,10 @@ from langgraph.types import interrupt
 import headwater
 from examples.mock_chat_model import MockChatModel
 from headwater import CodeMismatch
-from headwater.ext.graph_threads.marks import MARK, ThreadMark
 from headwater.ext.graph_threads.store import StoredThread
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver
+from headwater.recovery.thread_marks import MARK, ThreadMark
 from headwater.state.belongings import attached_to
 from tests.support.clusters import fresh_config
 from tests.support.graphs import CHANNELS, chat, on, said
@@ -134,7 +134,7 @@ def test_the_thread_follows_a_state_that_a_repair_has_put_back(hw):
     assert run.result() == ["hi", *"abC"]
 
 
-def test_a_thread_that_is_restored_alone_stays_so_and_an_idle_fork_begins_its_own(hw):
+def test_a_thread_that_is_restored_alone_stays_so_and_an_idle_fork_continues_it(hw):
     graph = chat(HeadwaterSaver(hw))
     run = Run(hw, hosting(graph, follow_up=True), "one")
     run.step()
@@ -144,7 +144,7 @@ def test_a_thread_that_is_restored_alone_stays_so_and_an_idle_fork_begins_its_ow
     run.say("three")
     assert said(graph, on(run.id))[::2] == ["one", "three"]
     (fork := run.fork()).say("new")
-    assert said(graph, on(fork.id))[::2] == ["new"]
+    assert said(graph, on(fork.id))[::2] == ["one", "three", "new"]
 
 
 @pytest.mark.parametrize("answers", ["a", pytest.param("abc", marks=pytest.mark.long)])
@@ -176,7 +176,7 @@ def test_a_thread_whose_past_is_no_longer_kept_pauses_its_agent(hw):
         "after": 3,
     }
     with pytest.raises(CodeMismatch, match="retention"):
-        ThreadMark("t", "l", "b", "a").find(hw, "langgraph/t", thread)
+        ThreadMark("t", "l", "b", "a").find(hw.at, "langgraph/t", thread)
 
 
 @pytest.mark.long
@@ -210,7 +210,7 @@ def test_a_crash_before_any_write_changes_nothing(hw, monkeypatch, forks):
         assert (run.result(), calls) == (["hi", "a", "b", str(point)], ["work"])
         if not has_crashed:
             break
-    assert point > 4
+    assert point > (3 if forks else 4)  # a fork has its thread already
 
 
 def test_forks_continue_from_their_version_without_repeating_work(hw):
@@ -223,8 +223,8 @@ def test_forks_continue_from_their_version_without_repeating_work(hw):
     assert calls == ["work"]
     orphan = run.fork(asked[0])
     hw.delete(run.id, erase=True)
-    with pytest.raises(CodeMismatch, match="deleted"):
-        orphan.answer("A")
+    orphan.answer(*"ABC")
+    assert orphan.result() == ["hi", *"ABC"]
     fork.answer("z")
     assert fork.result() == ["hi", *"aBz"]
 
@@ -272,6 +272,7 @@ def test_the_fork_of_a_cancelled_graph_does_not_call_its_tools_again(hw, names_t
     if not names_thread:
         with hw.agent(fork.id) as agent, agent.change() as state:
             del state.data[MARK]
+        hw.delete(fork.thread)
         with pytest.raises(CodeMismatch, match="copy_thread"):
             fork.step()
         HeadwaterSaver(hw).copy_thread(run.id, fork.id)

@@ -10,6 +10,7 @@
     loose              ids of pages that are being written or erased, so that no crash loses one
     labels             as last set on the agent
     host, fence        the hosted agent that runs the thread, and the token of its current run
+    copied_for_fork    see `headwater.state.conversations`
 
 Each page is attached to its thread before it is written, and is written only as an agent's version
 1. So a deletion reaches all pages, and a stalled writer cannot write one after it.
@@ -51,7 +52,6 @@ from headwater.ext.graph_threads.history import (
     ThreadHistory,
     blocks_of,
 )
-from headwater.ext.graph_threads.marks import WORK, ThreadMark
 from headwater.ext.graph_threads.segment import (
     BlockCodec,
     CheckpointKey,
@@ -59,7 +59,9 @@ from headwater.ext.graph_threads.segment import (
     TaskWrite,
     WholeCheckpoint,
 )
+from headwater.recovery.thread_marks import WORK, ThreadMark, before_any_work
 from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
+from headwater.state.conversations import FORK_COPY
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.values import copy_value
@@ -574,16 +576,17 @@ class StoredThread(GroupCommit[ThreadWrite]):
             self._erase(self._agent_id)
 
     def copy_from(self, host: Session, mark: ThreadMark) -> None:
-        """Become a copy of another thread as it was at ``mark``, atomically. Checkpoints that a
-        program has put here stay instead.
+        """Become a copy of another thread as it was at ``mark``, atomically. Older releases leave
+        that to a fork's first run. What the fork itself or a program has put here stays instead.
         """
         hw, source = self._store.connect(), self._store.thread(mark.thread)
         newest = source.read(lambda _: copy_value(source._agent._document))
 
         def copy(history: ThreadHistory) -> None:
-            if history.latest("") and WORK not in runtime_of(self._agent._document):
+            own = self._agent._document
+            if FORK_COPY in own["data"] or (history.latest("") and WORK not in runtime_of(own)):
                 return
-            if (found := mark.find(hw, source._agent_id, newest)) is None:
+            if (found := mark.find(hw.at, source._agent_id, newest)) is None:
                 raise mark.lost()
             past = self._store.history_of(found["data"])
             host.ensure_ownership()
@@ -601,7 +604,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """Refuse the writes of earlier hosted runs from now on, and return to ``mark`` if the
         thread has passed it. Returns the new run's token, and whether its work began so.
         """
-        token = secrets.token_hex(8)
+        token, read = secrets.token_hex(8), self._store.connect().at
         mark = mark or ThreadMark(self.thread_id, token, token, None)
 
         def take(past: Document | None, state: Any) -> None:
@@ -618,7 +621,9 @@ class StoredThread(GroupCommit[ThreadWrite]):
         def attempt(_: ThreadHistory) -> bool:
             found = present = self._agent._document
             if mark.thread == self.thread_id:
-                found = mark.find(self._store.connect(), self._agent_id, present)
+                found = mark.find(read, self._agent_id, present)
+            elif FORK_COPY in present["data"]:  # the fork may have been restored to its beginning
+                found = before_any_work(read, self._agent_id, present, mark)
             self._change(partial(take, None if found is present else found))
             return bool(runtime_of(self._agent._document)[WORK]["rewind"])
 

@@ -34,17 +34,17 @@ Notes:
 - A version from the middle of a run continues from that run's last checkpoint. With the middleware,
   a tool gets its recorded result if the undone run called it with the same arguments in the same
   ``state.step``.
-- A fork of a finished graph repeats no graph node. A fork with another ``task``, or of an idle
-  chat, begins an empty thread, unless you call ``copy_thread`` first. A thread that has the fork's
-  id stays if a program wrote it, and is replaced if a deleted hosted graph left it.
+- A fork of a finished graph repeats no graph node. With another ``task``, it runs that task on its
+  copy of the thread. If a program has written a thread with the fork's id, the fork continues that
+  one instead. If a deleted hosted graph has left one, ``hw.fork`` raises ``AgentExists``.
 - If you restore only the thread, a chat continues from it. An agent is paused if its thread has
   lost the open question.
 - A checkpoint of the agent does not keep its thread's version. If that version or its pages are
   gone, the restored agent is paused. Undo the restore, or use a later version.
 - If an older release wrote the restored version and the thread has passed it, the agent is paused.
   Restore ``langgraph/ID`` to the same time, and resume the agent.
-- If an older release wrote the forked version, or its thread is missing, a fork that has asked or
-  called a tool through the middleware is paused. Call ``copy_thread``, and resume it.
+- If a fork's thread is missing, and it has asked or called a tool through the middleware, it is
+  paused. Call ``copy_thread``, and resume it.
 - A stopped turn also keeps the updates of finished graph nodes within a subgraph that is itself a
   graph node. Answers to the turn's closed questions are refused.
 - A deploy can change graph nodes and edges that no checkpoint's pending work depends on. A renamed

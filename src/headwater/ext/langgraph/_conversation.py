@@ -12,13 +12,14 @@ from langgraph.pregel import Pregel
 
 from headwater import CodeMismatch
 from headwater.ext.graph_threads.history import ThreadHistory
-from headwater.ext.graph_threads.marks import WORK
 from headwater.ext.graph_threads.store import _PageMissing
 from headwater.ext.langgraph._failed_turns import is_turn_error
 from headwater.ext.langgraph._questions import as_data
 from headwater.ext.langgraph._saver import HeadwaterSaver
 from headwater.ext.langgraph._stopped_turns import REPORT_ID, messages_of, subgraph_updates
 from headwater.ext.langgraph._travel import next_mark
+from headwater.recovery.thread_marks import WORK, before_any_work
+from headwater.state.conversations import FORK_COPY
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
 
@@ -54,9 +55,11 @@ def read_conversation(
         own, source = newest(agent_id), saver.agent_id(mark.thread)
         found: Document | None = own  # a fork keeps a thread that a program has given it
         if mark.thread == agent_id:
-            found = mark.find(hw, source, own) or own
+            found = mark.find(hw.at, source, own) or own
+        elif FORK_COPY in own["data"]:
+            found = before_any_work(hw.at, saver.agent_id(agent_id), own, mark)
         elif WORK in runtime_of(own) or not own["data"]:
-            found = mark.find(hw, source, newest(mark.thread))
+            found = mark.find(hw.at, source, newest(mark.thread))
         return store.thread(agent_id).view(found["data"], messages) if found else []
 
     for _ in range(2):  # it may be pruned meanwhile

@@ -111,7 +111,7 @@ class HostedGraph(HostedAgent, TakesStops):
 
     With ``stream_tokens``, ``data["stream"]`` has what its models have said so far in a run.
 
-    Erasing the agent erases its thread. Without ``keep_thread``, deletion and expiry reach it too.
+    The thread is deleted with the agent. With ``keep_thread``, only an erasure reaches it.
 
     Notes:
     - ``state.status`` is running, interrupted, idle (a chat between turns), done or failed. A chat
@@ -134,7 +134,7 @@ class HostedGraph(HostedAgent, TakesStops):
 
     graph: ClassVar[Pregel[Any, Any, Any, Any]]
     follow_up: ClassVar[bool] = False
-    keep_thread: ClassVar[bool] = True
+    keep_thread: ClassVar[bool] = False
     stream_tokens: ClassVar[bool] = False
     turn_attempts: ClassVar[int] = 5
     deadline = timedelta(hours=1)

@@ -38,6 +38,7 @@ from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from headwater import AsyncClient, Client, ConfigError, Conflict
 from headwater.errors import describe
 from headwater.ext._common import client_of
+from headwater.ext._owned import attach_to_owner, attach_to_owner_async
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
     BlockCodec,
@@ -106,10 +107,10 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
       run or an ``update_state`` that names a ``checkpoint_id`` makes a branch in both modes.
     - Reading a thread moves LangGraph's counter of checkpoint ids past that thread's ids, for the
       whole process. So a wrong clock changes neither the order nor the latest checkpoint.
+    - A thread that an agent writes under its own id is attached to that agent.
     - A label has the value from the last run that set it. :meth:`threads` may list a thread whose
       first write failed.
     - Older history moves to agents named ``langgraph-page/...``, which are deleted with the thread.
-      ``hw.fork`` would depend on them, so use :meth:`copy_thread`.
     - A checkpoint that does not fit, with its pending writes and transcripts, raises
       :class:`~headwater.TooLarge`. The ``START`` task's writes are stored with the next checkpoint.
     - The command line and the console show the ``messages`` channel without importing your classes.
@@ -328,6 +329,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """Store a checkpoint. Raises :class:`~headwater.PointNotFound` if its parent is deleted."""
         thread, write = self._putting(config, checkpoint, metadata, new_versions)
+        if FENCE not in config["configurable"]:  # a hosted graph has attached its thread
+            attach_to_owner(thread._agent_id)
         thread.write(write)
         return config_of(*place_of(config)[:2], checkpoint["id"])
 
@@ -419,6 +422,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     ) -> None:
         thread = self._store.thread(thread_id)
         while batch := [partial(thread.add, *each) for each in islice(labelled, _COPIED_AT_ONCE)]:
+            attach_to_owner(thread._agent_id)
             thread.write(*batch)
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
@@ -509,6 +513,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
     ) -> RunnableConfig:
         """See :meth:`put`."""
         thread, write = self._putting(config, checkpoint, metadata, new_versions)
+        if FENCE not in config["configurable"]:
+            await attach_to_owner_async(thread._agent_id)
         await _result_of(thread.write_soon(write))
         return config_of(*place_of(config)[:2], checkpoint["id"])
 

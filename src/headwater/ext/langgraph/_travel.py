@@ -14,10 +14,10 @@ from typing import Any
 from langchain_core.runnables import RunnableConfig
 
 from headwater import AsyncSession, CodeMismatch, current_agent, plain
-from headwater.ext.graph_threads.marks import MARK, ThreadMark
 from headwater.ext.langgraph._checkpoints import config_of
 from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._run_saver import RunSaver, stored_answers
+from headwater.recovery.thread_marks import MARK, ThreadMark
 from headwater.state.belongings import RESTORED_RUN
 from headwater.state.ledger import LEDGER
 from headwater.state.model import Document

@@ -8,7 +8,6 @@ conversation affects no other.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
@@ -28,12 +27,13 @@ from pydantic_ai.messages import ModelMessagesTypeAdapter
 from headwater import AsyncClient, Client, plain
 from headwater.ext._bounded import bounded
 from headwater.ext._common import agent_id, client_of
+from headwater.ext._owned import attach_to_owner_async
 from headwater.ext._unclaimed import read, update
+from headwater.state.conversations import RECORD_PREFIX, scope_label
 
 T = TypeVar("T")
 _Entry = dict[str, Any]
 
-_PREFIX = "pydantic-ai/"
 _RECORDS = TypeAdapter(ConversationRecord)
 _last_read: ContextVar[str | None] = ContextVar("headwater_conversation", default=None)
 """The base class reads a record, and then asks for its entries by their id alone."""
@@ -45,6 +45,7 @@ class HeadwaterConversationStore(ConversationStore):
     Safe across processes. Without ``hw`` it uses the process's default connection.
 
     Notes:
+    - A conversation that an agent saves under its own id is attached to that agent.
     - ``fork`` copies the entries with their ids, and they outlast a deletion of the original.
     - A scope is stored as a label. ``list_conversations`` reads every conversation in the scope, or
       all of them if you pass none.
@@ -56,14 +57,14 @@ class HeadwaterConversationStore(ConversationStore):
 
     def agent_id(self, conversation_id: str) -> str:
         """The id of the agent that holds a conversation, as for ``state.attach``."""
-        return agent_id(_PREFIX, conversation_id)
+        return agent_id(RECORD_PREFIX, conversation_id)
 
     async def _call(self, function: Callable[..., T], *arguments: Any) -> T:
         return await asyncio.to_thread(lambda: function(client_of(self._hw), *arguments))
 
     async def read_record(self, conversation_id: str) -> ConversationRecord | None:
         """The conversation's record, if it has one."""
-        _last_read.set(name := agent_id(_PREFIX, conversation_id))
+        _last_read.set(name := agent_id(RECORD_PREFIX, conversation_id))
         return await self._call(read, name, _record)
 
     async def read_records(
@@ -92,6 +93,7 @@ class HeadwaterConversationStore(ConversationStore):
         expected_revision: str | None,
     ) -> None:
         """Store record and entries in one change, if the revision is the expected one."""
+        await attach_to_owner_async(self.agent_id(record.conversation_id))
         await self._call(_write, record, list(map(_dump, new_entries)), expected_revision)
 
     async def write_details(
@@ -111,7 +113,7 @@ class HeadwaterConversationStore(ConversationStore):
             _put(state, changed := replace(stored, **details))
             return changed
 
-        return await self._call(update, agent_id(_PREFIX, conversation_id), edit)
+        return await self._call(update, agent_id(RECORD_PREFIX, conversation_id), edit)
 
     async def delete_record(self, conversation_id: str, *, expected_revision: str) -> None:
         """Erase the conversation with all its versions. Its forks keep their copies."""
@@ -137,18 +139,14 @@ def _expect(state: Any, conversation_id: str, revision: str | None) -> Conversat
     return stored
 
 
-def _label(scope: str) -> dict[str, str]:
-    return {"pydantic-ai.scope": hashlib.sha256(scope.encode()).hexdigest()[:32]}
-
-
 def _set_scope(hw: Client, name: str, record: ConversationRecord | None) -> None:
     if record is not None and record.scope is not None:
-        hw.set_labels(name, {**hw.labels(name), **_label(record.scope)})
+        hw.set_labels(name, {**hw.labels(name), **scope_label(record.scope)})
 
 
 def _agents(hw: Client, scope: str | None = None) -> Iterator[str]:
-    found = hw.agents() if scope is None else hw.agents(labels=_label(scope))
-    return (name for name in found if name.startswith(_PREFIX))
+    found = hw.agents() if scope is None else hw.agents(labels=scope_label(scope))
+    return (name for name in found if name.startswith(RECORD_PREFIX))
 
 
 def _records(hw: Client, scope: str | None) -> list[ConversationRecord]:
@@ -160,7 +158,7 @@ def _records(hw: Client, scope: str | None) -> list[ConversationRecord]:
 def _write(
     hw: Client, record: ConversationRecord, entries: list[_Entry], revision: str | None
 ) -> None:
-    name = agent_id(_PREFIX, record.conversation_id)
+    name = agent_id(RECORD_PREFIX, record.conversation_id)
     base_id = entries[0]["parent_id"] if entries else record.head_id
     if revision is None and base_id is not None:  # a fork
         entries = [*_find_branch(hw, base_id), *entries]
@@ -184,7 +182,7 @@ def _write(
 
 
 def _erase(hw: Client, conversation_id: str, revision: str) -> None:
-    name = agent_id(_PREFIX, conversation_id)
+    name = agent_id(RECORD_PREFIX, conversation_id)
     check = partial(_expect, conversation_id=conversation_id, revision=revision)
     read(hw, name, check)  # a claim would create an unknown agent
     with hw.agent(name) as agent:

@@ -1,4 +1,4 @@
-"""Which version of a thread belongs to a version of its hosted agent.
+"""Which version of a LangGraph thread belongs to a version of its hosted agent.
 
 The thread's runtime entry `WORK` names the work that has last fenced it, and the thread's version
 before that. Those versions form a chain, which a restore of the thread alone does not change.
@@ -6,9 +6,11 @@ before that. Those versions form a chain, which a restore of the thread alone do
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
-from headwater import AgentNotFound, Client, CodeMismatch, PointNotFound
+from headwater.errors import AgentNotFound, CodeMismatch, PointNotFound
+from headwater.recovery.recover import Recovered
 from headwater.state.model import Document, new_document
 from headwater.state.runtime import runtime_of
 
@@ -17,6 +19,8 @@ MARK = "thread_mark"
 finished graph's task; and ``travelled``, once the agent has been restored or forked."""
 WORK = "graph_work"
 """Has ``life``, ``work``, ``after`` (a version), and whether the work began by a ``rewind``."""
+
+ReadVersion = Callable[[str, int], Recovered]
 
 
 class ThreadMark(NamedTuple):
@@ -27,21 +31,27 @@ class ThreadMark(NamedTuple):
     work: str
     ended: str | None
 
+    @classmethod
+    def of(cls, document: Document) -> ThreadMark | None:
+        """The mark in an agent's state; None unless it is a hosted graph that has one."""
+        stored = document["data"].get(MARK)
+        if isinstance(stored, dict) and stored.keys() >= {"thread", "life"}:
+            return cls(
+                stored["thread"], stored["life"], stored.get("work", ""), stored.get("ended")
+            )
+        return None
+
     def work_in(self, thread: Document) -> str | None:
         """A thread's last work; None before the first one of this agent."""
         entry = runtime_of(thread).get(WORK)
         return entry["work"] if entry and entry["life"] == self.life else None
 
-    def find(self, hw: Client, agent_id: str, thread: Document) -> Document | None:
+    def find(self, read: ReadVersion, agent_id: str, thread: Document) -> Document | None:
         """The newest state of a thread that is at this mark; None if it never was."""
         while (work := self.work_in(thread)) not in (self.work, self.ended):
             if work is None:
                 return None
-            version = runtime_of(thread)[WORK]["after"]
-            try:
-                thread = hw.at(agent_id, version).agent.document if version else new_document()
-            except (PointNotFound, AgentNotFound) as error:
-                raise self.lost() from error
+            thread = _before_last_work(read, agent_id, thread, self)
         return thread
 
     def lost(self) -> CodeMismatch:
@@ -51,3 +61,22 @@ class ThreadMark(NamedTuple):
             "or forked: it was pruned or deleted, or its retention has ended; undo the restore, or "
             "use a later version"
         )
+
+
+def before_any_work(
+    read: ReadVersion, agent_id: str, thread: Document, mark: ThreadMark
+) -> Document:
+    """A fork's thread before the fork first ran: the copy of its origin's thread at ``mark``."""
+    while WORK in runtime_of(thread):
+        thread = _before_last_work(read, agent_id, thread, mark)
+    return thread
+
+
+def _before_last_work(
+    read: ReadVersion, agent_id: str, thread: Document, mark: ThreadMark
+) -> Document:
+    version = runtime_of(thread)[WORK]["after"]
+    try:
+        return read(agent_id, version).agent.document if version else new_document()
+    except (PointNotFound, AgentNotFound) as error:
+        raise mark.lost() from error

@@ -1,0 +1,104 @@
+"""The states in which the adapters keep conversations: their ids, and what a copy has to change.
+
+A conversation belongs to an agent if the agent writes it under its own id. The adapter then
+attaches it. Any other conversation may be shared, and belongs to no agent.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec import msgpack
+
+from headwater.state.belongings import ATTACHED, LAYOUT_KEY, THREAD_PREFIX
+from headwater.state.ids import prefixed_id
+from headwater.state.model import Document
+from headwater.state.runtime import RUNTIME
+from headwater.state.values import copy_value, shallow
+
+SESSION_PREFIX = "openai-agents/"
+RECORD_PREFIX = "pydantic-ai/"
+CONVERSATION_PREFIXES = THREAD_PREFIX, SESSION_PREFIX, RECORD_PREFIX
+FORK_COPY = "copied_for_fork"
+"""In ``data`` of a conversation that was copied with its agent: its id and version at that time."""
+
+
+def own_conversations(agent_id: str) -> list[str]:
+    """The ids of the states that hold an agent's conversation, one for each adapter."""
+    return [prefixed_id(prefix, agent_id) for prefix in CONVERSATION_PREFIXES]
+
+
+def scope_label(scope: str) -> dict[str, str]:
+    """The label by which Pydantic AI's conversations of a scope are listed."""
+    return {"pydantic-ai.scope": hashlib.sha256(scope.encode()).hexdigest()[:32]}
+
+
+def self_name(agent_id: str, document: Document) -> tuple[str, str] | None:
+    """The prefix and the name by which a thread or a Pydantic AI conversation refers to itself.
+    None for any other state, which a plain copy leaves whole.
+    """
+    data = document["data"]
+    if LAYOUT_KEY in data and "thread_id" in data:
+        return THREAD_PREFIX, data["thread_id"]
+    record = data.get("record") if agent_id.startswith(RECORD_PREFIX) else None
+    if isinstance(record, dict) and "conversation_id" in record:
+        return RECORD_PREFIX, record["conversation_id"]
+    return None
+
+
+def renamed(prefix: str, document: Document, name: str) -> Document:
+    """A copy of a conversation under another name. It has no host, and is no `FORK_COPY`."""
+    copy: Document = copy_value(document)
+    data = copy["data"]
+    data.pop(FORK_COPY, None)
+    if prefix == THREAD_PREFIX:
+        data.pop("host", None)
+        data.pop("fence", None)
+        data.update(thread_id=name, loose=[])
+    elif prefix == RECORD_PREFIX and "record" in data:
+        data["record"]["conversation_id"] = name
+    return copy
+
+
+def attach_copies(document: Document, attached: Mapping[str, bool]) -> None:
+    """Attach the copies of conversations or pages in a whole state that is about to be written."""
+    if attached:
+        entries = document["tool_contexts"].setdefault(RUNTIME, {})
+        entries.setdefault(ATTACHED, {}).update(attached)
+
+
+def conversation_labels(document: Document) -> dict[str, str]:
+    """The labels by which its adapter finds a conversation."""
+    data = document["data"]
+    if LAYOUT_KEY in data:
+        return dict(data.get("labels", ()))
+    scope = data.get("record", {}).get("scope")
+    return {} if scope is None else scope_label(scope)
+
+
+def page_ids(document: Document) -> list[str]:
+    """The states that hold a thread's older history, oldest first; none for any other state."""
+    return [summary[0] for summary in _page_summaries(document)]
+
+
+def replace_pages(thread: Document, new_ids: Mapping[str, str]) -> None:
+    """Make a thread name the copies of its pages."""
+    summaries = [[new_ids[page_id], *rest] for page_id, *rest in _page_summaries(thread)]
+    thread["data"]["pages"] = msgpack.encode(summaries)
+
+
+def while_pages_are_copied(thread: Document) -> Document:
+    """An empty thread that lists the pages of ``thread`` as loose, so a deletion reaches them."""
+    empty = {"blocks": [], "pages": msgpack.encode([]), "carried": 0, "loose": page_ids(thread)}
+    other_edition = {"edition": thread["data"]["edition"] + "-empty"}
+    copy: Document = copy_value(thread | {"data": thread["data"] | empty | other_edition})
+    return copy
+
+
+def _page_summaries(document: Document) -> list[list[Any]]:
+    data = document["data"]
+    if LAYOUT_KEY not in data or "pages" not in data:
+        return []
+    return msgpack.decode(shallow(data["pages"]), type=list[list[Any]])
