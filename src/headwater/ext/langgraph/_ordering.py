@@ -30,6 +30,7 @@ _BRANCH = "__pregel_headwater_branch"
 that run, and hides keys with this prefix from its streams."""
 _REPLAY = "__pregel_replay_state"
 """In ``configurable`` of a subgraph whose caller replays an earlier checkpoint."""
+_ID_COUNTER = "_last_v6_timestamp"
 _LAST_ID_TIME = 0xF << 56
 """In the year 5000. Later ids are not from a clock, and following them could overflow."""
 
@@ -53,9 +54,8 @@ def follow_ids(highest_id: str) -> None:
     """
     if is_generated_id(highest_id):
         time = checkpoint_ids.UUID(highest_id).time
-        last = getattr(checkpoint_ids, "_last_v6_timestamp", None) or 0
-        if last < time < _LAST_ID_TIME:
-            checkpoint_ids._last_v6_timestamp = time
+        if (getattr(checkpoint_ids, _ID_COUNTER, None) or 0) < time < _LAST_ID_TIME:
+            setattr(checkpoint_ids, _ID_COUNTER, time)
 
 
 def as_addressed(saved: CheckpointTuple, asked: RunnableConfig) -> CheckpointTuple:
@@ -67,13 +67,17 @@ def as_addressed(saved: CheckpointTuple, asked: RunnableConfig) -> CheckpointTup
     return saved._replace(config={"configurable": place | marks})
 
 
-def is_replay(config: RunnableConfig) -> bool:
-    """Whether a subgraph returns to where it was at a checkpoint that its caller has named."""
+def as_listed(saved: CheckpointTuple, asked: RunnableConfig | None) -> CheckpointTuple:
+    """In a replay, a subgraph chooses its checkpoint from a list."""
+    return as_addressed(saved, asked) if asked and _is_replay(asked) else saved
+
+
+def _is_replay(config: RunnableConfig) -> bool:
     return bool(config.get("configurable", {}).get(_REPLAY))
 
 
 def _is_branch(config: RunnableConfig) -> bool:
-    return _BRANCH in config["configurable"] or is_replay(config)
+    return _BRANCH in config["configurable"] or _is_replay(config)
 
 
 def is_continuation(config: RunnableConfig, metadata: Mapping[str, Any]) -> bool:

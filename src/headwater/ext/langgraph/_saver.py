@@ -64,6 +64,7 @@ from headwater.ext.langgraph._checkpoints import (
 )
 from headwater.ext.langgraph._ordering import (
     as_addressed,
+    as_listed,
     check_follows_parent,
     check_no_refused_call,
     check_no_rival,
@@ -71,7 +72,6 @@ from headwater.ext.langgraph._ordering import (
     check_no_rival_writes,
     follow_ids,
     is_continuation,
-    is_replay,
 )
 from headwater.threads import WakeUp
 
@@ -267,8 +267,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         for each_id, each_ns, thread_id in found:
             select = partial(ThreadHistory.whole, ns=each_ns, id_=each_id)
             if whole := self._store.thread(thread_id).read(select, fresh=False):
-                saved = load_tuple(self._serde, thread_id, whole)
-                yield as_addressed(saved, config) if config and is_replay(config) else saved
+                yield as_listed(load_tuple(self._serde, thread_id, whole), config)
 
     def _search(self, matches: Callable[[CheckpointInfo], bool]) -> Sequence[str]:
         return self._store.search(
