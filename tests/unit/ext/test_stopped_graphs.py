@@ -575,7 +575,7 @@ def test_the_conversation_and_a_stop_follow_a_fork_and_a_restore(host):
     asking = harness.hw.get(ID).version
     answer(harness, "2", False)
     harness.hw.fork(ID, harness.hw.get(ID).version, "idle")
-    assert world.said("idle") == []
+    assert world.said("idle") == ["1 2", "paid 1", "declined", "ok"]
     harness.hw.fork(ID, asking, "fork")
     harness.stop(ID)
     harness.hw.restore(ID, asking)
