@@ -19,6 +19,8 @@ MARK = "thread_mark"
 finished graph's task; and ``travelled``, once the agent has been restored or forked."""
 WORK = "graph_work"
 """Has ``life``, ``work``, ``after`` (a version), and whether the work began by a ``rewind``."""
+LIFE = "graph_life"
+"""A runtime entry: tells an agent that was restored to its start from a new one with its id."""
 
 ReadVersion = Callable[[str, int], Recovered]
 
@@ -61,6 +63,24 @@ class ThreadMark(NamedTuple):
             "or forked: it was pruned or deleted, or its retention has ended; undo the restore, or "
             "use a later version"
         )
+
+
+def next_mark(document: Document, agent_id: str) -> ThreadMark:
+    """Where a graph's next run will expect its thread, without changing the agent."""
+    data = document["data"]
+    mark = data.get(MARK)
+    if not (mark and (mark["thread"] == agent_id or "work" in mark or data.get("interrupts"))):
+        life = runtime_of(document).get(LIFE) if mark or not document["step"] else None
+        mark = {"thread": agent_id, "life": life}
+    return ThreadMark(*map(mark.get, ThreadMark._fields))
+
+
+def awaits_rewind(agent_id: str, document: Document, thread: Document) -> bool:
+    """Whether a hosted graph was restored, so that its next run returns its thread to the past."""
+    mark = next_mark(document, agent_id)
+    if mark.thread != agent_id:  # a fork at its beginning
+        return mark.work_in(thread) is not None
+    return mark.work_in(thread) not in (None, mark.work, mark.ended)
 
 
 def before_any_work(

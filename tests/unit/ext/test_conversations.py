@@ -428,6 +428,38 @@ def test_a_fork_of_a_waiting_graph_does_not_depend_on_its_origin():
         assert finish(harness, "b", "y") == ["hi", "1", "y"]
 
 
+def test_a_fork_of_an_older_release_copies_its_thread_when_it_first_runs(monkeypatch):
+    monkeypatch.setattr("headwater.client.conversations.ConversationCopier.plan", lambda *_: [])
+    with Harness(Asking) as harness:
+        harness.start("a", kind=Asking, task={"messages": ["hi"]})
+        harness.send("a", "1")
+        copy_of(harness.hw, "fork", "a", "b")
+        assert "langgraph/b" not in harness.agents()
+        assert finish(harness, "b", "x") == ["hi", "1", "x"]
+
+
+@pytest.mark.parametrize("name", ["a", "fork"])
+def test_an_edit_that_a_rewind_would_drop_is_refused(name):
+    with Harness(Chat) as harness:
+        hw, graph = harness.hw, chat(HeadwaterSaver(harness.hw, serde=AES))
+
+        def edit():
+            graph.update_state(on(name), {"messages": ["edit", "noted"]}, as_node="answer")
+
+        turn(harness, "a", "one")
+        version = hw.recover("a").version
+        if name == "fork":
+            version = hw.fork("a", version, name).version
+        turn(harness, name, "undone")
+        hw.stop(name)
+        hw.restore(name, version)
+        with pytest.raises(headwater.Conflict, match="let the agent run first"):
+            edit()
+        turn(harness, name, "two")
+        edit()
+        assert turn(harness, name, "three") == ["one", "two", "edit", "three"]
+
+
 def test_a_fork_of_a_graph_is_refused_without_its_thread_or_onto_anothers():
     class Keeping(Asking):
         keep_thread = True

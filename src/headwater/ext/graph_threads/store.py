@@ -59,7 +59,7 @@ from headwater.ext.graph_threads.segment import (
     TaskWrite,
     WholeCheckpoint,
 )
-from headwater.recovery.thread_marks import WORK, ThreadMark, before_any_work
+from headwater.recovery.thread_marks import WORK, ThreadMark, awaits_rewind, before_any_work
 from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
 from headwater.state.conversations import FORK_COPY
 from headwater.state.model import Document
@@ -437,6 +437,18 @@ class StoredThread(GroupCommit[ThreadWrite]):
         """Raise if the write is that of a hosted run that was replaced."""
         if token is not None and token != self._stamp.fence:
             raise Fenced(f"thread {self.thread_id!r} was deleted, or a newer run continues it")
+
+    def check_no_rewind_is_due(self) -> None:
+        """For a writer other than the thread's hosted graph, whose rewind would drop the write."""
+        thread = self._agent._document
+        if thread["data"].get("host") != self.thread_id or WORK not in runtime_of(thread):
+            return
+        host = self._store.connect()._recovery.look(self.thread_id).agent.document
+        if awaits_rewind(self.thread_id, host, thread):
+            raise Conflict(
+                f"thread {self.thread_id!r}: its agent was restored, and rewinds the thread when "
+                "it next runs, which would drop this write; let the agent run first"
+            )
 
     def add(
         self,

@@ -29,8 +29,8 @@ Notes:
 - If ``update_state`` drops the only graph node that is due, the agent is paused or the turn fails.
   An update with ``as_node`` counts as that graph node's result.
 - After a restore, ``undo_restore`` or a repair, the thread keeps its later state until the agent
-  runs, and the rewind drops any edit. The dropped history stays stored until the thread is deleted.
-  ``data["thread_mark"]`` records the thread's position.
+  runs, and an edit raises ``Conflict``. The dropped history stays stored until the thread is
+  deleted. ``data["thread_mark"]`` records the thread's position.
 - A version from the middle of a run continues from that run's last checkpoint. With the middleware,
   a tool gets its recorded result if the undone run called it with the same arguments in the same
   ``state.step``.

@@ -42,7 +42,8 @@ NO_TASK = "00000000-0000-0000-0000-000000000000"
 _DELTA_COUNTERS = "counters_since_delta_snapshot"
 _DELTA_SNAPSHOT_CODE = 7  # of LangGraph's MessagePack extension
 _INTERNAL_CHANNELS = ("__", "branch:", "join:")
-is_generated_id = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-6[0-9a-f-]{21}").fullmatch  # UUID 6
+_UUID_6 = r"[0-9a-f]{8}-[0-9a-f]{4}-6[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}"
+is_generated_id = re.compile(_UUID_6).fullmatch
 
 
 def place_of(config: RunnableConfig) -> tuple[str, str, str | None]:

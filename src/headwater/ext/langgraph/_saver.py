@@ -351,7 +351,9 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             check_follows_parent(config, new.info)
 
         def write(history: ThreadHistory) -> None:
-            thread.check_fence(config["configurable"].get(FENCE))
+            thread.check_fence(fence := config["configurable"].get(FENCE))
+            if fence is None:
+                thread.check_no_rewind_is_due()
             new.check_not_late(history, thread.had_checkpoints)
             if keeps_order and self._refuses:
                 check_no_rival(config, new.info, history)

@@ -17,14 +17,10 @@ from headwater import AsyncSession, CodeMismatch, current_agent, plain
 from headwater.ext.langgraph._checkpoints import config_of
 from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._run_saver import RunSaver, stored_answers
-from headwater.recovery.thread_marks import MARK, ThreadMark
+from headwater.recovery.thread_marks import LIFE, MARK, ThreadMark
 from headwater.state.belongings import RESTORED_RUN
 from headwater.state.ledger import LEDGER
-from headwater.state.model import Document
 from headwater.state.runtime import runtime_of, set_runtime
-
-_LIFE = "graph_life"
-"""A runtime entry: tells an agent that was restored to its start from a new one with its id."""
 
 
 def has_work(state: Any) -> bool:
@@ -34,7 +30,7 @@ def has_work(state: Any) -> bool:
 
 def settle_fork(state: Any, agent_id: str, *, is_attached: bool) -> None:
     """Before work is taken: a fork of a finished graph continues its run, unless it has another
-    task. That one, like a fork of an idle chat, does not take its origin's thread.
+    task. That one, like a fork of an idle chat, takes its copy of the thread as it is.
     """
     has_ended = state.status in ("done", "failed")
     if (mark := state.data.get(MARK)) is None:
@@ -57,16 +53,6 @@ def settle_fork(state: Any, agent_id: str, *, is_attached: bool) -> None:
             state.data[MARK] = {"thread": agent_id, "life": _life(state)}
 
 
-def next_mark(document: Document, agent_id: str) -> ThreadMark:
-    """Where a chat's next run will expect its thread, without changing the agent."""
-    data = document["data"]
-    mark = data.get(MARK)
-    if not (mark and (mark["thread"] == agent_id or "work" in mark or data.get("interrupts"))):
-        life = runtime_of(document).get(_LIFE) if mark or not document["step"] else None
-        mark = {"thread": agent_id, "life": life}
-    return ThreadMark(*map(mark.get, ThreadMark._fields))
-
-
 def begin_work(state: Any, agent_id: str) -> None:
     """In the change that precedes a run."""
     if MARK not in state.data:
@@ -85,8 +71,8 @@ def end_work(state: Any) -> None:
 
 
 def _life(state: Any) -> str:
-    if (life := runtime_of(state._recorder.document).get(_LIFE)) is None:
-        set_runtime(state._recorder, _LIFE, life := secrets.token_hex(8))
+    if (life := runtime_of(state._recorder.document).get(LIFE)) is None:
+        set_runtime(state._recorder, LIFE, life := secrets.token_hex(8))
     return str(life)
 
 
