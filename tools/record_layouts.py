@@ -240,13 +240,19 @@ InboxMetadata = optional_fields(
         "former": about(
             dict[str, tuple[int, int]],
             "Reading and offset for each partition, from the id's deleted inboxes. The DELETE of "
-            "an inbox has this map as JSON in its `request_id`.",
+            "an inbox has this map as JSON in its `request_id`. The entry `last deletion` instead "
+            "has the versions of the agent and the inbox at the last deletion that has removed "
+            "labels or unread messages.",
         ),
         "full": about(
             tuple[int, int],
             "The number of unread messages and their last id, when a record that found no room "
             "last asked for a run.",
         ),
+        "labels": about(
+            tuple[int, dict[str, str]], "The agent's version and labels just before its deletion."
+        ),
+        "returned": about(int, "The version of the deletion whose undoing has filled the inbox."),
         "traces": about(dict[str, str], "By message id, the sender's W3C traceparent."),
         "digests": about(
             dict[str, tuple[bytes, bytes]],

@@ -25,7 +25,7 @@ EXPECTED = {
     "erased": {},
     "deleted": {},
     "unlabelled": {},
-    "undone": {},
+    "undone": OLD,
     "reused": {},
     "relabelled": OLD,
     "started-erased": {},
@@ -77,7 +77,7 @@ def hw(request, headwater_kafka):
 
 def assert_labels_are_those_of_the_log(hw):
     assert {name: hw.labels(name) for name in EXPECTED} == EXPECTED
-    assert list(hw.agents(labels=OLD)) == ["relabelled", "started-undone"]
+    assert list(hw.agents(labels=OLD)) == ["relabelled", "started-undone", "undone"]
     assert list(hw.agents(labels={"user": ...})) == sorted(filter(EXPECTED.get, EXPECTED))
 
 

@@ -55,6 +55,8 @@ class Life:
     born: int
     claimant: str
     versions: list[Version] = field(default_factory=list)
+    claimed: int = -1
+    """The offset of its last claim."""
     ended: float = inf
     is_erased: bool = False
 
@@ -162,6 +164,8 @@ class Biographies:
             return
         if agent.head.exists and not existed:
             lives.append(Life(name, deletions[-1][0] if deletions else -1, offset, change.node_id))
+        if change.kind == "CLAIM":
+            lives[-1].claimed = offset
         if change.kind in VERSIONED:
             document = agent.share().document
             lives[-1].versions.append(Version(offset, agent.head.version, change.kind, document))
@@ -220,20 +224,48 @@ class Biographies:
         started = (each.offset for each in life.versions if start_of(each.document))
         return call.is_within(life) and next(started, inf) < call.began
 
-    def labels(self, agent_id):
-        """Those that an id may have: of each write that no other one has certainly followed."""
+    def revived(self, life):
+        """The life whose deletion this one has undone, if any."""
+        lives = [each for each in self.lives[life.agent_id] if each.versions]
+        return next((a for a, b in pairwise(lives) if b is life and life.is_restored), None)
+
+    def continued(self, life):
+        """A life, and those that it continues because their deletions were undone."""
+        before = self.revived(life)
+        return [life, *(self.continued(before) if before else ())]
+
+    def labels(self, agent_id, until=inf):
+        """Those that an id may have before an offset: of each write that no other one has certainly
+        followed. An undone deletion writes those that it had removed.
+        """
         written = [(each, each.value) for each in self.calls_of(agent_id, "label")]
-        written += [(each, {}) for each in self.calls_of(agent_id, "delete", "erase")]
-        logged = [(-1, {}), *((at, {}) for at, _ in self._deletions[agent_id])]
+        if until == inf:
+            written += [(each, {}) for each in self.calls_of(agent_id, "delete", "erase")]
+        written = [(call, value) for call, value in written if call.began <= until]
+        logged = [(-1, [{}]), *((at, [{}]) for at, _ in self._deletions[agent_id])]
         for life in self.lives.get(agent_id, ()):
             first = next((each for each in life.versions if start_of(each.document)), None)
             if first is not None and (labels := start_of(first.document).labels):
-                logged.append((first.offset, labels))
-        at, labels = max(logged, key=lambda each: each[0])
-        done = [call for call, value in written if call.is_done and value]
-        found = [] if any(call.began > at for call in done) else [labels]
+                logged.append((first.offset, [labels]))
+            if (before := self.revived(life)) and before.ended < until:
+                logged.append((life.versions[0].offset + 0.5, self._returned_labels(before, life)))
+        at, labels = max((each for each in logged if each[0] < until), key=lambda each: each[0])
+        done = [call for call, value in written if call.is_done and value and call.ended <= until]
+        found = [] if any(call.began > at for call in done) else labels
         last_tick = max((call.first_tick for call in done), default=-1)
         return found + [v for call, v in written if call.ended > at and call.last_tick > last_tick]
+
+    def _returned_labels(self, before, life):
+        """The deleting process reads them after its claim. Labels that are set later can win."""
+        read = max(before.claimed, before.versions[-1].offset)
+        later = [
+            each.value
+            for each in self.calls_of(life.agent_id, "label")
+            if each.ended > read and each.began <= life.versions[0].offset
+        ]
+        start = start_of(life.versions[0].document)
+        of_start = [start.labels] if later and start else []
+        return self.labels(life.agent_id, read + 0.5) + later + of_start
 
     # What holds at every moment.
 
@@ -295,11 +327,12 @@ class Biographies:
         return found
 
     def _letters(self) -> Iterator[str]:
-        """A message is taken once at most, by the life that it was sent to."""
+        """A message is taken once at most, by the life that it was sent to or its continuation."""
         takers = self.takers()
         for call in (each for each in self.calls if each.what == "send"):
             lives = takers[call.value]
-            if len(lives) > 1 or not all(map(call.may_reach, lives)):
+            is_misled = lives and not any(map(call.may_reach, self.continued(lives[0])))
+            if len(lives) > 1 or is_misled:
                 yield f"{call} was taken by {', '.join(map(str, lives))}"
 
     def _stopped(self) -> Iterator[str]:
@@ -372,7 +405,12 @@ class Biographies:
     def unread(self, agent_id):
         """The messages that the present life has to have in its inbox."""
         life, takers = self.present(agent_id), self.takers()
-        sent = [c for c in self.calls_of(agent_id, "send") if c.is_done and c.is_within(life)]
+        lives = self.continued(life)
+        sent = [
+            call
+            for call in self.calls_of(agent_id, "send")
+            if call.is_done and any(map(call.is_within, lives))
+        ]
         return {call.value for call in sent if not takers[call.value]}
 
 

@@ -540,9 +540,25 @@ _OF_LIVES = (
     Mutation(
         name="undone-deletion-repeats-work",
         module="headwater.life.restoring",
-        replace={"present = last.agent.document if last and is_same_life else": "present ="},
+        replace={"return last if last and is_same_life else target": "return target"},
         seeds=100,
         only=("lives", "restores", "deletions"),
+    ),
+    Mutation(
+        name="undoing-loses-messages",
+        module="headwater.life.restoring",
+        replace={"if returning.inbox is not None:": "if False:"},
+        seeds=100,
+        found_by=2,
+        only=("lives", "restores", "deletions"),
+    ),
+    Mutation(
+        name="undoing-loses-labels",
+        module="headwater.life.undeleting",
+        replace={"if are_unknown or life.labels == implied:": "if True:"},
+        seeds=100,
+        found_by=12,
+        only=("lives", "restores", "deletions", "labels"),
     ),
     Mutation(
         name="undoing-left-to-caller",

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -41,6 +41,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka.reader import LogEndsEarlier
+from headwater.log.deleted_inboxes import deletion_entries, has_returned, returning_ops
 from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.fold import Head
 from headwater.log.inboxes import (
@@ -157,9 +158,9 @@ def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
 
 
 class _InboxAppender(Appender):
-    def keep_offsets(self) -> None:
-        """Before a DELETE: have it keep the offsets of the inbox that it extends."""
-        kept = kept_by_deletion(self.agent)
+    def keep_offsets(self, more: dict[str, list[int]]) -> None:
+        """Before a DELETE: have it keep the offsets of the inbox that it extends, and ``more``."""
+        kept = kept_by_deletion(self.agent, more=more)
         who = Claimant(agent_id=self._agent_id, session_id="inbox", request_id=kept)
         self._encoder = AttemptEncoder(self._context.lease, who)
 
@@ -570,10 +571,20 @@ class InboxWriter(GroupCommit[_Parcel]):
 
     def _append(self, kind: str, patch: bytes) -> None:
         self._check_unowned()
-        if kind == "DELETE":
-            self._inbox.keep_offsets()
         self._inbox.append(kind, patch)
         crash_point("inbox.after_send")
+
+    def _append_deletion(
+        self, version: int, *, erase: bool, cursor: InboxCursor | None = None
+    ) -> None:
+        """For an agent that was deleted at ``version``. Without its ``cursor``, all stored messages
+        count as unread.
+        """
+        cursor = cursor or InboxCursor.of(None)
+        self._inbox.keep_offsets(
+            {} if erase else deletion_entries(self._inbox.agent, version, cursor)
+        )
+        self._append("DELETE", ERASES if erase else KEEPS)
 
     def _is_admitted(self) -> bool:
         """Whether the record counts; raises if that cannot be determined."""
@@ -598,7 +609,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         barrier = self._barriers.append(self._inbox.partition, deadline_s)
         self._inbox.read_through(barrier.offset, barrier.message)
 
-    def deleting(self, version: int, *, erase: bool) -> Staged[None]:
+    def deleting(self, version: int, cursor: InboxCursor | None, *, erase: bool) -> Staged[None]:
         """Delete the inbox if it was created before the agent's ``version``. Not thread-safe."""
         deadline_s = time.monotonic() + self._timeout_s
         context, name = self._context, self._inbox.head.agent_id
@@ -609,7 +620,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         while predates(self._inbox.agent, version) or (erase and self._inbox.head.deleted):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
-            self._append("DELETE", ERASES if erase else KEEPS)
+            self._append_deletion(version, erase=erase, cursor=cursor)
             if (yield from seeing_admitted(context, name, self._inbox.sent)) or self._is_admitted():
                 return
 
@@ -623,7 +634,35 @@ class InboxWriter(GroupCommit[_Parcel]):
         while not self._inbox.head.exists or predates(self._inbox.agent, version):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
-            self._append("DELETE", ERASES if last and last.erases else KEEPS)
+            self._append_deletion(version, erase=bool(last and last.erases))
+            if self._is_admitted():
+                return
+
+    def bring_back(self, returning: Document, version: int, check: Callable[[], object]) -> None:
+        """See ``InboxStore.bring_back``. It always writes, and calls ``check`` after it has read
+        the inbox. So of this and :meth:`take_back`, one sees the other. Not thread-safe.
+        """
+        deadline_s = time.monotonic() + self._timeout_s
+        self._sync()
+        while time.monotonic() < deadline_s:
+            check()
+            ops = returning_ops(self._agent_id, self._inbox.agent, returning, version)
+            self._append("CHANGE", encode_patch(ops))
+            if self._is_admitted():
+                return
+        raise self._timed_out()
+
+    def take_back(self, blank: Head) -> None:
+        """See ``InboxStore.take_back``. Not thread-safe."""
+        deadline_s = time.monotonic() + self._timeout_s
+        self._sync()
+        while has_returned(self._inbox.agent, blank.version):
+            if time.monotonic() >= deadline_s:
+                raise self._timed_out()
+            head = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset).head
+            if (head.version, head.epoch) != (blank.version, blank.epoch):
+                return  # another process has claimed the agent, perhaps to complete the undoing
+            self._append_deletion(blank.version, erase=False)
             if self._is_admitted():
                 return
 

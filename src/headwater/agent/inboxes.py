@@ -28,8 +28,8 @@ Notes:
   took messages, any that the inbox still holds are delivered again.
 - A fork or an imported checkpoint gets no messages and no open calls. Its message ids continue
   above the original's.
-- A deletion removes the messages and keys. Undoing it brings back only the keys of deferred and
-  recently answered calls.
+- A deletion removes the messages and keys. Undoing it brings back the keys, and the unread messages
+  with their ids and failed attempts.
 - A redelivery reopens a finished agent even if the message was sent without ``start``. Repeating it
   changes nothing, unless the message has failed again or the new run has finished without taking
   it.
@@ -55,6 +55,7 @@ from headwater.agent.inbox_writer import InboxWriter
 from headwater.agent.receiving import Notify, call_all
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, TooLarge, Unprovable
+from headwater.log.deleted_inboxes import has_returned
 from headwater.log.fold import Head
 from headwater.log.inboxes import (
     InboxLimits,
@@ -76,7 +77,7 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.recovery.inboxes import InboxCopy
 from headwater.state.ids import check_id_of_record
-from headwater.state.inbox import StoredMessage, WakeRequest
+from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.model import Document
 from headwater.state.replies import CALLER, ReplyTerms
 from headwater.state.requests import request_digests
@@ -139,14 +140,18 @@ def _as_name(value: object, name: str) -> str:
     return text
 
 
-def delete_inherited_inbox(context: Context, found: Recovered) -> None:
-    """After a claim that may have revived an id: delete the inbox, if a crash has left it."""
+def delete_inherited_inbox(context: Context, found: Recovered, *, is_owner: bool) -> None:
+    """After a claim that may have revived an id: delete the inbox, if an interrupted deletion or
+    undoing has left it. ``is_owner``: the claim is the caller's, so no undoing is under way.
+    """
     recovery, agent_id = context.recovery, found.agent_id
     if not found.version or found.agent.document["session_id"]:
         return
     inbox = recovery.look(inbox_id(agent_id, recovery.partitions)).agent
     if predates(inbox, found.version) and (last := recovery.deletions.last(agent_id)):
         context.inboxes.delete(agent_id, last.version, erase=last.erases)
+    elif has_returned(inbox, found.version) and (is_owner or not found.head.owned):
+        context.inboxes.take_back(found.head)
 
 
 def offsets_in_inbox(context: Context, agent_id: str) -> dict[str, list[int]]:
@@ -325,8 +330,21 @@ class Inboxes:
 
     def renew(self, deleted: Head) -> None:
         """See :class:`InboxStore`."""
-        if not is_inbox(deleted.agent_id):
-            InboxWriter(self.context, self.barriers, deleted.agent_id).renew(deleted.version)
+        if is_inbox(deleted.agent_id):
+            return
+        if deleted.exists and not deleted.owned:  # an undoing may have revived it
+            self.take_back(deleted)
+        InboxWriter(self.context, self.barriers, deleted.agent_id).renew(deleted.version)
+
+    def bring_back(
+        self, agent_id: str, returning: Document, version: int, check: Callable[[], object]
+    ) -> None:
+        """See :class:`InboxStore`."""
+        InboxWriter(self.context, self.barriers, agent_id).bring_back(returning, version, check)
+
+    def take_back(self, blank: Head) -> None:
+        """See :class:`InboxStore`."""
+        InboxWriter(self.context, self.barriers, blank.agent_id).take_back(blank)
 
     def request(self, agent_id: str, request: StoredMessage) -> None:
         """See :class:`InboxStore`."""
@@ -336,9 +354,12 @@ class Inboxes:
         """See :class:`InboxStore`."""
         alone(self.deleting(agent_id, version, erase=erase))
 
-    def deleting(self, agent_id: str, version: int, *, erase: bool) -> Staged[None]:
+    def deleting(
+        self, agent_id: str, version: int, *, erase: bool, cursor: InboxCursor | None = None
+    ) -> Staged[None]:
         """See :class:`InboxStore`."""
-        yield from InboxWriter(self.context, self.barriers, agent_id).deleting(version, erase=erase)
+        writer = InboxWriter(self.context, self.barriers, agent_id)
+        yield from writer.deleting(version, cursor, erase=erase)
         with self._changed:
             self._writers.pop(agent_id, None)
 

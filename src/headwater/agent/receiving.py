@@ -14,7 +14,7 @@ from headwater.agent.waits import AgentWait
 from headwater.errors import HeadwaterError
 from headwater.log.fold import Head
 from headwater.log.inboxes import InboxLimits, InboxReceipt, Letter
-from headwater.state.inbox import StoredMessage, WakeRequest
+from headwater.state.inbox import InboxCursor, StoredMessage, WakeRequest
 from headwater.state.model import Document
 from headwater.state.replies import ReplyTerms
 from headwater.threads import in_session_thread
@@ -160,8 +160,22 @@ class InboxStore(Protocol):
     def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
         """Delete the inbox of an agent that was deleted at ``version``, but not a successor's."""
 
-    def deleting(self, agent_id: str, version: int, *, erase: bool) -> Staged[None]:
-        """:meth:`delete` as a staged call."""
+    def deleting(
+        self, agent_id: str, version: int, *, erase: bool, cursor: InboxCursor | None = None
+    ) -> Staged[None]:
+        """:meth:`delete` as a staged call. ``cursor`` is the agent's last one, if that is known."""
+
+    def bring_back(
+        self, agent_id: str, returning: Document, version: int, check: Callable[[], object]
+    ) -> None:
+        """Before the RESTORE that undoes the deletion at ``version``: store a `returning_part`.
+        ``check`` raises unless the caller still owns the agent.
+        """
+
+    def take_back(self, blank: Head) -> None:
+        """Before a new agent's first change: delete what :meth:`bring_back` has stored for a
+        RESTORE that never came. The caller must own the agent at this head, or no process must.
+        """
 
 
 class SessionInbox:

@@ -84,6 +84,8 @@ class UnclaimedSession(WritingSession):
         self._inbox.is_void = recovered.head.deleted
         self._shows_newer = True
         """Whether a conflict has a copy of the state; a caller that only retries needs none."""
+        self._may_follow_undoing = False
+        """Whether a failed undoing of a deletion may have filled the inbox since it was opened."""
 
     @property
     def _agent(self) -> Agent:
@@ -155,7 +157,7 @@ class UnclaimedSession(WritingSession):
         if patch is None:
             self._validate()
         else:
-            self._settle(self._appender.append("CHANGE", patch), level)
+            self._settle(self._append_change(patch), level)
 
     def _changing(self, draft: Callable[[StateView], None], alone: Headers) -> Staged[None]:
         """:meth:`change` as a staged call, for a draft that is never empty. The session's records
@@ -276,9 +278,16 @@ class UnclaimedSession(WritingSession):
         """Send the draft; it can be taken back until its outcome is known."""
         patch = self._seal()
         if patch is not None:
-            return self._appender.append("CHANGE", patch)
+            return self._append_change(patch)
         self._close_draft()
         return None
+
+    def _append_change(self, patch: bytes) -> Pending:
+        head = self._agent.head
+        if self._may_follow_undoing and head.version and not head.owned:
+            self._context.inboxes.take_back(head)
+            self._may_follow_undoing = False
+        return self._appender.append("CHANGE", patch)
 
     def _settle(self, pending: Pending, level: Level) -> None:
         """Wait for the event's acknowledgement, and read the log through it."""
@@ -339,12 +348,17 @@ class UnclaimedSession(WritingSession):
             self._install(self._agent.document)
         elif change.kind in VERSIONED:
             self._install(self._document, self._size_bytes + len(change.patch))
+        self._note_if_revived(self._agent)
+
+    def _note_if_revived(self, agent: Agent) -> None:
+        self._may_follow_undoing = agent.head.exists and not agent.document["session_id"]
 
     def _begin_at(self, recovered: Recovered) -> None:
         """The agent was recovered anew."""
         self._causality.recovered(self._partition, recovered.next_offset)
         self._inbox.begin_at(recovered.next_offset, is_void=recovered.head.deleted)
         self._install(recovered.agent.document)
+        self._note_if_revived(recovered.agent)
         self._folding = False
 
     def _conflict(self) -> HeadwaterError:

@@ -282,7 +282,7 @@ class Client:
             self._lease.announce(wait=bool(who.kind))  # a node continues only what detectors know
         self._sessions.add(opened)
         try:
-            delete_inherited_inbox(self._context, opened.recovered)
+            delete_inherited_inbox(self._context, opened.recovered, is_owner=claim is not None)
         except BaseException:
             opened.release_soon()
             raise
@@ -335,7 +335,7 @@ class Client:
         session = Session(self._context, taken.who, taken.claim)
         self._sessions.add(session)
         try:
-            delete_inherited_inbox(self._context, session.recovered)
+            delete_inherited_inbox(self._context, session.recovered, is_owner=True)
             self._upgrades.publish(session)
         except HeadwaterError as error:
             release_or_log(session)

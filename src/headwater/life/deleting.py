@@ -65,9 +65,10 @@ from headwater.life.lives import AgentLives
 from headwater.life.locating import labels_of
 from headwater.life.repair import Repairer
 from headwater.life.restoring import restore_owned
+from headwater.life.undeleting import keep_labels
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER, Deletion, expiry_request
 from headwater.log.fold import Head
-from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote, UndoNote
+from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.checkpoints import head_of
@@ -188,9 +189,9 @@ class AgentDeleter:
         recovery, agent_id = self._context().recovery, session.agent_id
         with suppress(UndecodableRecord):  # its index entry is being repaired
             life = noted_life(recovery, agent_id)
-            same = UndoNote(version=session.version, target=target.version)
-            if Duty.UNDO in life.owed and life.undo is not None and life.undo != same:
-                self.delete_returned(recovery.look(agent_id), life.undo.version)
+            undo = life.undo if Duty.UNDO in life.owed else None
+            if undo and (undo.version, undo.target) != (session.version, target.version):
+                self.delete_returned(recovery.look(agent_id), undo.version)
         return restore_owned(session, target, reason)
 
     def delete_returned(self, found: Recovered, version: int) -> None:
@@ -476,6 +477,9 @@ class _FamilyDeletion(ExitStack):
             record = audit_record(self._actor, "agent.erased", component, message=self._why)
             yield from auditing(self._context, record)
         with nullcontext() if has_turn else session._turn():
+            if not self._erase:
+                yield from apart()
+                keep_labels(self._context, session.agent_id, session._document, session.version)
             self._lives.report(session.agent_id, session._document, "it was deleted")
             crash_point("delete.before_record")
             yield from writing_deletion(session, self._erase, with_owner=with_owner)

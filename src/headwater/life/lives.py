@@ -235,12 +235,12 @@ class AgentLives:
         if is_taken or start_of(document) or self.is_routed(found, route):
             return False, document
         check_first_start(found.agent_id, start.kind)
-        if is_blank:
-            delete_inherited_inbox(self._context(), found)
         spawned = parent_version(found) if parent_version else None
         with suppress(Conflict), releasing(self._open_for_start(found)) as session:
             if start_of(session._document) or (start.parent and session._document["session_id"]):
                 return None
+            if is_blank:
+                delete_inherited_inbox(self._context(), session.recovered, is_owner=head.owned)
             with suppress(AgentOwned):
                 first = start._replace(epoch=max(head.epoch, session.epoch - 1))
                 draft = partial(self._draft_start, session, first, task, version, spawned)

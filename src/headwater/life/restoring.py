@@ -10,10 +10,13 @@ Notes:
   are not rewound, but a hosted graph rewinds its thread at its next run.
 - A deleted agent returns with the ledger that it had at its deletion, and waits for ``hw.start``.
   An unfinished child continues, even if it was stopped or paused.
-- A deleted agent gets back the labels from its start, or from a thread's saver. Its unread messages
-  and the labels from ``set_labels`` are lost.
-- Children and attached agents that were deleted with it return at their last version. No child runs
-  twice.
+- A deleted agent gets back its labels, unread messages and message keys, but not its own checkpoint
+  policy. Labels that were set since the deletion stay instead. If a release before 0.13.0 has
+  deleted it, its labels are those from its start or its thread's saver.
+- Children and attached agents that were deleted with it return at their last version, with their
+  labels and messages. No child runs twice.
+- Retention keeps these labels, messages and agents for ``snapshots_keep``. If any of them is gone,
+  restoring a checkpoint of the deleted agent raises ``PointNotFound``.
 - Each report that the restored version had not taken arrives once, even if a later version took it.
   Reports that it had taken do not arrive again, and an unread repeat is withdrawn.
 - The restored state has the hash of the original version, unless one of the things above has
@@ -57,10 +60,12 @@ from headwater.clock import wall_ms
 from headwater.crash import crash_point
 from headwater.errors import AgentNotFound, HeadwaterError, PointNotFound, Unprovable
 from headwater.fleet.deriving import derived_routes
+from headwater.fleet.routes import LABELS
 from headwater.life.arguments import CLAIM_TIMEOUT
 from headwater.life.reporting import inbox_of, send_owed_reports, try_owed_reports
+from headwater.life.undeleting import Returning, find_returning, no_longer_kept
 from headwater.log.deletions import WITH_OWNER
-from headwater.log.inboxes import InboxRequest, id_of_key, inbox_id, messages_of
+from headwater.log.inboxes import id_of_key, inbox_id, messages_of
 from headwater.log.lives import NO_LIFE, LifeNote, UndoNote, after_deletion, after_restore
 from headwater.log.notes import CheckpointType
 from headwater.recovery import Recovered
@@ -71,9 +76,8 @@ from headwater.state.belongings import (
     belongings_of,
     keep_belongings,
     note_restored_run,
-    thread_labels,
 )
-from headwater.state.calls import HeldKeys, keep_calls
+from headwater.state.calls import keep_calls
 from headwater.state.inbox import CURSOR, InboxCursor
 from headwater.state.ledger import LedgerEntries, restore_ledger
 from headwater.state.life import (
@@ -102,22 +106,29 @@ from headwater.state.values import copy_value, pack
 
 def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     """See ``Session.restore``; the caller has the session's turn."""
-    agent_id, before = session.agent_id, session.version
-    was_deleted = not session._document["session_id"]
-    document = _restored_state(session, target)
+    context, agent_id, before = session._context, session.agent_id, session.version
+    present, returning = session._document, Returning()
+    if was_deleted := not present["session_id"]:
+        last = last_state(context.recovery, agent_id, before)
+        returning = find_returning(context.recovery, target, last)
+        _prepare_undoing(session, target, last, returning)
+        present = _last_of_life(target, last).agent.document
+    document = _restored_state(session, target, present)
     if pack(session._document) == pack(document):
         if LedgerEntries(document["tool_contexts"]).is_uncounted:
             session._effects.restart()  # only its memory says that it has come to an effect since
         return Restored(agent_id=agent_id, version=before, before=before, target=target)
     details = {RESTORES: target.version, **({"reason": reason} if reason else {})}
     label = f"before version {target.version} was restored"
+    if returning.inbox is not None:  # first, or a sender who repeats a key would send twice
+        context.inboxes.bring_back(agent_id, returning.inbox, before, session._renew_claim)
+        crash_point("undelete.after_inbox")
     kept, _ = session._send_checkpoint(CheckpointType.AUTOMATIC.value, label, details)
-    if was_deleted:
-        _return_keys(session, target, document)
     size_bytes = session._replacing(session._write_restore, document)
     if was_deleted:
-        _derive_routes(session, document)
-    try_owed_reports(session._context, agent_id, document, session.version)
+        crash_point("undelete.after_record")
+        _derive_routes(session, document, returning.labels)
+    try_owed_reports(context, agent_id, document, session.version)
     return Restored(
         agent_id=agent_id,
         version=session.version,
@@ -128,24 +139,29 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     )
 
 
-def _return_keys(session: Session, target: Recovered, document: Document) -> None:
-    """Give a restored agent the call keys that its deleted inbox would still hold. They are written
-    before the state; otherwise a caller who repeats a key in between would make its call twice.
+def _prepare_undoing(
+    session: Session, target: Recovered, last: Recovered | None, returning: Returning
+) -> None:
+    """Note the undoing of a deletion, and restore what was deleted with the agent, from the leaves
+    up. Writes nothing if a part of that is no longer kept.
     """
     context, agent_id = session._context, session.agent_id
-    held = HeldKeys.of(runtime_of(document), context.now_ms())
-    if not held.ids:
-        return
-    inbox = _deleted_inbox(context, agent_id)
-    if keys := {key: entry for key, entry in inbox["data"].items() if held.includes(entry[0])}:
-        _note_undo(session, target)
-        context.inboxes.request(agent_id, InboxRequest.to_continue(0, keys, inbox))
+    present = _last_of_life(target, last)
+    has_belongings = any(belongings_of(agent_id, present.agent.document))
+    if has_belongings and last is not None and any(belongings_of(agent_id, last.agent.document)):
+        _check_same_life(agent_id, target.version, target.agent.document, last.agent.document)
+    belongings = _deleted_belongings(context, present)
+    if has_belongings or returning != Returning():  # from here on, the compactor completes it
+        undo = UndoNote(version=session.version, target=target.version, labels=returning.labels)
+        context.directory.write(agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
+    for deleted, state in reversed(belongings):
+        _restore_belonging(context, deleted, state)
 
 
-def _note_undo(session: Session, target: Recovered) -> None:
-    """From here on, the compactor completes the undoing of a deletion."""
-    undo = UndoNote(version=session.version, target=target.version)
-    session._context.directory.write(session.agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
+def _last_of_life(target: Recovered, last: Recovered | None) -> Recovered:
+    """The id's ``last`` state if that is kept and has the same start; else ``target``."""
+    is_same_life = last and start_of(last.agent.document) == start_of(target.agent.document)
+    return last if last and is_same_life else target
 
 
 def _deleted_inbox(context: Context, agent_id: str) -> Document:
@@ -161,19 +177,35 @@ def complete_undo(context: Context, found: Recovered, undo: UndoNote) -> None:
     with suppress(PointNotFound, AgentNotFound):  # erased, or no longer kept
         target = at(context.recovery, found.agent_id, undo.target)
         timeout_s = CLAIM_TIMEOUT.total_seconds() / 3
-        session = own(context, same_session(target), "wait", timeout_s, found.version)
+        mark = WITH_OWNER if found.head.request_id == WITH_OWNER else None
+        who = replace(same_session(target), request_id=mark)
+        session = own(context, who, "wait", timeout_s, found.version)
         with releasing(session):
             if session.version == undo.version:
                 session._restore_to(PastState(recovered=target), reason="its caller had ended")
 
 
-def _derive_routes(session: Session, document: Document) -> None:
+def _derive_routes(session: Session, document: Document, labels: dict[str, str] | None) -> None:
     """Those of an agent whose deletion was undone. The compactor writes them, too."""
+    context, agent_id = session._context, session.agent_id
     deleted = after_deletion(NO_LIFE, session.version, session.epoch, 0)
     life = after_restore(deleted, [(SET, ("tool_contexts",), document["tool_contexts"])])
-    records = derived_routes(session.agent_id, life, session.epoch)
+    records = derived_routes(agent_id, life, session.epoch)
     with suppress(HeadwaterError):
-        session._context.directory.write(session.agent_id, {k: r for k, r in records.items() if r})
+        if labels is not None:
+            del records[LABELS + agent_id]  # those of the start
+            _repeat_labels(context, agent_id, labels, session.version)
+        context.directory.write(agent_id, {k: r for k, r in records.items() if r})
+
+
+def _repeat_labels(context: Context, agent_id: str, labels: dict[str, str], version: int) -> None:
+    """For compactors before 0.13.0, which ignore the labels of an `UndoNote`. This note yields to
+    all labels and deletions after the one that ``version`` has undone.
+    """
+    deletion = context.recovery.deletions.last(agent_id)
+    if deletion is not None and deletion.version < version:
+        note = LifeNote(at=deletion.at + 1, labels=labels, is_imported=True)
+        context.directory.write(agent_id, {}, note)
 
 
 def _check_same_life(agent_id: str, version: int, past: Document, present: Document) -> None:
@@ -186,23 +218,12 @@ def _check_same_life(agent_id: str, version: int, past: Document, present: Docum
         )
 
 
-def _restored_state(session: Session, target: Recovered) -> Document:
+def _restored_state(session: Session, target: Recovered, present: Document) -> Document:
+    """``present`` is the agent's state, or its last one if it is deleted."""
     context, agent_id, past = session._context, session.agent_id, target.agent.document
-    present: Document = session._document
-    if pack(present) == pack(past):
+    was_deleted = not session._document["session_id"]
+    if not was_deleted and pack(present) == pack(past):
         return present
-    if was_deleted := not present["session_id"]:
-        last = last_state(context.recovery, agent_id, session.version)
-        is_same_life = last is not None and start_of(last.agent.document) == start_of(past)
-        present = last.agent.document if last and is_same_life else past
-        version = last.version if last and is_same_life else target.version
-        if any(belongings_of(agent_id, present)):
-            if last is not None and any(belongings_of(agent_id, last.agent.document)):
-                _check_same_life(agent_id, target.version, past, last.agent.document)
-            _note_undo(session, target)
-        _restore_belongings(session, present, version)
-        if labels := thread_labels(agent_id, past):
-            context.directory.set_labels(agent_id, labels)
     _check_same_life(agent_id, target.version, past, present)
     document: Document = copy_value(past)
     restore_ledger(document, present)
@@ -225,35 +246,53 @@ def _stop_if_undone(document: Document) -> None:
         del _entries(document)[NEXT]
 
 
-def _restore_belongings(owner: Session, document: Document, version: int) -> None:
-    """Undo the deletion of what was deleted with an agent, from the leaves up. ``document`` is its
-    state at ``version``.
+def _deleted_belongings(context: Context, owner: Recovered) -> list[tuple[Recovered, Recovered]]:
+    """What was deleted with an agent, owners first: each as it is now, and at its last version.
+    Raises :class:`PointNotFound` if one cannot return whole.
     """
-    context = owner._context
     found: list[tuple[Recovered, Recovered]] = []
-    left = list(belongings_of(owner.agent_id, document))
-    seen = {owner.agent_id: (document, version)}
+    left, seen = list(belongings_of(owner.agent_id, owner.agent.document)), {owner.agent_id: owner}
     while left:
         belonging = left.pop()
         deleted = context.recovery.look(name := belonging.agent_id)
-        if name in seen or deleted.agent.document["session_id"]:
+        # The claim of an interrupted call has this request id, too.
+        was_with_owner = deleted.head.request_id == WITH_OWNER
+        if name in seen or deleted.agent.document["session_id"] or not was_with_owner:
             continue
-        # If it is not deleted, an interrupted call has claimed it.
-        if deleted.head.request_id == WITH_OWNER:
-            last = last_state(context.recovery, name, deleted.version)
-            if last is None or not belonging.includes(last.agent.document):
-                continue
-            if not _is_of_earlier_life(context, last, belonging.owner, *seen[belonging.owner]):
-                seen[name] = last.agent.document, last.version
-                found.append((deleted, last))
-                left += belongings_of(name, last.agent.document)
-    for deleted, last in reversed(found):
-        who, timeout_s = same_session(last), CLAIM_TIMEOUT.total_seconds()
-        who = replace(who, request_id=WITH_OWNER)
-        with releasing(own(context, who, "wait", timeout_s, deleted.version)) as session:
-            if session.version == deleted.version:
-                session._restore_to(PastState(recovered=last), reason="with its owner")
-        crash_point("undelete.after_belonging")
+        above = seen[belonging.owner]
+        if (last := last_state(context.recovery, name, deleted.version)) is None:
+            if _has_lost_past(context, deleted, above):
+                raise no_longer_kept(owner.agent_id, f"agent {name!r}, which was deleted with it")
+        elif belonging.includes(last.agent.document) and not _is_of_earlier_life(
+            context, last, above.agent_id, above.agent.document, above.version
+        ):
+            find_returning(context.recovery, last, last)  # raises before anything has returned
+            seen[name] = last
+            found.append((deleted, last))
+            left += belongings_of(name, last.agent.document)
+    return found
+
+
+def _has_lost_past(context: Context, deleted: Recovered, owner: Recovered) -> bool:
+    """Of a belonging without a last state: whether it had one when ``owner`` was deleted."""
+    is_from_earlier_deletion = deleted.head.updated_at < owner.head.updated_at
+    if is_from_earlier_deletion or deleted.version <= 1:
+        return False
+    if context.recovery.deletions.last(deleted.agent_id, erasing=True) is not None:
+        return False
+    with suppress(PointNotFound):
+        at(context.recovery, deleted.agent_id, 1)
+        return False  # all of its versions are kept, and none has a state
+    return True
+
+
+def _restore_belonging(context: Context, deleted: Recovered, last: Recovered) -> None:
+    who = replace(same_session(last), request_id=WITH_OWNER)
+    timeout_s = CLAIM_TIMEOUT.total_seconds()
+    with releasing(own(context, who, "wait", timeout_s, deleted.version)) as session:
+        if session.version == deleted.version:
+            session._restore_to(PastState(recovered=last), reason="with its owner")
+    crash_point("undelete.after_belonging")
 
 
 def _is_of_earlier_life(

@@ -14,11 +14,14 @@
              ``full``: its unread messages when a waiting record last asked for a run;
              ``reading``: the highest of its positions; ``former``: `offsets_of` its predecessor;
              ``shift``: the agent's `SHIFT`, which senders add to the ids that they return;
-             ``digests``: by id, the `RequestDigests` of a message whose key names a request
+             ``digests``: by id, the `RequestDigests` of a message whose key names a request;
+             ``labels``: the agent's version and labels just before its deletion;
+             ``returned``: the version of the deletion whose undoing has brought its messages back
 ============ ==============================================================================
 
 Requests are not among the messages, where older releases would hand them to the agent.
-A deleted inbox keeps `offsets_of` itself, as JSON in the request id of its DELETE.
+A deleted inbox keeps `offsets_of` itself, as JSON in the request id of its DELETE. Its entry
+`DELETION_ENTRY` is no source's; see `headwater.log.deleted_inboxes`.
 """
 
 from __future__ import annotations
@@ -66,6 +69,9 @@ _RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
 _READING, _FORMER, _SHIFT, _DIGESTS = "reading", "former", "shift", "digests"
 _SPARE_DIGESTS = 100
 """So many digests of forgotten keys may stay, so that most changes need not search for them."""
+LABELS_ENTRY, RETURNED_ENTRY, DELETION_ENTRY = "labels", "returned", "last deletion"
+TRANSIENT_ENTRIES = _WAKE, _SEAL, _FULL, _REUSED, _FORMER, RETURNED_ENTRY
+"""Those of ``metadata`` that do not return with the messages when a deletion is undone."""
 RUN_REQUEST = ["metadata", "headwater.run"]
 """The path that a patch sets if it adds a message which asks for a run."""
 RUN_MARK = RUN_REQUEST[1].encode()
@@ -140,15 +146,14 @@ class InboxRequest(StoredMessage):
         return cls(0, _REDELIVER, pack({str(k): n for k, n in attempts.items()}), None, "", 0)
 
     @classmethod
-    def to_continue(
-        cls, shift: int, keys: Mapping[str, Sequence[int]], former: Document | None = None
-    ) -> InboxRequest:
-        """For an agent with a new state: its `SHIFT`, and entries of a former inbox's ``data``.
-        With that ``former`` inbox, the keys keep their digests.
-        """
-        known = {} if former is None else former["metadata"].get(_DIGESTS, {})
-        digests = {str(id_): known[str(id_)] for id_, _ in keys.values() if str(id_) in known}
-        return cls(0, _SHIFT, pack([shift, dict(keys), digests]), None, "", 0)
+    def to_continue(cls, shift: int, keys: Mapping[str, Sequence[int]]) -> InboxRequest:
+        """For an agent with a new state: its `SHIFT`, and entries of a former inbox's ``data``."""
+        return cls(0, _SHIFT, pack([shift, dict(keys)]), None, "", 0)
+
+    @classmethod
+    def to_keep_labels(cls, agent_version: int, labels: Mapping[str, str]) -> InboxRequest:
+        """For an agent that is about to be deleted at this version."""
+        return cls(0, LABELS_ENTRY, pack([agent_version, dict(labels)]), None, "", 0)
 
 
 @lru_cache(1 << 14)
@@ -253,9 +258,14 @@ def former_offsets(inbox: Agent) -> dict[str, list[int]]:
     return dict(inbox.document["metadata"].get(_FORMER, ()))
 
 
-def kept_by_deletion(inbox: Agent, *, is_lost: bool = False) -> str | None:
-    """The request id for the inbox's DELETE. If its agent ``is_lost``, its records may return."""
+def kept_by_deletion(
+    inbox: Agent, *, is_lost: bool = False, more: Mapping[str, list[int]] | None = None
+) -> str | None:
+    """The request id for the inbox's DELETE, with ``more`` entries. If its agent ``is_lost``, its
+    records may return.
+    """
     offsets = former_offsets(inbox) if is_lost else offsets_of(inbox)
+    offsets.update(more or {})
     return msgspec.json.encode(offsets).decode() if offsets else None
 
 
@@ -302,6 +312,24 @@ def may_be_successors(inbox: Agent) -> bool:
 def has_key(inbox: Document, key: str) -> bool:
     """Whether an inbox holds or remembers a message with this key."""
     return id_of_key(inbox, key) is not None
+
+
+def is_report(message: StoredMessage) -> bool:
+    """Whether it is a child's report to its parent."""
+    return _REPORT_KEY.match(message.key or "") is not None
+
+
+def first_ops(agent_id: str, inbox: Agent, agent_version: int) -> list[Op]:
+    """What a patch sets if it creates the inbox; nothing if that exists."""
+    if inbox.document["session_id"]:
+        return []
+    fields = {"session_id": "inbox", "status": "inbox", "task": agent_id, "step": agent_version}
+    ops: list[Op] = [(SET, (name,), value) for name, value in fields.items()]
+    if inbox.head.deleted:
+        ops.append((SET, ("metadata", _REUSED), True))
+    if former := former_offsets(inbox):
+        ops.append((SET, ("metadata", _FORMER), former))
+    return ops
 
 
 def agent_of_inbox(ops: Iterable[Op]) -> str | None:
@@ -424,7 +452,7 @@ class InboxChange:
         """Each source is a group of senders, the children are one, and all others are one."""
         if "]@" in message.sender and (topic := _topic_in(message.sender)) in self._topics:
             return topic
-        return "!children" if _REPORT_KEY.match(message.key or "") else ""
+        return "!children" if is_report(message) else ""
 
     def _ask_without_message(self, *, is_of_source: bool) -> None:
         """Reopen a finished agent, so that it makes room. A source tries again without end, and so
@@ -495,7 +523,8 @@ class InboxChange:
         elif name == _SHIFT:
             self._requests[name] = max(value[0], before or 0)
             self._returned_keys |= value[1]
-            self._digests |= value[2]
+        elif name == LABELS_ENTRY:
+            self._requests[name] = value if not before or value[0] >= before[0] else before
         else:
             merged = sorted([*(before or {}).items(), *value.items()])
             self._requests[name] = {k: n for k, n in merged if self._cursor.is_unread(int(k))}
@@ -524,12 +553,7 @@ class InboxChange:
             ops.append((SET, ("metadata", _SEAL), msgspec.to_builtins(seal)))
         elif _SEAL in self._inbox.document["metadata"]:
             ops.append((REMOVE, ("metadata", _SEAL)))
-        if not self._inbox.document["session_id"]:
-            fields = {"session_id": "inbox", "status": "inbox", "task": self._agent_id}
-            ops += [(SET, (name,), value) for name, value in fields.items()]
-            ops.append((SET, ("step",), agent_version))
-            ops += [(SET, ("metadata", _REUSED), True)] * self._inbox.head.deleted
-            ops += self._entries_set(_FORMER, self._former)
+        ops += first_ops(self._agent_id, self._inbox, agent_version)
         for message in self._added:
             ops.append((APPEND, ("messages",), list(message[:_STORED_FIELDS])))
             if message.key is not None:

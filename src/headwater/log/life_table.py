@@ -115,7 +115,7 @@ class LifeTable:
         key = change.agent_id.encode()
         if is_inbox(key):
             self._take_of_inbox(before, change, patch)
-        elif not (before.owned and head.owned) or RUNTIME_MARK in patch:
+        elif not (before.owned and head.owned) or RUNTIME_MARK in patch or change.kind == "RESTORE":
             self._change(key, lambda life: after_record(life, head, change, patch))
             if change.kind == "DELETE":
                 self._owe_inbox(key, head, erases=change.patch == ERASES)

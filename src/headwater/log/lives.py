@@ -140,13 +140,15 @@ class DeletionNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     seal: ExpirySeal | None = None
 
 
-class UndoNote(msgspec.Struct, frozen=True, kw_only=True):
+class UndoNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Undoes a deletion, with the agent's belongings, by restoring the version ``target``, if the
     agent is still at ``version``. If not, the belongings that have returned are deleted again.
+    The RESTORE gives the agent ``labels``, or else those of its start.
     """
 
     version: int
     target: int
+    labels: dict[str, str] | None = None
 
 
 class CancelNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -420,6 +422,12 @@ def after_record(life: LifeEntry, head: Head, change: StateChange, patch: bytes)
     life = life.awake()
     if change.kind == "RELEASE":
         return after_release(life)
+    undo = life.undo
+    if change.kind == "RESTORE" and undo is not None and undo.version + 1 == head.version:
+        restored = after_restore(life, ops_in(patch) if RUNTIME_MARK in patch else ())
+        if undo.labels is None:
+            return restored
+        return replace(restored, labels=life.labels or undo.labels)  # any since the deletion win
     if RUNTIME_MARK not in patch:
         return life
     return (after_restore if change.kind == "RESTORE" else after_patch)(life, ops_in(patch))
@@ -439,13 +447,14 @@ def after_deletion(
     still owed if a plain deletion has come first.
     """
     is_owed = Duty.ERASE in life.owed and not erases and life.has_epoch(life.deletion_epoch)
+    undo = life.undo if Duty.UNDO in life.owed else None
     return LifeEntry(
         born_version=version,
         born_epoch=epoch,
         status_at=max(at, life.status_at),
         labels_at=max(at, life.labels_at),
         owed=(Duty.ERASE,) * is_owed + (Duty.UNDO,) * (Duty.UNDO in life.owed),
-        undo=life.undo if Duty.UNDO in life.owed else None,
+        undo=None if undo is None else replace(undo, labels=None),
         deletion_epoch=life.deletion_epoch * is_owed,
         revision=life.revision + 1,
     )

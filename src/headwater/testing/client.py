@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 from msgspec import structs
 
 from headwater.agent.claim import Claimant, ClaimPolicy
+from headwater.agent.inboxes import delete_inherited_inbox
 from headwater.agent.session import Session
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client import Client
@@ -136,7 +137,9 @@ class MemoryClient(Client):
         if claim is not None or who.kind:
             return super()._open(who, claim, timeout)
         self._check()
-        return UnclaimedSession(self._unclaimed, who, self._recovery.look(who.agent_id))
+        found = self._recovery.look(who.agent_id)
+        delete_inherited_inbox(self._context, found, is_owner=False)
+        return UnclaimedSession(self._unclaimed, who, found)
 
     def _call(self, *args: Any, **options: Any) -> Any:
         return _SteppedCall(self._fleet, super()._call(*args, **options))
