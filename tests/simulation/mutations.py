@@ -331,11 +331,7 @@ _ALL = (
         name="stuck-after-lapse",
         # After a lease has expired, an effect fails instead of claiming the agent again.
         module="headwater.agent.effect_blocks",
-        replace={
-            "ensure_ownership()\n            self._writer": (
-                "check_ownership()\n            self._writer"
-            )
-        },
+        replace={"ensure_ownership()\n            try:": "check_ownership()\n            try:"},
         seeds=10,
         only=("effects",),
         machine="effects",
