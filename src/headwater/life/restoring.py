@@ -261,7 +261,7 @@ def _deleted_belongings(context: Context, owner: Recovered) -> list[tuple[Recove
             continue
         above = seen[belonging.owner]
         if (last := last_state(context.recovery, name, deleted.version)) is None:
-            if _has_lost_past(context, deleted, above):
+            if _has_lost_past(context, deleted):
                 raise no_longer_kept(owner.agent_id, f"agent {name!r}, which was deleted with it")
         elif belonging.includes(last.agent.document) and not _is_of_earlier_life(
             context, last, above.agent_id, above.agent.document, above.version
@@ -273,12 +273,9 @@ def _deleted_belongings(context: Context, owner: Recovered) -> list[tuple[Recove
     return found
 
 
-def _has_lost_past(context: Context, deleted: Recovered, owner: Recovered) -> bool:
-    """Of a belonging without a last state: whether it had one when ``owner`` was deleted."""
-    is_from_earlier_deletion = deleted.head.updated_at < owner.head.updated_at
-    if is_from_earlier_deletion or deleted.version <= 1:
-        return False
-    if context.recovery.deletions.last(deleted.agent_id, erasing=True) is not None:
+def _has_lost_past(context: Context, deleted: Recovered) -> bool:
+    """Of a belonging without a last state: whether retention has removed that."""
+    if deleted.version <= 1 or context.recovery.deletions.last(deleted.agent_id, erasing=True):
         return False
     with suppress(PointNotFound):
         at(context.recovery, deleted.agent_id, 1)
