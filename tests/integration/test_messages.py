@@ -263,6 +263,21 @@ def test_a_cancelled_agent_refuses_all_but_repetitions(hw, other, is_async, know
     assert send(written_to, "again", "k") > first
 
 
+def test_an_agent_whose_deletion_has_begun_refuses_messages(hw, other, name):
+    part = create(hw, f"{name}/part")
+    with hw.agent(name) as agent, agent.change() as state:
+        state.attach(part)
+    other.send(name, "in time")
+    with other.agent(part):
+        with pytest.raises(headwater.AgentOwned):
+            hw.delete(name, timeout=0.1)
+        with pytest.raises(headwater.AgentNotFound, match="being deleted"):
+            other.send(name, "too late")
+    hw.delete(name)
+    other.send(create(hw, name), "new")
+    assert payloads(hw.inbox(name)) == ["new"]
+
+
 @pytest.mark.parametrize("interrupted", [False, True])
 def test_a_new_agent_inherits_no_message_and_no_key(hw, other, name, interrupted, monkeypatch):
     other.send(name, "old", key="k")

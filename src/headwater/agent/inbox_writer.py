@@ -60,7 +60,7 @@ from headwater.log.inboxes import (
     predates,
     seal_of,
 )
-from headwater.log.lives import ExpirySeal, LifeNote
+from headwater.log.lives import Duty, ExpirySeal, LifeEntry, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
@@ -121,12 +121,28 @@ def _fitting(parcels: Sequence[Sequence[Letter]]) -> int:
 
 
 def _has_ended(known: KnownLife | None) -> bool:
-    """Whether an agent was deleted, or is cancelled and has cleaned up. Any other one may read a
-    message: a send with ``start`` or a restore lets even a finished one run again.
+    """Whether an agent's deletion has begun, or it is cancelled and has cleaned up. Any other one
+    may read a message: a send with ``start`` or a restore lets even a finished one run again.
     """
     if known is None:
         return False
-    return known.head.deleted or (known.life.is_cancelled and bool(known.life.outcome))
+    is_cancelled = known.life.is_cancelled and bool(known.life.outcome)
+    return is_cancelled or known.head.deleted or _owes_deletion(known.life)
+
+
+def _owes_deletion(life: LifeEntry) -> bool:
+    """An expiry does not count: the inbox's seal orders that against messages."""
+    return life.deletion in (Duty.DELETE, Duty.ERASE) and life.has_epoch(life.deletion_epoch)
+
+
+def _refusal_by(found: Recovered) -> AgentCancelled | AgentNotFound | None:
+    """The error for a new message, if the agent can never read it."""
+    if found.head.deleted:
+        return AgentNotFound(f"agent {found.agent_id!r} was deleted")
+    document = found.agent.document
+    if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
+        return AgentCancelled(found.agent_id, cancel_reason(document) or "")
+    return None
 
 
 def _certain_version(head: Head) -> int:
@@ -345,33 +361,31 @@ class InboxWriter(GroupCommit[_Parcel]):
             raise TryAgain(self._timed_out())
 
     def _too_late(self, outcomes: _Outcomes, sent: Pending) -> _Outcomes:
-        """The errors for the new messages in an admitted record, if the agent's end precedes that
-        in the log. The follower may not have had the end when the record was sent.
+        """The errors for the new messages in an admitted record, if the agent is cancelled and has
+        not taken them. The follower may have lacked the cancellation when the record was sent.
         """
-        first_id = sent.version * MAX_BATCH
-        new = [
-            each
+        new = {
+            each: outcome.ids[0]
             for each, outcome in outcomes.items()
-            if each.write.needs_reader
-            and isinstance(outcome, InboxReceipt)
-            and any(message_id >= first_id for message_id in outcome.ids)
-        ]
+            if each.write.needs_reader and isinstance(outcome, InboxReceipt)
+            if outcome.ids and outcome.ids[0] >= sent.version * MAX_BATCH
+        }
         with suppress(HeadwaterError):  # the message is stored, which another error would deny
-            has_ended = new and _has_ended(self._life.advance(sent.offset))
-            if has_ended and (refusal := self._refusal_at(sent.offset)):
-                return dict.fromkeys(new, refusal)
+            if new and _has_ended(self._life.catch_up(sent.offset)):
+                found = self._context.recovery.look(self._agent_id, until=sent.offset)
+                cursor = InboxCursor.of(runtime_of(found.agent.document))
+                if isinstance(refusal := _refusal_by(found), AgentCancelled):
+                    return {each: refusal for each, id_ in new.items() if cursor.is_unread(id_)}
         return {}
 
-    def _refusal_at(self, until: int) -> AgentCancelled | AgentNotFound | None:
-        try:
-            found = self._context.recovery.look(self._agent_id, until=until)
-        except Unprovable:  # the agent gets its messages after its repair
-            return None
-        if found.head.deleted:
-            return AgentNotFound(f"agent {self._agent_id!r} was deleted")
-        document = found.agent.document
-        if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
-            return AgentCancelled(self._agent_id, cancel_reason(document) or "")
+    def _confirmed_refusal(self) -> AgentCancelled | AgentNotFound | None:
+        self._sync()  # an isolated broker may not know that the id was reused
+        with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
+            found = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset)
+            known = self._life.known
+            if known and _owes_deletion(known.life) and known.head.version == found.version:
+                return AgentNotFound(f"agent {self._agent_id!r} is being deleted")
+            return _refusal_by(found)
         return None
 
     def _propose(self, batch: Sequence[_Outgoing]) -> _Outcomes:
@@ -382,8 +396,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._refusal, needs_reader = None, _needs_reader(batch)
         known_version = self._load(with_life=needs_reader)
         if needs_reader and _has_ended(self._life.known):
-            self._sync()  # an isolated broker may not know that the id was reused
-            self._refusal = self._refusal_at(self._inbox.next_offset)
+            self._refusal = self._confirmed_refusal()
         if self._inbox.rivals.wait_s():  # loading the inbox has revealed a queue
             return {}
         head, agent_version = self._inbox.head, 0

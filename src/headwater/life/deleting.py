@@ -15,8 +15,8 @@ Notes:
   state. It has none of the old effects, messages, message keys, labels, waits, children or result.
   It does not list the old checkpoints or snapshots, and a repair never falls back to them.
 - Once a deletion has begun, the compactor completes it after an error or a crash. That includes an
-  ``AgentOwned`` error for a child or an attached agent. Until the compactor has finished, the agent
-  still accepts messages, which are deleted with it.
+  ``AgentOwned`` error for a child or an attached agent. A plain ``send`` to the agent raises
+  ``AgentNotFound`` from then on. Other messages, and those to its relatives, are deleted with them.
 - To complete the deletion at once, repeat the call. It raises ``AgentNotFound`` if nothing was
   left. You only *have* to repeat the call if you were erasing an agent that was already deleted.
 - The backup copies erasures every 10 s, and a restored cluster honours every erasure that was

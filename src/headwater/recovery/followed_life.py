@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from confluent_kafka import Message
 
-from headwater.kafka.offsets import offset_of
 from headwater.log.fold import Head, genesis
 from headwater.log.lives import LifeEntry
 from headwater.recovery.bulk import next_life, noted_until
@@ -20,6 +19,8 @@ class KnownLife(NamedTuple):
     head: Head
     life: LifeEntry
     next_offset: int
+    is_glanced: bool = False
+    """Whether it is from the follower, and so may lack the newest records."""
 
 
 class FollowedLife:
@@ -31,34 +32,34 @@ class FollowedLife:
 
     def glance(self) -> KnownLife | None:
         """As far as the follower has read, usually without a request; None if it lacks records."""
-        if (known := self.advance()) is not None:
+        if (known := self._advance(0)) is not None:
             return known
         if (recent := self._recovery.recent_events(self._agent_id, lives=True)) is None:
             return None
         head = genesis(self._agent_id) if recent.entry is None else recent.entry.head
         return self._take(KnownLife(head, recent.life, 0), recent.events, recent.end)
 
-    def advance(self, until: int | None = None) -> KnownLife | None:
-        """Add the follower's records to ``known``, or exactly those below ``until``. None if the
-        follower lacks some, or if ``known`` is beyond that offset.
-        """
-        known, recovery = self.known, self._recovery
-        if known is None or (until is not None and known.next_offset > until):
-            return None
-        partition, keys = recovery.partition_of(self._agent_id), [self._agent_id.encode()]
-        if (tail := recovery.recent_tail(partition, keys, known.next_offset, until or 0)) is None:
-            return None
-        end = tail[1] if until is None else until
-        return self._take(known, (each for each in tail[0] if offset_of(each) < end), end)
+    def catch_up(self, until: int) -> KnownLife | None:
+        """After a glance: add the records below ``until``, which the follower may have lacked."""
+        if self.known is None or not self.known.is_glanced:
+            return self.known
+        return self._advance(until) or self.read()
 
     def read(self) -> KnownLife:
         """At the end of the log."""
         self.known = known = KnownLife(*noted_until(self._recovery, self._agent_id))
         return known
 
+    def _advance(self, until: int) -> KnownLife | None:
+        if (known := self.known) is None:
+            return None
+        partition, keys = self._recovery.partition_of(self._agent_id), [self._agent_id.encode()]
+        tail = self._recovery.recent_tail(partition, keys, known.next_offset, until)
+        return None if tail is None else self._take(known, *tail)
+
     def _take(self, before: KnownLife, events: Iterable[Message], end: int) -> KnownLife:
-        head, life, _ = before
+        head, life = before.head, before.life
         for event in events:
             head, life = next_life(self._recovery, head, life, event)
-        self.known = known = KnownLife(head, life, end)
+        self.known = known = KnownLife(head, life, end, is_glanced=True)
         return known
