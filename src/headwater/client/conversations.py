@@ -41,7 +41,7 @@ class ConversationCopy(NamedTuple):
 
     agent_id: str
     document: Document | None
-    """None if there is nothing to copy, or the program has made the copy."""
+    """None if the conversation is in place already, and empty if it has not begun."""
     keep: bool | None
     """As for ``state.attach``; None if the fork's first step attaches it."""
 
@@ -80,28 +80,32 @@ class ConversationCopier:
 
     def plan(self, agent_id: str, document: Document, new_id: str) -> list[ConversationCopy]:
         """The conversations that an agent had with the state ``document``, for its fork."""
-        attached, copies = attached_to(agent_id, document), []
-        for prefix in CONVERSATION_PREFIXES:
-            source_id, target_id = prefixed_id(prefix, agent_id), prefixed_id(prefix, new_id)
-            mark = ThreadMark.of(document) if prefix == THREAD_PREFIX else None
-            is_old_graph = not mark and self._is_host(agent_id, document, source_id)
-            if not (mark or is_old_graph or source_id in attached):
-                continue
-            found = None
-            if not self._is_provided(
-                target_id, is_same_thread=bool(mark and mark.thread == new_id)
-            ):
-                if mark is None:
-                    found = self._if_newest(agent_id, document, source_id)
-                else:
-                    found = self._at_mark(agent_id, mark)
-                if found is None:
-                    raise _unknown_conversation(agent_id, source_id, target_id, has_mark=bool(mark))
-            copy = renamed(prefix, found, new_id) if found and found["session_id"] else None
-            # Without a mark, a graph knows that it is a fork by having no attachment.
-            keep = None if is_old_graph else attached.get(source_id, False)
-            copies.append(ConversationCopy(target_id, copy, keep))
-        return copies
+        planned = (
+            self._plan_one(each, agent_id, document, new_id) for each in CONVERSATION_PREFIXES
+        )
+        return [each for each in planned if each is not None]
+
+    def _plan_one(
+        self, prefix: str, agent_id: str, document: Document, new_id: str
+    ) -> ConversationCopy | None:
+        source_id, target_id = prefixed_id(prefix, agent_id), prefixed_id(prefix, new_id)
+        attached = attached_to(agent_id, document)
+        mark = ThreadMark.of(document) if prefix == THREAD_PREFIX else None
+        is_old_graph = mark is None and self._is_host(agent_id, document, source_id)
+        if not (mark or is_old_graph or source_id in attached):
+            return None
+        # Without a mark, a graph knows that it is a fork by having no attachment.
+        keep = None if is_old_graph else attached.get(source_id, False)
+        if self._is_provided(source_id, target_id):
+            return ConversationCopy(target_id, None, keep)
+        if mark is None:
+            found = self._if_newest(agent_id, document, source_id)
+        else:
+            found = self._at_mark(agent_id, mark)
+        if found is None:
+            raise _unknown_conversation(agent_id, source_id, target_id, has_mark=mark is not None)
+        copy = renamed(prefix, found, new_id) if found["session_id"] else new_document()
+        return ConversationCopy(target_id, copy, keep)
 
     def _is_host(self, agent_id: str, document: Document, conversation_id: str) -> bool:
         """Whether the state is that of a hosted graph which has run on this conversation."""
@@ -109,12 +113,16 @@ class ConversationCopier:
             return False
         return bool(self._newest(conversation_id)["data"].get("host") == agent_id)
 
-    def _is_provided(self, target_id: str, *, is_same_thread: bool) -> bool:
-        """Whether the program has put the fork's conversation in place."""
+    def _is_provided(self, source_id: str, target_id: str) -> bool:
+        """Whether the new agent's conversation is in place already."""
         found = self._recovery.look(target_id)
-        if not found.agent.document["session_id"] or _is_unused_copy(found):
+        if not found.agent.document["session_id"]:
             return False
-        if WORK in runtime_of(found.agent.document) and not is_same_thread:
+        if source_id == target_id:  # the agent returns under its own id
+            return True
+        if _is_unused_copy(found):
+            return False
+        if WORK in runtime_of(found.agent.document):
             raise AgentExists(
                 f"agent {target_id!r} has the thread of an earlier hosted graph with the new id; "
                 "delete it, or choose another id"
@@ -158,11 +166,13 @@ class ConversationCopier:
         """With the claim of a fork that has no state yet, which keeps other forks to its id out."""
         with _deleted_on_error(fork, erase=False):
             for agent_id, document, _ in copies:
+                if document is None:
+                    continue
                 found = self._recovery.look(agent_id)
                 is_only_claimed = found.head.exists and not found.agent.document["session_id"]
                 if is_only_claimed or _is_unused_copy(found):  # an interrupted fork has left it
                     self._erase(agent_id)
-                if document is not None:
+                if document["session_id"]:
                     with self._beginning(agent_id) as opened:
                         self.write(opened, document, is_for_fork=True)
 

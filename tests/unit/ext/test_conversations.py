@@ -339,6 +339,18 @@ def test_a_deleted_agent_is_forked_with_its_conversation(hw):
     assert history(store.graph, on("b")) == expected
 
 
+def test_a_fork_that_returns_under_its_own_id_continues_its_kept_conversation(hw):
+    store = Thread(hw)
+    with hw.agent("a") as agent, agent.change() as state:
+        state.attach("langgraph/a", keep=True)
+    for word in LONG_WORDS:
+        talk(hw, store, "a", word)
+    copy_of(hw, "fork", "a", "b")
+    hw.delete("b")
+    hw.fork("b", 1, "b")
+    assert store.words("b") == LONG_WORDS
+
+
 def test_a_forked_thread_has_its_own_pages(hw):
     graph = chat(HeadwaterSaver(hw, serde=AES))
     for word in LONG_WORDS:
