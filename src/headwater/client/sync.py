@@ -1109,8 +1109,12 @@ class Client:
         - A fork inherits no wait, result, cancellation, messages, open ``hw.call`` or children.
           When you start it, it repeats the step that the original had reached.
         - ``later_effects`` does not cover a key that has expired from the original's ledger.
-        - A fork of a hosted graph copies the original's thread when it first runs, so keep that
-          thread until then.
+        - A fork gets a copy of each conversation that the original has under its own id. A hosted
+          graph's thread is copied as it was at that moment. Any other is copied only with the
+          newest version; for a past one, fork the conversation first, or the call raises
+          ``PointNotFound``. A conversation that the fork's id has already is used instead.
+        - To fork a conversation itself, give ``new_id`` its prefix, such as ``langgraph/``.
+        - If the process dies during the call, delete ``new_id`` and fork again.
         - ``help("headwater.agent.effects")`` has the rules for a fork's effects.
         """
         self._check()
@@ -1277,6 +1281,8 @@ class Client:
         Notes:
         - "by-size" uses lz4 below 1 MB, snappy below 10 MB, and gzip above that. "adaptive" tries
           all three.
+        - The file lacks the agent's conversation. A LangGraph thread that has grown into several
+          states raises ``ConfigError``.
         """
         self._check()
         return self._history.export_checkpoint(check_agent_id(agent_id), checkpoint_id, codec)
@@ -1292,7 +1298,8 @@ class Client:
 
         Notes:
         - A state that is larger than the file declares raises ``DecompressionBomb``.
-        - The new agent gets the checkpoint too.
+        - The new agent gets the checkpoint too, and its conversation as with :meth:`fork`. In
+          another cluster, copy that conversation first.
         """
         self._check()
         return self._history.import_checkpoint(data, check_agent_id(new_id), session)
