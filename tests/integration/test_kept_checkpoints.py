@@ -33,6 +33,8 @@ def test_manual_checkpoints_last_as_long_as_their_agent(headwater_kafka):
             write(hw, name, "later")
         for name in ("deleted", "reused", "undone", "tidied"):
             hw.delete(name)
+        with pytest.raises(headwater.AgentNotFound, match="stays until it expires"):
+            hw.delete_checkpoint("deleted", kept["deleted"])
         write(hw, "reused", "another agent")
         hw.restore("undone", 2)
         hw.delete_checkpoint("tidied", hw.restore("tidied", 2).checkpoint_id)

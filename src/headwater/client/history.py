@@ -154,7 +154,12 @@ class AgentHistories:
         found, _ = find_checkpoint(self._recovery, agent_id, checkpoint_id)
         note = Forget(forget=checkpoint_id, reason=reason[:MAX_REASON])
         offset = send_note(self._context, agent_id, note)
-        list_checkpoints(self._recovery, agent_id, until=offset + 1)
+        left = list_checkpoints(self._recovery, agent_id, until=offset + 1)
+        if any(each.checkpoint_id == checkpoint_id for each in left):
+            raise AgentNotFound(
+                f"agent {agent_id!r} was deleted, so its checkpoint {checkpoint_id!r} stays until "
+                "it expires; erase the agent to remove it sooner"
+            )
         return found
 
     def export_checkpoint(self, agent_id: str, checkpoint_id: str, codec: str) -> bytes:
