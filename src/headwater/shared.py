@@ -386,9 +386,11 @@ class SharedLog(GroupCommit[_Apply]):
         session._catch_up()
         with session.change(level=EVENTUAL) as state:
             state.status = SESSION
+            state._recorder.watch = None  # one writer's later edit must not fail another's write
             for index, each in enumerate(batch):
                 try:
                     self._sent[each] = each.write(state, session.version + 1)
+                    state._recorder.write_back()  # the next write must not edit this one's values
                 except BaseException as error:  # whatever the caller's function raises
                     raise _Refused(index, error) from error
 
@@ -535,6 +537,7 @@ class SharedState:
         seen = self._seen
 
         def apply(state: StateView, version: int) -> tuple[int, dict[str, bool], T]:
+            state._recorder.write_back()  # a transaction's earlier edits are not the function's
             before, given = len(state._recorder.ops), ObservedFields(state.data)
             result = _called(function, given)
             changed = {name: name in state.data for name in _changed_fields(state, before)}
@@ -569,7 +572,7 @@ class SharedState:
 def _changed_fields(state: StateView, before: int) -> list[str]:
     """The fields that the operations of a draft have changed since there were ``before``."""
     recorder = state._recorder
-    recorder.write_back()  # objects that were changed in place
+    recorder.write_back()  # objects and inserted values that were edited in place
     paths = [op[1] for op in filter(None, recorder.ops[before:])]
     names = dict.fromkeys(recorder.types.load_key(path[1]) for path in paths if len(path) > 1)
     if any(len(path) == 1 for path in paths):  # the dict as a whole was cleared

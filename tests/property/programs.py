@@ -100,7 +100,7 @@ def _list_steps(draw: Callable[[Any], Any]) -> list[Step]:
         _sort,
         lambda t: _sort(t, key=lambda item: str(type(plain(item))), reverse=bool(i % 2)),
         lambda t: t.__iadd__(copy.deepcopy(new)),
-        lambda t: _repeat(t, i % 3),
+        lambda t: t.__imul__(i % 3),
         lambda t: t.__setitem__(slice(None), list(t[i:])),
         lambda t: [len(t), bool(t), list(t), t[i:j:stride], list(reversed(t))],
         lambda t: t[i],
@@ -108,14 +108,6 @@ def _list_steps(draw: Callable[[Any], Any]) -> list[Step]:
         lambda t: [t.index(t[i]), t.count(t[i]), t[i] in t],
         lambda t: t < new,
     ]
-
-
-def _repeat(target: Any, times: int) -> None:
-    """Multiply in place; in a plain list too, the repeated items are copies."""
-    if type(target) is list:
-        target[:] = [copy.deepcopy(item) for item in target * times] if times != 1 else target
-    else:
-        target *= times
 
 
 def _sort(target: Any, **options: Any) -> None:

@@ -288,7 +288,7 @@ def test_draft_equals_plain_containers(base: Document, steps: int, data: st.Data
         step = offered[data.draw(st.integers(0, len(offered) - 1))]
         expected, got = run(step, on_plain), run(step, on_view)
         assert got == expected
-        assert shape(document) == shape(vars(model))
+        assert shape(recorder.current(document)) == shape(vars(model))
     patch = recorder.patch()
     ops = decode_patch(patch)
     assert encode_patch(ops) == patch

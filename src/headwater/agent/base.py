@@ -14,6 +14,7 @@ from headwater.agent.attempt import is_programs
 from headwater.agent.before import Rewind, StateReader, before_draft
 from headwater.agent.claim import Claimant
 from headwater.agent.context import Context
+from headwater.agent.edit_watch import SessionEditWatch
 from headwater.agent.large import in_one_record
 from headwater.agent.ledger_writer import SessionEffects
 from headwater.agent.notes import send_policy
@@ -93,6 +94,7 @@ class SessionBase(FormerSession):
         "_step_marks",
         "_turn",
         "_types",
+        "_watch",
         "_who",
         "recovered",
     )  # fmt: skip
@@ -124,6 +126,7 @@ class SessionBase(FormerSession):
         self._before: dict[tuple[int, int, Rewind], tuple[Any, Any]] = {}
         """Parts of the document, each with what other callers read while a draft is open."""
         self._collected = False
+        self._watch = SessionEditWatch(who.agent_id)
         self._now_ms = context.now_ms
         self._ended_wait: object = None
         """The stored wait that the step in progress follows."""
@@ -158,8 +161,6 @@ class SessionBase(FormerSession):
     @property
     def state(self) -> StateView:
         """The state, to be read; ``change()`` changes it. Without another caller's open draft."""
-        if self._open and self._has_draft():
-            self._recorder.write_back()
         return self._reader
 
     def set_checkpoint_policy(self, **settings: Unpack[PolicySettings]) -> None:
@@ -200,6 +201,10 @@ class SessionBase(FormerSession):
         caller = self._drafter
         return self._open and first is not None and first.caller is caller is current_caller()
 
+    def _own_draft(self) -> Recorder | None:
+        """The open draft, if the caller is inside its block."""
+        return self._recorder if self._has_draft() else None
+
     def _hide_draft(self, part: Any, rewind: Rewind) -> Any:
         """A part of the document without another caller's draft; copied once for each draft."""
         key = self._edition, id(part), rewind
@@ -218,8 +223,7 @@ class SessionBase(FormerSession):
         draft begins.
         """
         if self._has_draft():
-            self._recorder.write_back()
-            return read(self._document if part is None else part)
+            return read(self._recorder.current(self._document if part is None else part))
         place = self._turn()
         try:
             if self._turn.ask(place, current_caller()) and not self._open:
@@ -305,6 +309,7 @@ class SessionBase(FormerSession):
         self._recorder = Recorder(document, types=self._types)
         self._reader = StateReader(self, document, self._types).view
         self._recorder.source = self._reader._recorder.source = self._inbox
+        self._recorder.watch = self._reader._recorder.watch = self._watch
         self._edition += 1
         self._open = False
         self._size_bytes = len(pack(document)) if size_bytes is None else size_bytes
@@ -333,7 +338,7 @@ class SessionBase(FormerSession):
         caller = caller or current_caller()
         if caller is not self._drafter:  # views that the last caller kept must stay closed
             self._recorder, self._drafter = Recorder(self._document, types=self._types), caller
-            self._recorder.source = self._inbox
+            self._recorder.source, self._recorder.watch = self._inbox, self._watch
         view = self._recorder.reset()
         self._edition += 1
         self._open, self._collected = True, False
@@ -385,7 +390,8 @@ class SessionBase(FormerSession):
             raise self._taken_back()
         recorder, document = self._recorder, self._document
         # Saves most changes a call: with operations, and without gaps or objects, none is empty.
-        if (not recorder.undo or recorder.has_gaps or recorder._loans) and recorder.is_empty:
+        is_plain = recorder.undo and not (recorder.has_gaps or recorder._loans or self._watch.parts)
+        if not is_plain and not self._take_edits():
             return None
         follows = self._ledger is not None and is_programs(
             recorder.ops, bool(recorder.taken), self._provisional
@@ -415,6 +421,14 @@ class SessionBase(FormerSession):
             self._check_size(document, self._size_bytes)
         self._has_ids, self._step = True, document["step"]
         return patch
+
+    def _take_edits(self) -> bool:
+        """Record the edits of the program's own objects; whether the draft changes anything."""
+        recorder = self._recorder
+        recorder.write_back()
+        if self._watch.parts and not recorder.is_internal:
+            self._watch.check_change()
+        return not recorder.is_empty
 
     def _seal_life(self, runtime: dict[str, Any]) -> None:
         unmarks = self._is_marked and not has_set_aside(self._document)

@@ -7,11 +7,12 @@ from typing import Any, Protocol
 from weakref import ref
 
 from headwater.state.draft import Recorder
+from headwater.state.loans import Place
 from headwater.state.model import Document
 from headwater.state.patch import Undo, roll_back
 from headwater.state.types import Types
 from headwater.state.values import copy_stored
-from headwater.state.views import READ_ONLY
+from headwater.state.views import READ_ONLY, View
 
 Rewind = Callable[[Any, Undo], Any]
 
@@ -22,6 +23,8 @@ class Drafting(Protocol):
     _open: bool
 
     def _hide_draft(self, part: Any, rewind: Rewind) -> Any: ...
+
+    def _own_draft(self) -> Recorder | None: ...
 
     def _read(self, read: Callable[[Any], Any], part: Any = None) -> Any: ...
 
@@ -49,7 +52,17 @@ class StateReader(Recorder):
             return container
         if not session._open:
             return session._read(copy_stored, container)
+        if (draft := session._own_draft()) is not None:
+            return draft.current(container)
         return session._hide_draft(container, before_draft)
+
+    def show(self, stored: Any, place: Place, parent: View | None) -> Any:
+        """Within its own change, a caller also sees its edits of inserted values."""
+        session = self._session()
+        draft = session._own_draft() if session is not None and session._open else None
+        if draft is not None and draft.is_lent(stored):
+            stored = draft.current(stored)
+        return super().show(stored, place, parent)
 
     def load(self, stored: Any) -> Any:
         """A plain deep copy, as of one version."""

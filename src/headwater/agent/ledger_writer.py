@@ -334,6 +334,7 @@ class LedgerWriter:
         change = self.session.change(level=level)
         try:
             with change as state:
+                state._recorder.is_internal = True
                 sent = self.draft(state, edit, expires=expires)
         except InDoubt:
             self.session._allow_repetition()
@@ -351,6 +352,7 @@ class LedgerWriter:
         change = self.session.change(level=level)
         try:
             async with change as state:
+                state._recorder.is_internal = True
                 sent = self.draft(state, edit, expires=expires)
         except InDoubt:
             self.session._allow_repetition()

@@ -55,10 +55,9 @@ class ObservedFields(MapView):
         self._is_iterated = True
         return super().__iter__()
 
-    def copy(self) -> Any:
-        """As `MapView.copy`."""
+    def _plain_copy(self) -> Any:
         self._is_iterated = True
-        return super().copy()
+        return super()._plain_copy()
 
 
 def check_result(

@@ -285,6 +285,7 @@ class StepCycle:
         self.calls_on_failure = self._called and is_failing(session._document)
         session._effects.cleans_up = self.calls_on_failure
         if self._called:
+            session._watch.forget_edits()
             wake = WakeRequest() if self._wait is None else session._wake_request()
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
             self._woken_by, self._version = self._unread(), session.version
@@ -366,6 +367,7 @@ class StepCycle:
             return None, no_pause  # if it is reopened
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
+        self._session._watch.check_all()
         if self._interrupted and (result is None or isinstance(result, Done | DoneType)):
             self._interrupted.check_seen()
         self._session._effects.attempt.failures.end_step()

@@ -99,6 +99,7 @@ class StreamBatches(Generic[K]):
         """Put what has gathered into a change. Raises the error that a timer has met."""
         if self._error is not None:
             raise self._error
+        state._recorder.is_internal = True
         for draft, pieces in self._take().items():
             self._put(state, draft, "".join(pieces))
 

@@ -30,7 +30,7 @@ def seal_traces(draft: InboxDraft) -> None:
     runtime = runtime_of(draft.document)
     spawned = [name for name in runtime.get(OUTBOX, ()) if name not in runtime.get(TRACES, ())]
     if spawned and (trace := current_traceparent()):
-        entries = draft.view.tool_contexts[RUNTIME].setdefault(TRACES, {})
+        entries = draft.tool_contexts[RUNTIME].setdefault(TRACES, {})
         entries.update(dict.fromkeys(spawned, trace))
 
 

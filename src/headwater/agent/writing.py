@@ -45,12 +45,14 @@ from headwater.state.diff import diff
 from headwater.state.draft import StateView
 from headwater.state.inbox import WakeRequest, as_topics, has_set_aside, note_failure
 from headwater.state.ledger import LedgerEntries, keep_ledger
-from headwater.state.model import AgentState, Document, document_of
+from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import encode_patch
 from headwater.state.replies import SHIFT
 from headwater.state.runtime import keep_runtime, runtime_of
 from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
+from headwater.state.unknown_fields import has_unknown_fields, keep_unknown_fields
 from headwater.state.values import pack
+from headwater.state.version import STATE_VERSION
 from headwater.threads import Caller, current_caller, in_session_thread, pause
 from headwater.tracing import is_tracing, span
 
@@ -136,6 +138,8 @@ class WritingSession(SessionBase, ABC):
         document = document_of(state, self._types)
         document["session_id"], document["request_id"] = self.session_id, self._who.request_id
         self._stamp(document["metadata"])
+        self._watch.accept([getattr(state, name) for name in FIELDS])
+        document = self._with_unknown_fields(document)
         keep_ledger(document, self._document)
         self._follow_calls(document["tool_contexts"])
         if document["step"] < self._document["step"]:
@@ -150,6 +154,17 @@ class WritingSession(SessionBase, ABC):
         if len(patch) > self._max_change_bytes:
             raise self._too_large(patch)
         return document, patch
+
+    def _with_unknown_fields(self, document: Document) -> Document:
+        """A new state whose objects keep the fields that their classes lack, unless it is the
+        result of a migration, which decides what stays.
+        """
+        new, old = (each["metadata"].get(STATE_VERSION, 1) for each in (document, self._document))
+        if not has_unknown_fields() or new != old:
+            return document
+        self._types.load(self._document)  # only objects that were read pass their fields on
+        kept: Document = keep_unknown_fields(self._document, document)
+        return kept
 
     def checkpoint(
         self,
@@ -310,6 +325,7 @@ class WritingSession(SessionBase, ABC):
             raise BufferError
         try:
             self._open_draft()
+            self._recorder.is_internal = True
             aside = note_failure(self._recorder, taken, self._inbox.max_attempts)
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
@@ -361,6 +377,7 @@ class WritingSession(SessionBase, ABC):
         try:
             self._make_ready()
             cross_off(self._open_draft()._recorder, unchanged(self._document, spawns))
+            self._recorder.is_internal = True
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
         finally:
@@ -403,6 +420,7 @@ class WritingSession(SessionBase, ABC):
                 self._release()
         finally:
             self.release_soon()
+        self._watch.check_all()
 
     async def _release_async(self) -> None:
         try:
@@ -418,6 +436,7 @@ class WritingSession(SessionBase, ABC):
                 await in_session_thread(self._release)
         finally:
             self.release_soon()
+        self._watch.check_all()
 
     def _pauses_before_release(self) -> Iterator[float]:
         """How long to sleep each time, while other callers are making effects."""

@@ -63,6 +63,7 @@ def update(hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
         try:
             try:
                 with agent.change() as state:
+                    state._recorder.is_internal = True
                     result = edit(state)
             except InDoubt as in_doubt:
                 try:

@@ -14,6 +14,7 @@ from headwater.functions.replay import Replay
 from headwater.state.draft import StateView
 from headwater.state.journal import APPENDED, DATA_BEFORE, JOURNAL, NOTES, TASK, data_at_start
 from headwater.state.types import Stored
+from headwater.state.unknown_fields import keep_unknown_fields
 from headwater.state.values import pack
 
 
@@ -108,8 +109,9 @@ class TurnCopies:
 def _put_messages(new: list[Any], _: object, state: StateView) -> None:
     state.tool_contexts[JOURNAL].get(NOTES, {}).pop(APPENDED, None)  # a clean-up keeps its notes
     old = state._recorder.document["messages"]
+    new = keep_unknown_fields(old, new)
     if pack(new[: len(old)]) != pack(old):
-        state.messages = [Stored(each) for each in new]
+        state.messages = Stored(new)
     elif len(new) > len(old):
         state.messages.extend(map(Stored, new[len(old) :]))
 
@@ -123,6 +125,6 @@ def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
 
 def _update_data(new: dict[str, Any], state: StateView) -> None:
     old, load_key = state._recorder.document["data"], state._recorder.types.load_key
-    for key, value in new.items():
+    for key, value in keep_unknown_fields(old, new).items():
         if key not in old or pack(old[key]) != pack(value):
             state.data[load_key(key)] = Stored(value)

@@ -131,7 +131,7 @@ def attach(draft: RuntimeDraft, agent_id: IdLike, keep: bool) -> None:
     reinstate_runtime(draft)
     if ATTACHED not in runtime_of(draft.document):
         set_runtime(draft, ATTACHED, {})
-    draft.view.tool_contexts[RUNTIME][ATTACHED][agent_id] = keep
+    draft.tool_contexts[RUNTIME][ATTACHED][agent_id] = keep
 
 
 def detach(draft: RuntimeDraft, agent_id: IdLike) -> None:
@@ -139,4 +139,4 @@ def detach(draft: RuntimeDraft, agent_id: IdLike) -> None:
     agent_id = check_agent_id(agent_id)
     reinstate_runtime(draft)
     if agent_id in runtime_of(draft.document).get(ATTACHED, ()):
-        del draft.view.tool_contexts[RUNTIME][ATTACHED][agent_id]
+        del draft.tool_contexts[RUNTIME][ATTACHED][agent_id]

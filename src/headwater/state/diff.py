@@ -40,6 +40,13 @@ def diff(base: Document, current: Document, *, ordered: bool = True) -> list[Op]
     return ops
 
 
+def diff_values(path: Place, old: Any, new: Any) -> list[Op]:
+    """Operations that turn the value ``old``, which stands at ``path``, into ``new``."""
+    ops: list[Op] = []
+    _diff(ops, pack, path, old, new)
+    return ops
+
+
 def _diff(ops: list[Op], form: Form, path: Place, old: Any, new: Any) -> None:
     kind = type(old)
     if kind is not type(new):

@@ -1,46 +1,59 @@
 """Drafts: an agent changes its state through views, and every change is recorded as it is made.
 
 States are not compared or copied: the cost of a change depends on its size, not the state's.
+Only values that the program can edit by itself are compared; see `headwater.state.loans`.
 The document is changed in place, and `Recorder.rollback` takes all of it back.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import islice
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, Generic, Protocol, TypeVar, overload
 
 import msgspec
 
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
 from headwater.state import belongings, life
+from headwater.state.assignments import SHARING
+from headwater.state.diff import diff_values
 from headwater.state.ids import IdLike, as_id
 from headwater.state.inbox import Inbox, MessageSource
-from headwater.state.loans import Loans, Place, at
+from headwater.state.loans import Loan, Loans, Place, at, entries_of
 from headwater.state.model import FIELDS, AgentState, Document, field_value
 from headwater.state.patch import (
     REFILL,
     REINSERT,
-    REMOVE,
     SET,
-    SPLICE,
     TEXT,
     TEXT_FROM,
     UNSET,
     Undo,
-    keys_in_place,
+    packed_op,
     roll_back,
 )
+from headwater.state.popped import forward_to
 from headwater.state.runtime import RUNTIME
-from headwater.state.sequences import ListView, MessagesView, SetView, common_ends
+from headwater.state.sequences import ListView, MessagesView, SetView
 from headwater.state.tags import has_tags
 from headwater.state.types import MOST_BYTES, NO_TYPES, Proxy, Types, shown_path
+from headwater.state.unknown_fields import has_same_positions, has_unknown_fields
 from headwater.state.values import SCALARS, pack
-from headwater.state.views import READ_ONLY, VIEWS, MapView, View, unwrap_deep
+from headwater.state.views import (
+    ENDED,
+    READ_ONLY,
+    REMOVED,
+    VIEWS,
+    MapView,
+    View,
+    is_editable,
+    is_frozen,
+    unwrap,
+    unwrap_deep,
+)
 
 __all__ = ["ListView", "MapView", "Recorder", "SetView", "StateView", "plain", "read_only"]
 
-ENDED = "this state was used after its change ended; start a new one with agent.change()"
 _SHORT_TEXT = 4096
 _UNMEASURED_BYTES, _UNMEASURED_ITEMS = 1 << 18, 1 << 16
 _MOST_TAKEN_BYTES = MOST_BYTES
@@ -49,6 +62,16 @@ _MOST_TAKEN_BYTES = MOST_BYTES
 T = TypeVar("T")
 _encode = msgspec.msgpack.Encoder().encode
 _Raw = msgspec.Raw
+
+
+class EditWatch(Protocol):
+    """Notices edits of values that the state has returned, once they no longer count."""
+
+    def add(self, value: Any, place: Place) -> None:
+        """Watch a value from now on."""
+
+    def accept(self, value: Any) -> None:
+        """Accept the edits so far of whatever is watched within a value that is being stored."""
 
 
 class Recorder:
@@ -68,13 +91,17 @@ class Recorder:
         "closed",
         "document",
         "has_gaps",
+        "is_internal",
         "ops",
+        "popped",
         "refusal",
         "runtime",
         "source",
         "taken",
         "types",
         "undo",
+        "views",
+        "watch",
     )
 
     def __init__(
@@ -93,6 +120,14 @@ class Recorder:
         self.undo: Undo = []
         self.has_gaps = False
         """Whether ``ops`` has None in place of what can be undone and is not recorded."""
+        self.is_internal = False
+        """Whether the change is Headwater's own. It then inserts copies, and need not store what
+        the program has edited elsewhere."""
+        self.views: dict[int, View] = {}
+        """The views that this change has returned, by the ids of their containers."""
+        self.popped: dict[int, View] = {}
+        """By their ids, those of them whose containers this change has popped."""
+        self.watch: EditWatch | None = None
         self._grown: tuple[Place, int] | None = None
         """The short text that was extended last, and its length; kept between drafts."""
         self._late = False
@@ -110,8 +145,23 @@ class Recorder:
         return self._view
 
     @property
+    def tool_contexts(self) -> MapView:
+        """That field as the document has it, even if the program has assigned its own dict."""
+        contexts = self.document["tool_contexts"]
+        if self.is_lent(contexts):
+            return MapView(self, contexts, ("tool_contexts",), None)
+        return self.view.tool_contexts
+
+    @property
+    def loans(self) -> Loans:
+        """The values that the draft shares with the program."""
+        if self._loans is None:
+            self._loans = Loans(self.types)
+        return self._loans
+
+    @property
     def is_empty(self) -> bool:
-        """Whether nothing has been changed. Raises as `take` for a changed object."""
+        """Whether nothing has been changed. Raises as `take` for an edited value."""
         if self._loans is not None:
             self.write_back()
         return not self.undo or (self.has_gaps and not any(self.ops))
@@ -137,17 +187,54 @@ class Recorder:
         return _encode(list(filter(None, self.ops)) if self.has_gaps else self.ops)
 
     def write_back(self) -> None:
-        """Record the changes that were made to objects since they were read."""
+        """Record the edits of the values that the program shares, and stop sharing them."""
         if (loans := self._loans) is None:
             return
-        for loan, stored, packed in loans.changed(self.document):
-            container = at(self.document, loan.place[:-1])
-            self.put_taken(container, loan.place[-1], loan.place, loan.stored, stored, packed)
-            loans.renew(loan, stored)
+        exported = [(view, loans.current(view._target)) for view in list(loans.exported.values())]
+        for loan in (lent := list(loans)):
+            self._write_back(loan)
+        if self.has_gaps:
+            self.ops[:] = [op if op and op[1][0] is not REMOVED else None for op in self.ops]
+        self._end_loans(lent, exported)
+
+    def _write_back(self, loan: Loan) -> None:
+        try:
+            if loan.entries is None:
+                edited = self.loans.edited(loan)
+                is_edited = edited is not None
+            else:
+                edited, is_edited = None, not loan.has_same_entries()
+        except (UnsupportedValue, TooLarge):
+            if self.loans.place_of(loan, self.document) is None:
+                return
+            raise
+        if not is_edited or (place := self.loans.place_of(loan, self.document)) is None:
+            return
+        container = at(self.document, place[:-1])
+        if edited is None:
+            self._replace(loan.parent, container, place, loan.stored, loan.value)
+        else:
+            ops = [packed_op(op) for op in diff_values(place, loan.stored, edited[0])]
+            self.put_patched(container, place, loan.stored, edited[0], ops)
+
+    def _end_loans(self, loans: list[Loan], exported: list[tuple[View, Any]]) -> None:
+        """From now on, an edit of a value that the state has returned is refused."""
+        self._loans, self.views = None, {}
+        for view, stored in exported:  # another draft may read it until its own end
+            view._outlast(stored)
+        if self.watch is None or self.is_internal:
+            return
+        for loan in loans:
+            if loan.was_read:
+                self.watch.add(loan.value, loan.place)
+            else:
+                self.watch.accept(loan.value)
 
     def rollback(self) -> None:
         """Undo all operations."""
-        self._loans = self._ordered = None
+        if (loans := self._loans) is not None:
+            self._end_loans(list(loans), [(view, view._target) for view in loans.exported.values()])
+        self._ordered = None
         roll_back(self.undo)
         self.ops.clear()
         self.runtime = self.document["tool_contexts"].get(RUNTIME)
@@ -159,8 +246,10 @@ class Recorder:
         Reopens a recorder that was closed; saves about a microsecond over making a new one.
         """
         self.ops, self.undo = [], []
-        self._late = self.has_gaps = self.closed = False
+        self._late = self.has_gaps = self.closed = self.is_internal = False
         self.refusal = self._loans = self._ordered = self.taken = None
+        if self.views or self.popped:
+            self.views, self.popped = {}, {}
         self.runtime = self.document["tool_contexts"].get(RUNTIME)
         self._taken_bytes = 0
         return self._view or self.view
@@ -170,6 +259,8 @@ class Recorder:
         self.refusal = ENDED
         self.closed = True
         self._loans = None
+        if self.views or self.popped:
+            self.views, self.popped = {}, {}
 
     # What follows is for the views.
 
@@ -183,22 +274,105 @@ class Recorder:
         """As `shown`, for a reader of all that is in it."""
         return self.shown(container)
 
-    def lend(self, stored: Any, place: Place) -> Any:
-        """The value of a stored form that has no view. In a draft, changes to objects count."""
-        if self.refusal is not None or type(stored) is not tuple or not has_tags(stored):
-            return self.types.load(stored)
-        if self._loans is None:
-            self._loans = Loans(self.types)
-        return self._loans.lend(stored, place)
+    def show(self, stored: Any, place: Place, parent: View | None) -> Any:
+        """What the program gets for a part of the document: a view, or a value."""
+        kind = VIEWS.get(type(stored))
+        if kind is None and is_frozen(stored):
+            return stored
+        if self.refusal is not None:
+            if kind is None:
+                return self.watched(self.types.load(stored), place)
+            return kind(self, stored, place, parent)
+        loan = None if self._loans is None else self._loans.of(stored)
+        if loan is None and kind is not None:
+            return self._view_of(kind, stored, place, parent)
+        if loan is None:
+            loan = self.loans.add(Loan(self.types.load(stored), stored, place, parent, stored))
+        loan.was_read = True
+        return loan.value
 
-    def origin(self, value: Any) -> Any:
-        """The part of the document that a view or an object stands for; else the value."""
-        if isinstance(value, View):
-            return value._read()
-        return value if self._loans is None else self._loans.origin(value)
+    def _view_of(self, kind: type[View], stored: Any, place: Place, parent: View | None) -> View:
+        """The same view throughout a change."""
+        view = self.views.get(id(stored))
+        if view is None:
+            view = self.views[id(stored)] = kind(self, stored, place, parent)
+        else:
+            view._path, view._parent = place, parent
+        return view
+
+    def watched(self, value: T, place: Place) -> T:
+        """A copy for the program, whose edits would not count."""
+        if self.watch is not None:
+            self.watch.add(value, place)
+        return value
+
+    def keep(self, loan: Loan) -> None:
+        """Share a value that was just inserted, if the program can edit it."""
+        is_own = self.is_internal or _is_reserved(loan.place)
+        if not is_own and is_editable(loan.value, loan.stored):
+            self.loans.add(loan)
+
+    def keep_items(
+        self, parent: View, first: Place, items: list[Any], copies: list[Any], old: list[Any]
+    ) -> None:
+        """`keep` for items that have replaced ``old`` in a list, from the place ``first`` on."""
+        if SCALARS.issuperset(map(type, copies)):
+            return
+        *path, start = first
+        formers = old if has_unknown_fields() and has_same_positions(old, copies) else []
+        for i, (item, copied) in enumerate(zip(items, copies, strict=True)):
+            former = formers[i] if i < len(formers) else None
+            self.keep(Loan(item, copied, (*path, int(start) + i), parent, former))
+
+    def take_out(self, stored: Any) -> Any:
+        """The value of a part that was popped. Its views stand for that value from now on."""
+        loans = self.loans
+
+        def release(part: Any, value: Any) -> None:
+            if (loan := loans.of(part)) is not None:
+                loan.was_read = False
+            elif (view := self.views.pop(id(part), None)) is not None:
+                forward_to(view, value)
+
+        return loans.value(stored, release)
+
+    def is_lent(self, stored: Any) -> bool:
+        """Whether the program has a value of its own for this part of the document."""
+        return self._loans is not None and self._loans.of(stored) is not None
+
+    def stands_for(self, value: Any, stored: Any) -> bool:
+        """Whether ``value`` is what the program gets for this part of the document."""
+        if value is stored or (isinstance(value, View) and value._read() is stored):
+            return True
+        loan = None if self._loans is None else self._loans.of(stored)
+        return loan is not None and loan.value is value
+
+    def successor(self, container: Any) -> Any:
+        """See `Loans.successor`."""
+        return container if self._loans is None else self._loans.successor(container)
+
+    def note_removed_edit(self) -> None:
+        """Note that an operation on a removed container follows, which `write_back` leaves out."""
+        self._loans, self.has_gaps = self.loans, True
+
+    def ended(self) -> Recorder:
+        """A recorder for the views that can still be read after this change."""
+        return Recorder(self.document, ENDED, types=self.types)
+
+    def note_export(self, view: View) -> None:
+        """Note that what a view shows is being stored, perhaps outside of this draft."""
+        if self.refusal is None and not self.loans.is_storing:
+            self.loans.exported[id(view)] = view
+
+    def value(self, stored: Any) -> Any:
+        """The value of a part of the document, which the caller must not change."""
+        stored = self.whole(stored)
+        if self._loans is not None and type(stored) is not set:
+            return self._loans.value(stored)
+        return self.types.load(stored) if has_tags(stored) else stored
 
     def current(self, stored: Any) -> Any:
-        """A part of the document, with the changes to objects that are not recorded yet."""
+        """A part of the document, with the edits that are not written back yet."""
         return stored if self._loans is None else self._loans.current(stored)
 
     def load(self, stored: Any) -> Any:
@@ -218,7 +392,10 @@ class Recorder:
 
     def take(self, value: Any, place: Place) -> tuple[Any, bytes]:
         """The stored form of a value and its bytes. Raises `UnsupportedValue` and `TooLarge`."""
-        taken = self.types.store(value, place)
+        if type(value) in SCALARS:
+            taken = self.types.store(value, place)
+        else:
+            taken = self.loans.store(value, place)
         self._taken_bytes += len(taken[1])
         if self._taken_bytes > _MOST_TAKEN_BYTES:
             size_bytes, self._taken_bytes = self._taken_bytes, 0  # the caller may continue
@@ -257,30 +434,42 @@ class Recorder:
                 self.take(item, (*path, i))
             raise
 
-    def put(self, container: Any, key: Any, place: Place, old: Any, value: Any) -> None:
-        """Set ``container[key]``, which stands at ``place`` and was ``old``, to a copy."""
+    def put(self, parent: View | None, container: Any, place: Place, old: Any, value: Any) -> None:
+        """Set the item of ``container`` that stands at ``place`` and was ``old``. ``parent`` is the
+        container's view, or None for the document.
+        """
         kind = type(value)
-        if kind in SCALARS:
-            if kind is str and type(old) is str:
-                if value.startswith(old) and self._grow(container, key, place, old, value):
-                    return
-            elif value is old:
+        if kind not in SCALARS:
+            # `state.data["list"] += [1]` ends by assigning the list that it has just changed.
+            if not self.stands_for(value, old):
+                self._replace(parent, container, place, old, value)
+            return
+        if kind is str and type(old) is str:
+            if value.startswith(old) and self._grow(container, place, old, value):
                 return
-        elif kind in _SHARING:
-            if kind is type(old) and _SHARING[kind](self, container, key, place, old, value):
-                return
-        elif value is not old and self.origin(value) is old:
-            # `state.data["list"] += [1]` ends by assigning the view that it has just changed.
+        elif value is old:
             return
         if kind is str and len(value) <= _SHORT_TEXT and value.isascii():  # saves two calls
             copied, packed = value, _encode(value)
         else:
             copied, packed = self.take(value, place)
+        key = place[-1]
         self.undo.append((UNSET, container, key, old))
         container[key] = copied
         self.ops.append((SET, place, _Raw(packed)))
 
-    def _grow(self, container: Any, key: Any, place: Place, old: str, value: str) -> bool:
+    def _replace(self, parent: Any, container: Any, place: Place, old: Any, value: Any) -> None:
+        share = SHARING.get(type(value)) if type(value) is type(old) else None
+        if share is not None and share(View(self, old, place, parent), container, value):
+            new = container[place[-1]]
+            self.loans.note_successor(old, new)
+            self.keep(Loan(value, new, place, parent, entries=entries_of(value)))
+        else:
+            copied, packed = self.take(value, place)
+            self.put_taken(container, place, old, copied, packed)
+            self.keep(Loan(value, copied, place, parent, old, packed))
+
+    def _grow(self, container: Any, place: Place, old: str, value: str) -> bool:
         """Set a text that begins with the old one; False where it is better set as a whole."""
         if len(value) == len(old):
             return True
@@ -293,18 +482,22 @@ class Recorder:
         added, packed = self.take(value[len(old) :], place)
         if type(added) is not str:  # it has a lone surrogate
             return False
-        self.undo.append((UNSET, container, key, old))
-        container[key] = value
+        self.undo.append((UNSET, container, place[-1], old))
+        container[place[-1]] = value
         self.ops.append((TEXT, place, _Raw(packed)))
         return True
 
-    def put_taken(
-        self, container: Any, key: Any, place: Place, old: Any, copied: Any, packed: bytes
-    ) -> None:
+    def put_taken(self, container: Any, place: Place, old: Any, copied: Any, packed: bytes) -> None:
         """Like `put`, with what `take` returned."""
-        self.undo.append((UNSET, container, key, old))
-        container[key] = copied
-        self.ops.append((SET, place, _Raw(packed)))
+        self.put_patched(container, place, old, copied, [(SET, place, _Raw(packed))])
+
+    def put_patched(self, container: Any, place: Place, old: Any, new: Any, ops: list[Any]) -> None:
+        """Like `put`, with a stored value and the operations that turn ``old`` into it."""
+        if not ops:  # nothing to record, but the replacement has to be undone
+            ops, self.has_gaps = [None], True
+        self.undo += [(UNSET, container, place[-1], old)] * len(ops)
+        container[place[-1]] = new
+        self.ops += ops
 
     def record_set(self, path: Place, target: set[Any]) -> None:
         """Note that a set is about to change; it is packed once, with the patch.
@@ -326,64 +519,10 @@ class Recorder:
         self.ops.append((SET, path, _Raw(packed)))
 
 
-# `state.messages = state.messages[-20:]` and `state.data = {**state.data, "k": 1}` name what was
-# there before: it stays where it is, and only the difference is recorded.
-
-
-def _share_list(
-    recorder: Recorder, container: Any, key: Any, place: Place, old: list[Any], value: list[Any]
-) -> bool:
-    """Assign a list with parts of the old one at its start or end; False where there are none."""
-    head, tail = common_ends(old, value, recorder.origin)
-    if head + tail == 0:
-        return False
-    stop = len(old) - tail
-    copied, packed = recorder.take_items(value[head : len(value) - tail], place, head)
-    if copied or head < stop:
-        recorder.undo.append((UNSET, container, key, old))
-        container[key] = old[:head] + copied + old[stop:]
-        recorder.ops.append((SPLICE, place, head, stop - head, _Raw(packed)))
-    return True
-
-
-def _share_dict(
-    recorder: Recorder,
-    container: Any,
-    key: Any,
-    place: Place,
-    old: dict[str, Any],
-    value: dict[Any, Any],
-) -> bool:
-    """Assign a dict with entries of the old one; False where there are none."""
-    store_key, origin = recorder.types.store_key, recorder.origin
-    items = {
-        name if type(name) is str and name.isascii() else store_key(name, place): item
-        for name, item in value.items()
-    }
-    kept = {name for name, item in items.items() if name in old and old[name] is origin(item)}
-    if not kept:
-        return False
-    in_place = old.keys() if list(old) == list(items) else keys_in_place(old, items)
-    taken = recorder.take_entries({n: v for n, v in items.items() if n not in kept}, place)
-    changed = {}
-    for name in items:
-        if name not in kept:
-            items[name], changed[name] = taken[name]
-            continue
-        items[name] = old[name]
-        if name not in in_place:
-            changed[name] = pack(old[name], (*place, name))
-    ops: list[Any] = [(REMOVE, (*place, name)) for name in old if name not in in_place]
-    ops += [(SET, (*place, name), _Raw(packed)) for name, packed in changed.items()]
-    if not ops:  # nothing to record, but earlier undo entries refer to the old dict
-        ops, recorder.has_gaps = [None], True
-    recorder.undo += [(UNSET, container, key, old)] * len(ops)
-    container[key] = items
-    recorder.ops += ops
-    return True
-
-
-_SHARING: dict[type, Callable[..., bool]] = {list: _share_list, dict: _share_dict}
+def _is_reserved(place: Place) -> bool:
+    """Whether a place is within Headwater's own entries, whose code reads the document directly."""
+    has_reserved_keys = place[0] in ("tool_contexts", "metadata")
+    return has_reserved_keys and len(place) > 1 and str(place[1]).startswith("headwater.")
 
 
 class _Field(Generic[T]):
@@ -411,22 +550,26 @@ class _Field(Generic[T]):
             return view
         if type(value) in SCALARS:
             return value
-        kind = VIEWS.get(type(value))
-        if kind is None:
-            return recorder.lend(value, (name,))
-        if name == "messages" and recorder.refusal is not None:
-            kind = MessagesView
-        view = state._views[name] = kind(recorder, value, (name,), None)
-        return view
+        shown = recorder.show(value, (name,), None)
+        if isinstance(shown, View) and shown._target is value:
+            if name == "messages" and recorder.refusal is not None:
+                shown = MessagesView(recorder, value, (name,), None)
+            state._views[name] = shown
+        return shown
 
     def __set__(self, state: StateView, value: Any) -> None:
         recorder, name = state._recorder, self.name
         if recorder.refusal is not None:
             raise ChangeRejected(recorder.refusal)
         document, kind = recorder.document, type(value)
-        if kind is not type(document[name]) or (kind is str and not value.isascii()):
-            value = field_value(name, value)
-        recorder.put(document, name, (name,), document[name], value)
+        old = document[name]
+        if kind is not type(old) or (kind is str and not value.isascii()):
+            builtin = field_value(name, unwrap(value))
+            if type(builtin) not in VIEWS:  # a container stays the program's own object
+                value = builtin
+        if type(old) in VIEWS and name in state._views and state._views[name]._target is old:
+            recorder.views[id(old)] = state._views[name]  # it may be from an earlier change
+        recorder.put(None, document, (name,), old, value)
 
 
 class StateView(Proxy):
@@ -458,7 +601,7 @@ class StateView(Proxy):
     @property
     def children(self) -> dict[str, str]:
         """The kind of each agent that this one has spawned, by id."""
-        return dict(self.tool_contexts.get(RUNTIME, {}).get(life.CHILDREN, {}))
+        return dict(self._recorder.tool_contexts.get(RUNTIME, {}).get(life.CHILDREN, {}))
 
     @property
     def parent(self) -> str | None:
@@ -492,7 +635,7 @@ class StateView(Proxy):
     @property
     def attached(self) -> dict[str, bool]:
         """The ``keep`` of each agent that is attached to this one, by id."""
-        return dict(self.tool_contexts.get(RUNTIME, {}).get(belongings.ATTACHED, {}))
+        return dict(self._recorder.tool_contexts.get(RUNTIME, {}).get(belongings.ATTACHED, {}))
 
     def attach(self, agent_id: IdLike, *, keep: bool = False) -> None:
         """Have another agent, such as a conversation, deleted and erased with this one. With
@@ -516,7 +659,8 @@ class StateView(Proxy):
         life.set_next(self._recorder, following)
 
     def _stored(self) -> Any:
-        return MapView(self._recorder, self._recorder.document, (), None)._stored()
+        recorder = self._recorder
+        return recorder.current(recorder.whole(recorder.document))
 
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in FIELDS)
@@ -550,7 +694,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, StateView | AgentState):
         return {name: plain(getattr(value, name)) for name in FIELDS}
     if isinstance(value, View):
-        return value.copy()
+        return value._plain_copy()
     types = Types.any()
     if type(value) in (dict, list, tuple):
         types.check_size(value)

@@ -1,88 +1,189 @@
-"""Objects that a draft handed out. They cannot record changes as views do, so they are compared
-with their stored forms when the change ends.
+"""The values that a draft shares with the program: those that the program has inserted, and the
+objects and tuples that it has read.
+
+They cannot record edits as views do. So the document holds a copy of each, the state shows the
+value itself in place of that copy, and the end of the change writes back what differs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from operator import is_
+from typing import Any, Protocol
 
-from headwater.errors import PathItem
-from headwater.state.model import Document
-from headwater.state.types import Types
+from headwater.errors import PathItem, UnsupportedValue, format_path
+from headwater.state.types import Types, shown_path
+from headwater.state.unknown_fields import keep_unknown_fields
 from headwater.state.values import pack
 
 Place = tuple[PathItem, ...]
 
 
-class Loan(NamedTuple):
-    """An object, the tuple in the document that it was made from, and where that stood."""
+class ContainerView(Protocol):
+    """What a loan needs of the view of a container."""
+
+    _target: Any
+
+    def _locate(self) -> Place | None: ...
+
+
+@dataclass(slots=True, eq=False)
+class Loan:
+    """A value of the program, and its copy in the document."""
 
     value: Any
     stored: Any
+    """The copy. It is known by its identity, wherever it moves within its parent."""
     place: Place
+    """Where the copy stood at first."""
+    parent: ContainerView | None
+    """The view of the container that holds the copy; None for a field of the state."""
+    former: Any = None
+    """What stood at that place before the change."""
+    packed: bytes | None = None
+    """The bytes of the copy, if they are known."""
+    entries: list[Any] | None = None
+    """Only for a list or dict that shares items with the one that it replaced: its entries when it
+    was assigned. Each item records its own edits, or has its own loan."""
+    was_read: bool = False
+    """Whether the state has returned the value to the program."""
+
+    def has_same_entries(self) -> bool:
+        """For a loan with `entries`: whether nothing was added, removed, replaced or moved."""
+        assert self.entries is not None
+        now = entries_of(self.value)
+        return len(now) == len(self.entries) and all(map(is_, now, self.entries))
 
 
 class Loans:
-    """The objects of one draft. A stored tuple is known by its identity, wherever it moves."""
+    """The loans of one draft."""
 
     def __init__(self, types: Types) -> None:
         self._types = types
         self._by_stored: dict[int, Loan] = {}
-        self._by_value: dict[int, Loan] = {}
+        self._successors: dict[int, tuple[Any, Any]] = {}
+        """By id, a replaced list or dict, and the one that has taken over some of its items."""
+        self._keys: dict[int, dict[int, Any]] = {}
+        """For each container that `place_of` has searched, the key of each item; all by id."""
+        self._being_stored: set[int] = set()
+        self.exported: dict[int, Any] = {}
+        """The draft's views that were stored elsewhere, as in another agent's draft."""
+        self.is_storing = False
+        """Whether the draft itself is storing a value, so that its views are not exported."""
 
-    def lend(self, stored: Any, place: Place) -> Any:
-        """The object for a stored tuple; the same one each time."""
-        loan = self._by_stored.get(id(stored))
-        if loan is None:
-            loan = Loan(self._types.load(stored), stored, place)
-            self._add(loan)
-        return loan.value
+    def __iter__(self) -> Iterator[Loan]:
+        return iter(list(self._by_stored.values()))
 
-    def renew(self, loan: Loan, stored: Any) -> None:
-        """Note that an object was written back as ``stored``."""
-        self._add(loan._replace(stored=stored))
-        del self._by_stored[id(loan.stored)]
+    def of(self, stored: Any) -> Loan | None:
+        """The loan whose copy this is."""
+        return self._by_stored.get(id(stored))
 
-    def _add(self, loan: Loan) -> None:
-        self._by_stored[id(loan.stored)] = self._by_value[id(loan.value)] = loan
+    def add(self, loan: Loan) -> Loan:
+        """Note a loan, and return it. It inherits `Loan.former` from one that it replaces."""
+        if (replaced := self.of(loan.former)) is not None:
+            loan.former = replaced.former
+        self._by_stored[id(loan.stored)] = loan
+        return loan
 
-    def origin(self, value: Any) -> Any:
-        """The stored tuple of an object that was lent; any other value unchanged."""
-        loan = self._by_value.get(id(value))
-        return value if loan is None else loan.stored
+    def note_successor(self, old: Any, new: Any) -> None:
+        """Note that ``new`` has replaced the list or dict ``old``, and holds some of its items."""
+        self._successors[id(old)] = old, new
+
+    def successor(self, container: Any) -> Any:
+        """The newest container that may hold the items of this one."""
+        while id(container) in self._successors:
+            container = self._successors[id(container)][1]
+        return container
+
+    def place_of(self, loan: Loan, document: Any) -> Place | None:
+        """At the end of the change, where a value's copy stands; None if it was removed."""
+        if at(document, loan.place) is loan.stored:
+            return loan.place
+        if loan.parent is None or (path := loan.parent._locate()) is None:
+            return None
+        siblings = self.successor(loan.parent._target)
+        if id(siblings) not in self._keys:
+            self._keys[id(siblings)] = {id(item): key for key, item in pairs_of(siblings)}
+        key = self._keys[id(siblings)].get(id(loan.stored))
+        return None if key is None else (*path, key)
 
     def current(self, stored: Any) -> Any:
-        """A part of the document as it is with the changes to its objects."""
+        """A part of the document, with the edits that are not written back yet."""
+        if (loan := self.of(stored)) is not None:
+            if loan.entries is not None:
+                return self._store_lent(loan)[0]
+            edited = self.edited(loan)
+            return stored if edited is None else edited[0]
         if type(stored) is dict:
             return {key: self.current(item) for key, item in stored.items()}
         if type(stored) is list:
             return [self.current(item) for item in stored]
-        loan = self._by_stored.get(id(stored))
-        taken = None if loan is None else self._if_changed(loan)
-        return stored if taken is None else taken[0]
+        return stored
 
-    def changed(self, document: Document) -> Iterator[tuple[Loan, Any, bytes]]:
-        """The changed objects in the document, at their present places, with new stored forms."""
-        places: dict[int, Place] | None = None
-        for loan in list(self._by_stored.values()):
-            place: Place | None = loan.place
-            if at(document, loan.place) is not loan.stored:
-                places = dict(_tuples(document, ())) if places is None else places
-                place = places.get(id(loan.stored))
-            if place is not None:
-                moved = loan._replace(place=place)
-                if (taken := self._if_changed(moved)) is not None:
-                    yield moved, *taken
+    def value(self, stored: Any, on_part: Callable[[Any, Any], None] | None = None) -> Any:
+        """The value of a part of the document: a copy that holds the lent values themselves.
+        ``on_part`` gets each stored part with its value.
+        """
+        value: Any
+        if (loan := self.of(stored)) is not None:
+            value = loan.value
+        elif type(stored) is dict:
+            load_key = self._types.load_key
+            value = {load_key(key): self.value(item, on_part) for key, item in stored.items()}
+        elif type(stored) is list:
+            value = [self.value(item, on_part) for item in stored]
+        else:
+            value = self._types.load(stored)
+        if on_part is not None:
+            on_part(stored, value)
+        return value
 
-    def _if_changed(self, loan: Loan) -> tuple[Any, bytes] | None:
-        types = self._types
-        stored, packed = types.store(loan.value, loan.place)
+    def edited(self, loan: Loan) -> tuple[Any, bytes] | None:
+        """The new stored form of a value and its bytes; None if its copy is up to date."""
+        stored, packed = self._store_lent(loan)
+        if packed == (loan.packed or pack(loan.stored)):
+            return None
         # A class that changed gives other bytes for the same object; reading must not rewrite it.
-        if packed == pack(loan.stored) or packed == types.store(types.load(loan.stored))[1]:
+        was_loaded = loan.former is loan.stored
+        if was_loaded and packed == self._types.store(self._types.load(loan.stored))[1]:
             return None
         return stored, packed
+
+    def store(self, value: Any, place: Place) -> tuple[Any, bytes]:
+        """`Types.store` for a value that goes into this draft."""
+        was_storing, self.is_storing = self.is_storing, True
+        try:
+            return self._types.store(value, place)
+        finally:
+            self.is_storing = was_storing
+
+    def _store_lent(self, loan: Loan) -> tuple[Any, bytes]:
+        if id(loan) in self._being_stored:
+            where = shown_path(loan.place)
+            raise UnsupportedValue(
+                f"{format_path(where)} cannot be stored: it contains itself; insert a copy, as "
+                "made by headwater.plain()",
+                where,
+            )
+        self._being_stored.add(id(loan))
+        try:
+            stored, packed = self.store(loan.value, loan.place)
+        finally:
+            self._being_stored.discard(id(loan))
+        whole = keep_unknown_fields(loan.former, stored)
+        return (stored, packed) if whole is stored else (whole, pack(whole, loan.place))
+
+
+def entries_of(container: Any) -> list[Any]:
+    """The items of a collection, or the keys and values of a dict."""
+    return [*container, *container.values()] if isinstance(container, dict) else list(container)
+
+
+def pairs_of(container: Any) -> Iterable[tuple[Any, Any]]:
+    """The keys of a dict, or the indexes of a list, with their items."""
+    return container.items() if type(container) is dict else enumerate(container)
 
 
 def at(node: Any, place: Place) -> Any:
@@ -92,11 +193,3 @@ def at(node: Any, place: Place) -> Any:
             node = node[key]
         return node
     return None
-
-
-def _tuples(node: Any, place: Place) -> Iterator[tuple[int, Place]]:
-    for key, item in node.items() if type(node) is dict else enumerate(node):
-        if type(item) is tuple:
-            yield id(item), (*place, key)
-        elif type(item) in (dict, list):
-            yield from _tuples(item, (*place, key))

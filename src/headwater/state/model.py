@@ -91,7 +91,7 @@ class AgentState:
     - Integers of any size, text with lone surrogates and the order of a dict are preserved.
     - A datetime that is naive, or has a ``timezone`` or ``ZoneInfo``, comes back the same. With any
       other ``tzinfo``, it comes back as the same moment and local time with a fixed offset.
-    - Assigning a part of a state stores a copy of it.
+    - A value that stands in two places is stored twice, so the next change finds two values.
     - Headwater adds nothing to ``execution_history``. It keeps effects and waits in
       ``tool_contexts``.
     - A new state has the status "new" and the step 0. Its ``task``, ``max_steps`` and

@@ -35,9 +35,8 @@ class StoredObject:
       ``{"$object": "shop:Plan", "fields": {...}}``.
     - Reading an object never rewrites it. If a field's type has changed, it keeps its stored value.
       A new field gets its default, and the SDKs' models get None for a missing field.
-    - A removed field stays as an attribute, so older code preserves what newer code wrote. Structs,
-      named tuples and dataclasses with slots lose it when you change them, assign them or pass them
-      to ``replace()``.
+    - Stored fields that a class does not declare stay, so older code preserves what newer code
+      wrote. If you read an object and put another of its class in its place, that gets them too.
     - A Pydantic model keeps its extra fields, missing fields and ``model_fields_set``. Private
       attributes are not stored. They are initialised again, and ``model_post_init`` runs.
     - A class in a script is the same class whether you run the script or import it as a top-level
@@ -159,6 +158,24 @@ def _model_annotations(cls: Any) -> list[Any]:
     return [cls.__pydantic_generic_metadata__["origin"], *annotations]
 
 
+@lru_cache(4096)
+def declared_fields(cls: Any) -> frozenset[str]:
+    """The names of the fields that a storable class declares."""
+    family = family_of(cls)
+    if family is MODELS:
+        return frozenset(cls.model_fields)
+    if family is _DATACLASSES:
+        return frozenset(field.name for field in dataclasses.fields(cls))
+    if family is _STRUCTS:
+        return frozenset(cls.__struct_fields__)
+    return frozenset(cls._fields if family is _NAMED_TUPLES else ["value"])
+
+
+def takes_extra_fields(cls: Any) -> bool:
+    """Whether it is a Pydantic model in which any object may have fields of its own."""
+    return family_of(cls) is MODELS and cls.model_config.get("extra") == "allow"
+
+
 def _attributes(value: Any, private: str) -> Fields:
     """The instance's attributes, without cached properties and names that begin with ``private``.
 
@@ -246,7 +263,7 @@ def unset_fields(model: Any) -> tuple[str, ...]:
 def _build_model(cls: Any, stored: StoredObject) -> Any:
     declared = _declared_values(cls, stored)
     others = {name: item for name, item in stored.fields.items() if name not in declared}
-    extra = others if cls.model_config.get("extra") == "allow" else None
+    extra = others if takes_extra_fields(cls) else None
     given = (stored.fields.keys() - stored.unset) & {*declared, *(extra or ())}
     value = cls.__new__(cls)
     object.__setattr__(value, "__pydantic_fields_set__", set(given))

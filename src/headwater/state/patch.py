@@ -60,7 +60,8 @@ def encode_patch(ops: Sequence[Op]) -> bytes:
 
     Raises `UnsupportedValue`, naming the path, for an unsupported value.
     """
-    return _encode([_packed_op(op) for op in ops])
+    packed = map(packed_op, ops)
+    return _encode([(code, msgspec.Raw(pack(list(path))), *rest) for code, path, *rest in packed])
 
 
 def keys_in_place(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
@@ -77,7 +78,8 @@ def whole_patch(document: Document) -> bytes:
     return encode_patch([(SET, (name,), value) for name, value in document.items()])
 
 
-def _packed_op(op: Op) -> list[Any]:
+def packed_op(op: Op) -> tuple[Any, ...]:
+    """An operation whose value is packed. Raises as `encode_patch`."""
     code, path, *rest = op
     if rest:
         try:
@@ -88,7 +90,7 @@ def _packed_op(op: Op) -> list[Any]:
                 for i, value in enumerate(rest[-1], start=rest[0]):
                     pack(value, (*path, i))
             raise
-    return [code, msgspec.Raw(pack(list(path))), *rest]
+    return code, path, *rest
 
 
 def decode_patch(data: bytes) -> list[Op]:

@@ -94,7 +94,7 @@ def store_reply(
         last = StoredReply(*next(reversed(earlier.values())))
         reply = reply._replace(position_bytes=last.end_bytes)
     put_entry(draft, name, str(message_id), list(reply))
-    entries, runtime = draft.view.tool_contexts[RUNTIME], runtime_of(draft.document)
+    entries, runtime = draft.tool_contexts[RUNTIME], runtime_of(draft.document)
     for each in (DEFERRED, DEFERRED_AS):
         if str(message_id) in runtime.get(each, ()):
             del entries[each][str(message_id)]

@@ -65,7 +65,7 @@ def put_entry(draft: RuntimeDraft, name: str, child: str, value: object) -> None
     """Set a child's value in the entry ``name``."""
     if name not in runtime_of(draft.document):
         set_runtime(draft, name, {})
-    draft.view.tool_contexts[RUNTIME][name][child] = value
+    draft.tool_contexts[RUNTIME][name][child] = value
 
 
 def note_reports(draft: RuntimeDraft, taken: Iterable[tuple[str, str | None, Any]]) -> None:
@@ -76,6 +76,6 @@ def note_reports(draft: RuntimeDraft, taken: Iterable[tuple[str, str | None, Any
         if isinstance(payload, dict) and payload.get("error") is not None:
             put_entry(draft, FAILED_CHILDREN, child, True)
         elif child in runtime_of(draft.document).get(FAILED_CHILDREN, ()):
-            del draft.view.tool_contexts[RUNTIME][FAILED_CHILDREN][child]
+            del draft.tool_contexts[RUNTIME][FAILED_CHILDREN][child]
         if child in runtime_of(draft.document).get(AWAITED, ()):
-            del draft.view.tool_contexts[RUNTIME][AWAITED][child]
+            del draft.tool_contexts[RUNTIME][AWAITED][child]

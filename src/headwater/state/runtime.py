@@ -41,6 +41,10 @@ class RuntimeDraft(Protocol):
     def view(self) -> Any:
         """The state, to be changed."""
 
+    @property
+    def tool_contexts(self) -> Any:
+        """That field as the document has it, to be changed."""
+
 
 def runtime_of(document: Document) -> Mapping[str, Any]:
     """The entries by name, in their stored forms."""
@@ -51,7 +55,7 @@ def runtime_of(document: Document) -> Mapping[str, Any]:
 def set_runtime(draft: RuntimeDraft, name: str, value: Any) -> None:
     """Set an entry; None removes it."""
     reinstate_runtime(draft)
-    contexts = draft.view.tool_contexts
+    contexts = draft.tool_contexts
     if value is not None:
         entries = contexts.setdefault(RUNTIME, {})
         draft.runtime = draft.document[_FIELD][RUNTIME]
@@ -65,9 +69,9 @@ def reinstate_runtime(draft: RuntimeDraft) -> None:
     if draft.document[_FIELD].get(RUNTIME) is draft.runtime:
         return
     if draft.runtime is None:
-        del draft.view.tool_contexts[RUNTIME]
+        del draft.tool_contexts[RUNTIME]
     else:
-        draft.view.tool_contexts[RUNTIME] = Stored(draft.runtime)
+        draft.tool_contexts[RUNTIME] = Stored(draft.runtime)
         draft.runtime = draft.document[_FIELD][RUNTIME]
 
 

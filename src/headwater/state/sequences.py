@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet
+from functools import partial
 from itertools import cycle, islice
 from operator import index as as_index
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 from msgspec import Raw
 
 from headwater.errors import UnsupportedValue
+from headwater.state.loans import Loan
 from headwater.state.patch import APPEND, MISSING, REMOVE, SPLICE, UNSPLICE
 from headwater.state.tags import has_tags
 from headwater.state.values import SCALARS, pack
@@ -57,10 +59,12 @@ class ListView(View):
         """As `list.append`."""
         path, target, recorder = self._place(), self._target, self._recorder
         size = len(target)
-        copied, packed = recorder.take(value, (*path, size))
+        copied, packed = recorder.take(value, place := (*path, size))
         recorder.undo.append((UNSPLICE, target, size, 1, (), size))
         target.append(copied)
         recorder.ops.append((APPEND, path, Raw(packed)))
+        if type(copied) not in SCALARS:
+            recorder.keep(Loan(value, copied, place, self, None, packed))
 
     def extend(self, values: Iterable[Any]) -> None:
         """As `list.extend`; where one value is unsupported, nothing changes."""
@@ -82,7 +86,7 @@ class ListView(View):
             old = target[index]
             index = as_index(index)
             index = index if index >= 0 else index + len(target)
-            self._recorder.put(target, index, (*path, index), old, value)
+            self._recorder.put(self, target, (*path, index), old, value)
             return
         items = self._recorder.listed(value, path)
         start, stop, step = index.indices(len(target))
@@ -111,13 +115,11 @@ class ListView(View):
         recorder.ops.append((REMOVE, (*path, index)))
 
     def pop(self, index: int = -1) -> Any:
-        """As `list.pop`; a container comes as a plain copy."""
+        """As `list.pop`; a container comes as a real one."""
         self._place()
         if not self._target:
             raise IndexError("pop from empty list")
-        value = self._recorder.load(self._target[index])
-        del self[index]
-        return value
+        return self._pop(as_index(index), partial(self.__delitem__, index))
 
     def remove(self, value: Any) -> None:
         """As `list.remove`."""
@@ -134,13 +136,9 @@ class ListView(View):
     def sort(self, *, key: Callable[[Any], Any] | None = None, reverse: bool = False) -> None:
         """As `list.sort`; the key function gets views of containers."""
         target = self._read()
-        if key is None and not has_tags(target):
-            ordered = sorted(target, reverse=reverse)
-        else:
-            keys = self._value() if key is None else [key(item) for item in self]
-            order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
-            ordered = [target[i] for i in order]
-        self._reorder(ordered)
+        keys = self._value() if key is None else [key(item) for item in self]
+        order = sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse)
+        self._reorder([target[i] for i in order])
 
     def __iadd__(self, values: Any) -> ListView:
         self.extend(values)
@@ -169,7 +167,7 @@ class ListView(View):
         """Replace ``[start:stop]`` by the items; what stands there already stays where it is."""
         path, target, recorder = self._place(), self._target, self._recorder
         old = target[start:stop]
-        head, tail = common_ends(old, items, recorder.origin)
+        head, tail = common_ends(old, items, recorder.stands_for)
         new, old = items[head : len(items) - tail], old[head : len(old) - tail]
         if not new and not old:
             return
@@ -178,6 +176,7 @@ class ListView(View):
         recorder.undo.append((UNSPLICE, target, start, len(copied), old, len(target)))
         target[start : start + len(old)] = copied
         recorder.ops.append((SPLICE, path, start, len(old), Raw(packed)))
+        recorder.keep_items(self, (*path, start), new, copied, old)
 
     def _reorder(self, ordered: list[Any]) -> None:
         """Put the same items in another order: none of them is copied, views of them stay good."""
@@ -202,12 +201,13 @@ class MessagesView(ListView):
 
 
 class SetView(View):
-    """A set inside the document; its elements cannot change, so they come as they are."""
+    """A set inside the document; the session refuses an edit of an object in it."""
 
     __slots__ = ()
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._value())
+        elements = self._value()
+        return map(self._watched, elements) if has_tags(self._read()) else iter(elements)
 
     def __contains__(self, element: object) -> bool:
         return self._element(element) in self._read()
@@ -232,6 +232,8 @@ class SetView(View):
             own = self._recorder.take({element}, path)[0]
             self._recorder.record_set(path, target)
             target.update(own)
+            if has_tags(own):
+                self._watched(element)
 
     def discard(self, element: Any) -> None:
         """As `set.discard`."""
@@ -300,6 +302,8 @@ class SetView(View):
         own, packed = self._recorder.types.store(changed, path)
         if packed != pack(target, path):
             self._recorder.refill_set(path, target, own, packed)
+            if has_tags(own):
+                self._watched([each for other in given for each in other if each in changed])
         return self
 
     def __or__(self, other: Any) -> Any:
@@ -360,15 +364,17 @@ VIEWS[list] = ListView
 VIEWS[set] = SetView
 
 
-def common_ends(old: list[Any], new: list[Any], origin: Callable[[Any], Any]) -> tuple[int, int]:
+def common_ends(
+    old: list[Any], new: list[Any], stands_for: Callable[[Any, Any], bool]
+) -> tuple[int, int]:
     """How many items at the start, and how many at the end, are the very same in both lists."""
     limit = min(len(old), len(new))
     head = 0
-    while head < limit and old[head] is origin(new[head]):
+    while head < limit and stands_for(new[head], old[head]):
         head += 1
     limit -= head
     tail = 0
-    while tail < limit and old[-1 - tail] is origin(new[-1 - tail]):
+    while tail < limit and stands_for(new[-1 - tail], old[-1 - tail]):
         tail += 1
     return head, tail
 

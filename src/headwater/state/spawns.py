@@ -55,7 +55,7 @@ def cross_off(draft: RuntimeDraft, agent_ids: Iterable[str]) -> None:
     for name in (OUTBOX, VERSIONS, TRACES):
         held = runtime_of(draft.document).get(name, {})
         if held and held.keys() <= started:
-            del draft.view.tool_contexts[RUNTIME][name]
+            del draft.tool_contexts[RUNTIME][name]
             continue
         for agent_id in sorted(started & held.keys()):
-            del draft.view.tool_contexts[RUNTIME][name][agent_id]
+            del draft.tool_contexts[RUNTIME][name][agent_id]

@@ -7,7 +7,7 @@ are listed in `headwater.state.tags`.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
@@ -37,6 +37,7 @@ from headwater.state.objects import StoredObject, classes_in, family_of, name_of
 from headwater.state.repeats import check_repeats
 from headwater.state.sizes import FIXED_SIZE, flat_size, measure_text, room_after
 from headwater.state.special import RecordedZone, Refused
+from headwater.state.unknown_fields import note_unknown_fields, with_hidden_fields
 from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP, copy_and_pack, pack, unpack
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -329,12 +330,25 @@ class Types:
         if cls is None or (family := family_of(cls)) is None:
             return stored
         try:
-            return family.build(cls, stored)
+            value = family.build(cls, stored)
         except (MemoryError, RecursionError):
             raise
         except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
             problem = f"the stored {name} does not fit its class ({error}); migrate the state"
             return replace(stored, problem=problem)
+        if not fields.keys() <= objects.declared_fields(cls):
+            _note_unknown(value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value))
+        return value
+
+
+def _note_unknown(value: Any, stored: tuple[Any, ...], held: Collection[str]) -> None:
+    """Keep the stored fields that an object's class does not declare; it has those in ``held``."""
+    cls: type = type(value)
+    declared, flat, as_json = objects.declared_fields(cls), stored[2], stored[4]
+    unknown = [name for name in flat[::2] if name not in declared]
+    hidden = [name for name in unknown if name in as_json or name not in held]
+    inherited = [] if objects.takes_extra_fields(cls) else unknown
+    note_unknown_fields(value, stored, inherited, hidden)
 
 
 NO_TYPES = Types()
@@ -522,8 +536,10 @@ class _ValueWriter:
         family = family_of(cls)
         if family is not None and self._types.accepts(cls):
             if family is objects.MODELS:
-                return self._model(value, level)
-            return self._object(StoredObject(name_of(cls), family.fields(value)), level)
+                stored = self._model(value, level)
+            else:
+                stored = self._object(StoredObject(name_of(cls), family.fields(value)), level)
+            return with_hidden_fields(value, stored)
         if isinstance(value, str | bytes) and len(value) > self._types.max_bytes:
             raise Oversized(len(value))
         builtin = as_builtin(value)

@@ -2,14 +2,15 @@
 
 A view behaves like the dict, list or set that it shows. It reads the document itself, and hands out
 further views for containers; a change goes into the document at once, and into the recorder as one
-operation. What is assigned is copied: changing the assigned object afterwards changes nothing here.
-What is taken out (``pop``) comes as a plain copy. Views convert between the stored forms in the
-document and the application's values; see `headwater.state.types`.
+operation. A value that the program has inserted is shown as itself; see `headwater.state.loans`.
+Views convert between the stored forms in the document and the application's values; see
+`headwater.state.types`.
 """
 
 from __future__ import annotations
 
 from collections.abc import (
+    Callable,
     ItemsView,
     Iterator,
     KeysView,
@@ -17,25 +18,31 @@ from collections.abc import (
     ValuesView,
 )
 from copy import deepcopy
-from datetime import date, datetime
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import TYPE_CHECKING, Any, NoReturn
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 from uuid import UUID
 
 from headwater.errors import ChangeRejected, PathItem, UnsupportedValue, format_path
 from headwater.state.equivalents import as_builtin
-from headwater.state.loans import Place
+from headwater.state.loans import Loan, Place, at, pairs_of
 from headwater.state.patch import MISSING, REFILL, REMOVE, SET
 from headwater.state.special import Refused
 from headwater.state.tags import has_tags, is_tagged
 from headwater.state.types import Proxy, shown_path
-from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP
+from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP, copy_stored
 
 if TYPE_CHECKING:
     from headwater.state.draft import Recorder
 
 READ_ONLY = "this state is read-only; use agent.change() to change it"
+ENDED = "this state was used after its change ended; start a new one with agent.change()"
+REMOVED = "(removed)"
+"""The first item of the path of a container that the change has taken out of the document."""
+
+T = TypeVar("T")
 
 _PLAIN = SCALARS | {datetime, date, UUID, Decimal}
 
@@ -58,12 +65,22 @@ class View(Proxy):
         return self._target if recorder.refusal is None else recorder.shown(self._target)
 
     def _stored(self) -> Any:
-        return self._recorder.current(self._recorder.whole(self._target))
+        recorder = self._recorder
+        recorder.note_export(self)
+        return recorder.current(recorder.whole(self._target))
+
+    def _outlast(self, stored: Any) -> None:
+        """Become a read-only view of a copy of ``stored``, which can be read after the change."""
+        self._recorder, self._target = self._recorder.ended(), copy_stored(stored)
 
     def _value(self) -> Any:
         """The container with the application's values, which the caller must not change."""
-        target = self._recorder.whole(self._target)
-        return self.copy() if has_tags(target) else target
+        return self._recorder.value(self._target)
+
+    def _plain_copy(self) -> Any:
+        """A plain deep copy."""
+        self._read()
+        return self._recorder.load(self._target)
 
     def _searched_for(self, item: Any) -> Any:
         """As `_value`, without its cost if no tagged form can equal ``item``."""
@@ -86,29 +103,66 @@ class View(Proxy):
         return self._path if node is self._target else self._find()
 
     def _find(self) -> Place:
-        """The new place of a container that moved inside its parent, as items of lists do."""
-        parent = self._parent
-        if parent is not None:
-            path, siblings = parent._place(), parent._target
-            pairs = siblings.items() if type(siblings) is dict else enumerate(siblings)
-            for key, sibling in pairs:
-                if sibling is self._target:
-                    self._path = (*path, key)
-                    return self._path
-        raise ChangeRejected(
-            f"{format_path(shown_path(self._path))} was replaced or removed after it was read "
-            "here; read it again from the state"
-        )
+        """The place of a container that has moved. One that the change has removed can still be
+        edited, since the program may have inserted it elsewhere.
+        """
+        has_successor = self._recorder.successor(self._target) is not self._target
+        if not has_successor and (place := self._locate()) is not None:
+            return place
+        if not self._is_of_this_change():
+            raise ChangeRejected(
+                f"{format_path(shown_path(self._path))} was read in an earlier change, and has "
+                "been replaced or removed since; read it again from the state"
+            )
+        self._recorder.note_removed_edit()
+        return (REMOVED,)
+
+    def _locate(self) -> Place | None:
+        """Where the container stands, or the one that has taken over its items; None if removed."""
+        recorder, parent = self._recorder, self._parent
+        target = recorder.successor(self._target)
+        if at(recorder.document, self._path) is target:
+            return self._path
+        if parent is None or (path := parent._locate()) is None:
+            return None
+        for key, sibling in pairs_of(recorder.successor(parent._target)):
+            if sibling is target:
+                self._path = (*path, key)
+                return self._path
+        return None
+
+    def _is_of_this_change(self) -> bool:
+        """Whether the container was in the document at some time during the open change."""
+        recorder, parent = self._recorder, self._parent
+        is_known = recorder.views.get(id(self._target)) is self
+        if parent is None:
+            return is_known or at(recorder.document, self._path) is self._target
+        return is_known and parent._is_of_this_change()
+
+    def _watched(self, value: T) -> T:
+        """A copy of a part of the container, whose edits the session refuses."""
+        return self._recorder.watched(value, self._path)
 
     def _show(self, value: Any, key: PathItem) -> Any:
-        """What a reader gets for a value: a view, or the value itself if it is immutable."""
-        kind = type(value)
-        if kind in _PLAIN:
+        """What a reader gets for one of the container's values."""
+        if type(value) in _PLAIN:
             return value
-        view = VIEWS.get(kind)
-        if view is not None:
-            return view(self._recorder, value, (*self._path, key), self)
-        return value if _frozen(value) else self._recorder.lend(value, (*self._path, key))
+        return self._recorder.show(value, (*self._path, key), self)
+
+    def _pop(self, key: Any, remove: Callable[[], None]) -> Any:
+        """Remove the item with this stored key, and return it without views."""
+        recorder, stored = self._recorder, self._target[key]
+        if type(stored) in _PLAIN:
+            remove()
+            return stored
+        successor = recorder.successor(self._target)
+        if successor is not self._target and any(e is stored for _, e in pairs_of(successor)):
+            raise ChangeRejected(
+                f"{format_path(shown_path(self._path))} was replaced by a container that holds "
+                "this item too; pop it before that assignment"
+            )
+        remove()
+        return recorder.take_out(stored)
 
     def __len__(self) -> int:
         return len(self._read())
@@ -134,17 +188,19 @@ class View(Proxy):
         return bool(self._value() >= value_of(other))
 
     def copy(self) -> Any:
-        """A plain deep copy."""
-        self._read()
-        return self._recorder.load(self._target)
+        """In a change, a shallow copy, as of any list or dict. Otherwise a plain deep copy."""
+        kind = type(self._read())
+        return kind(self) if self._recorder.refusal is None else self._plain_copy()
 
-    __copy__ = copy
-
-    def __deepcopy__(self, memo: object) -> Any:
+    def __copy__(self) -> Any:
         return self.copy()
 
+    def __deepcopy__(self, memo: object) -> Any:
+        return self._plain_copy()
+
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self._target), (self.copy(),)
+        copied = self._plain_copy()
+        return type(copied), (copied,)
 
 
 class MapView(View):
@@ -222,7 +278,7 @@ class MapView(View):
         fields that they do not know to a JSON encoder, which takes no views.
         """
         if self._recorder.refusal is not None and type(self._path[-1]) is int:
-            return ItemsView(_read_only_copy(self.copy()))
+            return ItemsView(_read_only_copy(self._plain_copy(), self._watched))
         return ItemsView(self._entries())
 
     def _entries(self) -> Any:
@@ -238,7 +294,7 @@ class MapView(View):
         path, target, recorder = self._place(), self._target, self._recorder
         if type(key) is not str or not key.isascii() or recorder.types.members:
             key = self._key(key)
-        recorder.put(target, key, (*path, key), target.get(key, MISSING), value)
+        recorder.put(self, target, (*path, key), target.get(key, MISSING), value)
 
     def __delitem__(self, key: Any) -> None:
         path, target, recorder = self._place(), self._target, self._recorder
@@ -249,18 +305,16 @@ class MapView(View):
         recorder.ops.append((REMOVE, (*path, stored)))
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
-        """As `dict.pop`; a container comes as a plain copy."""
+        """As `dict.pop`; a container comes as a real one."""
         self._place()
         if (stored := self._existing(key)) is None:
             if default is MISSING:
                 raise KeyError(key)
             return default
-        value = self._recorder.load(self._target[stored])
-        del self[key]
-        return value
+        return self._pop(stored, partial(self.__delitem__, key))
 
     def popitem(self) -> tuple[Any, Any]:
-        """As `dict.popitem`; a container comes as a plain copy."""
+        """As `dict.popitem`; a container comes as a real one."""
         self._place()
         for key in reversed(self):
             return key, self.pop(key)
@@ -280,10 +334,12 @@ class MapView(View):
         new = {}
         for name, value in given.items():
             key = self._key(name)
-            if recorder.origin(value) is not target.get(key, MISSING):
+            if not recorder.stands_for(value, target.get(key, MISSING)):
                 new[key] = value
         for key, (copied, packed) in recorder.take_entries(new, path).items():
-            recorder.put_taken(target, key, (*path, key), target.get(key, MISSING), copied, packed)
+            place, old = (*path, key), target.get(key, MISSING)
+            recorder.put_taken(target, place, old, copied, packed)
+            recorder.keep(Loan(new[key], copied, place, self, old, packed))
 
     def clear(self) -> None:
         """As `dict.clear`."""
@@ -335,10 +391,24 @@ class _ReadOnlyList(list[Any]):
         return list, (list(self),)
 
 
-def _read_only_copy(value: Any) -> Any:
+def _read_only_copy(value: Any, watched: Callable[[Any], Any]) -> Any:
     if type(value) is dict:
-        return _ReadOnlyDict({key: _read_only_copy(item) for key, item in value.items()})
-    return _ReadOnlyList(map(_read_only_copy, value)) if type(value) is list else value
+        return _ReadOnlyDict({key: _read_only_copy(item, watched) for key, item in value.items()})
+    if type(value) is list:
+        return _ReadOnlyList(_read_only_copy(item, watched) for item in value)
+    return value if type(value) in _PLAIN else watched(value)
+
+
+def is_editable(value: Any, stored: Any) -> bool:
+    """Whether the program can edit a value that it has inserted, which is stored as ``stored``."""
+    if isinstance(value, View):
+        return value._recorder.refusal is None
+    if isinstance(value, _NOT_EDITABLE):
+        return False
+    return type(stored) in VIEWS or not is_frozen(stored)
+
+
+_NOT_EDITABLE = (Proxy, _ReadOnlyDict, _ReadOnlyList, Enum, str, time, timedelta)
 
 
 def value_of(value: Any) -> Any:
@@ -370,10 +440,10 @@ def unwrap_deep(value: Any, level: int = 0) -> Any:
     return value
 
 
-def _frozen(value: Any) -> bool:
-    """Whether a tuple or frozenset, and all that it holds, cannot change and has no tag."""
-    if type(value) is frozenset:
-        return not has_tags(value)
-    if type(value) is not tuple or is_tagged(value):
-        return False
-    return all(type(item) in _PLAIN or _frozen(item) for item in value)
+def is_frozen(stored: Any) -> bool:
+    """Whether a stored value, and all that it holds, cannot change and has no tag."""
+    if type(stored) is frozenset:
+        return not has_tags(stored)
+    if type(stored) is tuple:
+        return not is_tagged(stored) and all(map(is_frozen, stored))
+    return type(stored) in _PLAIN

@@ -81,6 +81,7 @@ def test_drafts_and_plain_states_end_alike(plan: Plan) -> None:
     recorder.view.session_id = SESSION
     for number, step in enumerate(agent.steps):
         apply(recorder.view, agent, number, perform(step, plan.installed))
+    recorder.write_back()
     calm = uninterrupted(agent, plan.installed)
     assert calm.status == "finished"
     assert calm.step == calm.max_steps == len(calm.execution_history) == len(agent.steps)

@@ -175,15 +175,20 @@ def test_sets_get_their_own_elements_back(recorder: Recorder, state: StateView) 
     assert same(recorder.document, unpack(before))
 
 
-def test_the_same_item_twice_is_two_items(recorder: Recorder, state: StateView) -> None:
-    """Where a new list names an old item more often than before, the others are copies."""
+def test_the_same_item_twice_is_one_item_until_the_end(
+    recorder: Recorder, state: StateView
+) -> None:
+    """Where a new list names an old item more often than before, the log has copies."""
     base = copy_value(recorder.document)
     state.execution_history = [{"n": 1}, "x"]
     state.execution_history = [state.execution_history[0]] * 3
     state.execution_history[2]["n"] = 3
-    assert recorder.document["execution_history"] == [{"n": 1}, {"n": 1}, {"n": 3}]
     state.data["plan"] = ["a"]
     state.data["plan"] = ["a", "a"]
+    recorder.write_back()
+    assert recorder.document["execution_history"] == [{"n": 3}] * 3
+    state.execution_history[0]["n"] = 4
+    assert recorder.document["execution_history"] == [{"n": 4}, {"n": 3}, {"n": 3}]
     assert recorder.document["data"]["plan"] == ["a", "a"]
     apply_patch(base, _ops(recorder))
     assert same(base, recorder.document)
@@ -226,13 +231,14 @@ def test_what_is_taken_out_is_a_copy(recorder: Recorder, state: StateView) -> No
 
 
 def test_views_can_be_assigned(recorder: Recorder, state: StateView) -> None:
-    """A view, alone or inside other values, is copied like what it shows."""
+    """A view, alone or inside other values, is stored like what it shows."""
     state.data["copy"] = state.data["plan"]
     state.data["nested"] = {"all": (state.data["m"], [state.data["tags"]])}
     state.messages.extend(state.messages)
     state.messages[0] = state.messages[1]
     state.data["copy"].append("c")
-    assert recorder.document["data"]["plan"] == ["a", "b"]
+    recorder.write_back()
+    assert recorder.document["data"]["plan"] == recorder.document["data"]["copy"] == ["a", "b", "c"]
     assert recorder.document["data"]["nested"] == {"all": ({"k": {"x": 1}}, [{"t"}])}
     assert len(state.messages) == 10
     assert state.messages[0] == {"n": 1}
@@ -287,9 +293,17 @@ def test_unknown_fields_are_refused(state: StateView) -> None:
 def test_nesting_through_views_is_bounded(recorder: Recorder) -> None:
     """No row of small assignments can build a document too deep to be packed."""
     view: Any = recorder.view.data
+    for _ in range(2 * MAX_DEPTH):
+        view["k"] = {}
+        view = view["k"]
+    with pytest.raises(UnsupportedValue, match="deeper"):
+        recorder.patch()
+    recorder.rollback()
+    view = recorder.view.data
     with pytest.raises(UnsupportedValue, match="deeper"):
         for _ in range(2 * MAX_DEPTH):
             view["k"] = {}
+            recorder.write_back()
             view = view["k"]
     cycle: list[Any] = [view]
     cycle.extend([cycle, cycle])

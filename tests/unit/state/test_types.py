@@ -204,11 +204,11 @@ def test_an_object_changed_in_a_draft_is_recorded_wherever_it_moves(move):
 
 def test_changing_an_object_alone_is_a_change_that_can_be_taken_back():
     draft = Draft(task=Ticket(title="a", plan=Plan("a")))
-    ticket = draft.state.task
+    assert draft.state.task.title == "a"
     assert draft.recorder.is_empty
-    ticket.plan.goal = "b"
+    draft.state.task.plan.goal = "b"
     assert not draft.recorder.is_empty
-    ticket.title = object()
+    draft.state.task.title = object()
     with pytest.raises(UnsupportedValue, match=r"task\.title"):
         draft.recorder.patch()
     draft.recorder.rollback()

@@ -50,25 +50,31 @@ def test_views_follow_their_containers(recorder: Recorder, state: StateView) -> 
         lambda s: setattr(s, "messages", [{"k": {}}] * 5),
     ],
 )
-def test_views_of_what_is_gone_are_refused(recorder: Recorder, state: StateView, cut: Any) -> None:
-    """A view whose container was replaced or removed says so, and never changes another."""
+def test_views_of_what_is_gone_change_nothing(
+    recorder: Recorder, state: StateView, cut: Any
+) -> None:
+    """A view whose container was removed never changes another, and ends with its change."""
     message = state.messages[2]
     cut(state)
-    before = pack(recorder.document)
-    with pytest.raises(ChangeRejected, match=r"messages(\[2\])? was replaced or removed"):
-        message["n"] = 7
-    assert pack(recorder.document) == before
-    assert message["n"] == 2
+    before = pack(recorder.document), len(list(filter(None, recorder.ops)))
+    message["n"] = 7
+    assert message["n"] == 7
+    assert (pack(recorder.document), len(decode_patch(recorder.patch()))) == before
+    recorder.reset()
+    with pytest.raises(ChangeRejected, match=r"an earlier change|after its change ended"):
+        message["n"] = 8
+    assert pack(recorder.document) == before[0]
 
 
 def test_a_replaced_field_is_another_container(state: StateView) -> None:
     """The old view of a field that was assigned is no alias of the new one, as with a dict."""
     old = state.data
     state.data = {**state.data, "k": 1}
-    with pytest.raises(ChangeRejected, match="data was replaced"):
-        old["k"] = 2
+    old["k"] = 2
+    assert state.data["k"] == 1
     state.data["k"] = 3
     state.data["m"]["k"]["x"] = 4
+    assert (old["k"], old["m"]) == (2, {"k": {"x": 4}})
 
 
 def test_rollback_restores_everything(recorder: Recorder, state: StateView) -> None:
@@ -201,12 +207,12 @@ def test_views_look_like_what_they_show(state: StateView) -> None:
 
 
 def test_plain_copies(recorder: Recorder, state: StateView) -> None:
-    """Every way to copy a view gives plain containers that nothing connects to the state."""
+    """Every way to copy a view deeply gives plain containers that nothing connects to the state."""
     data = state.data
     copies = [
         plain(data),
-        data.copy(),
-        copy.copy(data),
+        read_only(recorder.document).data.copy(),
+        copy.copy(read_only(recorder.document).data),
         copy.deepcopy(data),
         pickle.loads(pickle.dumps(data)),
     ]

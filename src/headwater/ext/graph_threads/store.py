@@ -330,6 +330,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
             is_new = self._stamp.edition is None
             with suppress(Conflict), without_checkpoints(agent) if is_new else nullcontext():
                 with agent.change() as state:
+                    state._recorder.is_internal = True
                     if is_new:
                         state.data = _new_data(self.thread_id)
                     result = edit(state)
@@ -531,6 +532,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
             if page.version == 0:
                 with suppress(Conflict), without_checkpoints(page):
                     with page.change(expected_version=0) as state:
+                        state._recorder.is_internal = True
                         state.data = {LAYOUT_KEY: LAYOUT, "blocks": blocks}
                     return True
         return False

@@ -1,0 +1,191 @@
+"""Edits outside of a change, of values that an agent's state has returned.
+
+A view refuses such an edit at once. A model, a dataclass or a tuple's list is a real object, so the
+session compares each of them with how it was, for as long as the program holds it.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from enum import Enum
+from functools import lru_cache
+from typing import Any
+
+from headwater.errors import ChangeRejected, format_path
+from headwater.state.loans import Place, entries_of
+from headwater.state.objects import StoredObject, family_of
+from headwater.state.types import shown_path
+from headwater.state.unknown_fields import is_noted
+from headwater.threads import current_caller
+
+_PARTS_PER_CHANGE = 200
+"""How many held parts a change compares again, on average. With more of them, some changes skip
+the comparison, so that the cost of a change does not follow what the program holds."""
+_FIRST_PRUNING = 10_000
+_COLLECTIONS = (dict, list, set, tuple, frozenset)
+
+
+@dataclass(slots=True)
+class _WatchedPart:
+    """An object or collection within a returned value."""
+
+    value: Any
+    contents: list[Any]
+    """What it held when it was returned or last stored."""
+    place: Place
+    reader: int
+    """The id of the thread or task that read it."""
+
+    def references(self) -> int:
+        """How many references the value has, without this one and that of the call that counts."""
+        return sys.getrefcount(self.value) - 2 - int(is_noted(self.value))
+
+    def is_edited(self) -> bool:
+        try:
+            return _contents(self.value) != self.contents
+        except Exception:  # noqa: BLE001 - only a new item is compared, by the program's own code
+            return True
+
+
+class SessionEditWatch:
+    """The values that one session's state has returned. Thread-safe."""
+
+    def __init__(self, agent_id: str) -> None:
+        self._agent_id = agent_id
+        self._lock = threading.RLock()
+        self.parts: dict[int, _WatchedPart] = {}
+        """By the ids of their values."""
+        self._new: list[int] = []
+        """The parts that no change has compared yet."""
+        self._budget = 0
+        """How many parts the next change may compare."""
+        self._prune_at = _FIRST_PRUNING
+
+    def add(self, value: Any, place: Place) -> None:
+        """Watch a value from now on."""
+        reader = id(current_caller())
+        with self._lock:
+            if len(self.parts) >= self._prune_at:  # the program reads much, and changes nothing
+                self._prune(keep=self._edited(self.parts))
+            for part, contents in _parts(value):
+                self.parts[id(part)] = _WatchedPart(part, contents, place, reader)
+                self._new.append(id(part))
+
+    def accept(self, value: Any) -> None:
+        """Accept the edits so far of whatever is watched within a value that is being stored."""
+        if not self.parts:
+            return
+        with self._lock:
+            for part, _ in _parts(value):
+                watched = self.parts.get(id(part))
+                if watched is not None and watched.is_edited():
+                    self.add(watched.value, watched.place)
+
+    def check_change(self) -> None:
+        """At the end of a change, raise :class:`ChangeRejected` for an edit that it has not stored.
+        Another thread or task may still be about to assign what it has edited.
+        """
+        with self._lock:
+            self._budget += _PARTS_PER_CHANGE + len(self._new)
+            if self._budget < len(self.parts):
+                edited, dropped = self._edited(self._new), set[int]()
+                self._new = []
+            else:
+                edited = self._edited(self.parts)
+                dropped = self._prune(keep=edited)
+            caller = id(current_caller())
+            self._refuse([k for k in edited if k in dropped or self.parts[k].reader == caller])
+
+    def check_all(self) -> None:
+        """At the end of a step or a session, raise :class:`ChangeRejected` for any edit."""
+        if not self.parts:
+            return
+        with self._lock:
+            edited = self._edited(self.parts)
+            self._prune(keep=edited)
+            self._refuse(edited)
+
+    def forget_edits(self) -> None:
+        """Ignore the edits so far: their step has failed before it could assign them."""
+        if not self.parts:
+            return
+        with self._lock:
+            for key in self._edited(self.parts):
+                del self.parts[key]
+
+    def _edited(self, keys: Iterable[int]) -> list[int]:
+        parts = self.parts
+        return [key for key in keys if key in parts and parts[key].is_edited()]
+
+    def _refuse(self, edited: list[int]) -> None:
+        """Report the edits once, so that the session stays usable."""
+        if not edited:
+            return
+        place = self.parts[edited[0]].place
+        for key in edited:
+            if (watched := self.parts.get(key)) is not None:
+                watched.contents = _contents(watched.value)
+        raise ChangeRejected(
+            f"agent {self._agent_id!r}: a value from {format_path(shown_path(place))} was edited "
+            "outside of the change that read it, and that edit is not stored. Read and edit it "
+            "in one agent.change(), or assign it in your next change. For a copy of your own, use "
+            "headwater.plain()"
+        )
+
+    def _prune(self, keep: list[int]) -> set[int]:
+        """Stop watching the parts that the program can no longer reach, except for ``keep``, and
+        return the ids of all of them.
+
+        Weak references would not do: lists and many classes allow none, and a part must be compared
+        once more after the program has dropped it. So this counts references, as Python's own
+        collector does.
+        """
+        parts = self.parts
+        children = {key: [n for n in map(id, parts[key].contents) if n in parts] for key in parts}
+        # Each link is two references: one from the parent, and one from its copy in `contents`.
+        links = Counter(child for each in children.values() for child in each)
+        held = [key for key in parts if parts[key].references() > 2 * links[key]]
+        dropped = set(parts).difference(held)
+        while held:
+            reached = dropped.intersection(children[held.pop()])
+            dropped -= reached
+            held += reached
+        for key in dropped.difference(keep):
+            del parts[key]
+        self._new, self._budget = [], 0
+        self._prune_at = 2 * len(parts) + _FIRST_PRUNING
+        return dropped
+
+
+def _parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
+    """The objects and collections in a value, itself included, each with what it holds."""
+    waiting, seen = [value], set[int]()
+    while waiting:
+        part = waiting.pop()
+        kind: type = type(part)
+        if _has_contents(kind) and id(part) not in seen:
+            seen.add(id(part))
+            yield part, (contents := _contents(part))
+            waiting += contents
+
+
+@lru_cache(4096)
+def _has_contents(kind: Any) -> bool:
+    if issubclass(kind, Enum):
+        return False
+    return issubclass(kind, _COLLECTIONS) or family_of(kind) is not None
+
+
+def _contents(part: Any) -> list[Any]:
+    if isinstance(part, _COLLECTIONS):
+        return entries_of(part)
+    kind: type = type(part)
+    if kind is StoredObject:
+        return [part.fields]
+    family = family_of(kind)
+    assert family is not None
+    return entries_of(family.fields(part))
