@@ -6,8 +6,9 @@ children   the runtime entry ``children``
 attached   the runtime entry ``attached``: by id, whether only an erasure reaches it
 ========== ===========================================================================
 
-A restore keeps these entries, and a fork gets none. Format 3 attaches nothing, so its threads and
-pages are found by the layout of `headwater.ext.graph_threads.store`, which services cannot import.
+A restore keeps these entries, and a fork gets only copies of its origin's conversations. Format 3
+attaches nothing, so its threads and pages are found by the layout of
+`headwater.ext.graph_threads.store`, which services cannot import.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def attached_to(agent_id: str, document: Document) -> dict[str, bool]:
 
 
 def _is_thread(agent_id: str, document: Document) -> bool:
-    """False for a fork of a thread, whose data name the pages of the original."""
+    """False for an older release's fork of a thread, whose data name the original's pages."""
     data = document["data"]
     return LAYOUT_KEY in data and prefixed_id(THREAD_PREFIX, str(data.get("thread_id"))) == agent_id
 

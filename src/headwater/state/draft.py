@@ -644,7 +644,8 @@ class StateView(Proxy):
         Notes:
         - Do not attach a state that other agents share, because whichever agent has the id is
           deleted. A first write that races with the deletion raises Conflict, and a later retry
-          creates a new agent. A restore keeps the attachments, and a fork starts without them.
+          creates a new agent. A restore keeps the attachments. A fork starts without them, except
+          for copies of the conversations that have the agent's id.
         """
         belongings.attach(self._recorder, agent_id, keep)
 
