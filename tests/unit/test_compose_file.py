@@ -76,7 +76,8 @@ def test_settings_are_passed_on() -> None:
     """Those that all services must agree on, and the options of compactors and strategies."""
     options = [*compact.params, *heal.params]
     variables = {each.envvar for each in options if isinstance(each.envvar, str)}
-    variables |= {f"HEADWATER_CHECKPOINTS_{f.name.upper()}" for f in fields(CheckpointPolicy)}
+    settings = (each.name for each in fields(CheckpointPolicy) if each.init)
+    variables |= {f"HEADWATER_CHECKPOINTS_{name.upper()}" for name in settings}
     shared = (
         "CONFIG",
         "HEARTBEAT",
