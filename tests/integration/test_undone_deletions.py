@@ -51,7 +51,8 @@ def test_the_undoing_is_whole_or_refused(headwater_kafka):
     retain(hours=72)
     with headwater.connect(config) as hw:
         assert (hw.labels("soon"), [each.payload for each in hw.inbox("soon")]) == (LABELS, ["hi"])
+        hw.restore("read", kept["read"])
         for name in ("labelled", "unread", "owner"):
             with pytest.raises(PointNotFound, match="cannot be undone"):
                 hw.restore(name, kept[name])
-        assert sorted(hw.agents()) == ["keys", "soon"]
+        assert sorted(hw.agents()) == ["keys", "read", "soon"]

@@ -19,6 +19,8 @@ from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.log.fold import Head
 from headwater.recovery import Recovered
+from headwater.state.inbox import InboxCursor
+from headwater.state.runtime import runtime_of
 from headwater.threads import current_caller
 from headwater.waves import Staged, alone, apart, in_wave, shared
 
@@ -148,6 +150,7 @@ def undo_claim(session: Session) -> None:
 def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False) -> Staged[None]:
     """With the turn: end a session by a DELETE, and delete the agent's inbox."""
     context, patch, sent = session._context, ERASES if erase else KEEPS, None
+    cursor = InboxCursor.of(runtime_of(session._document))
     if erase:  # the head is kept for ever
         session._who = replace(session._who, session_id="erased", request_id=None)
     elif with_owner:
@@ -160,7 +163,9 @@ def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False)
             yield from apart()
     if session._finish("DELETE", patch, sent):
         crash_point("session.before_inbox_deleted")
-        yield from context.inboxes.deleting(session.agent_id, session.version, erase=erase)
+        yield from context.inboxes.deleting(
+            session.agent_id, session.version, erase=erase, cursor=cursor
+        )
     else:
         session._check_blocked()
 
