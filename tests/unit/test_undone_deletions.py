@@ -7,7 +7,7 @@ import pytest
 import headwater
 from headwater import AgentNotFound, PointNotFound, crash
 from headwater.agent import inbox_writer
-from headwater.life import deleting, undeleting
+from headwater.life import deleting, restoring, undeleting
 from headwater.log.inboxes import inbox_id
 from headwater.recovery.travel import at
 from headwater.testing import Harness
@@ -223,3 +223,16 @@ def test_labels_that_are_gone_refuse_the_undoing_of_the_whole_family(hw, monkeyp
     with pytest.raises(PointNotFound, match="'labelled' cannot be undone"):
         hw.restore("a", agent.version)
     assert not list(hw.agents())
+
+
+def test_a_version_that_lacks_later_effects_is_refused_once_the_last_is_gone(hw, monkeypatch):
+    with hw.agent("a") as agent:
+        for step in (1, 2):
+            with agent.change() as state:
+                state.step = step
+    hw.delete("a")
+    monkeypatch.setattr(restoring, "last_state", lambda *_: None)
+    with pytest.raises(PointNotFound, match="its last version, which lists its effects"):
+        hw.restore("a", 1)
+    hw.restore("a", 2)
+    assert hw.get("a").state.step == 2

@@ -15,8 +15,9 @@ Notes:
   deleted it, its labels are those from its start or its thread's saver.
 - Children and attached agents that were deleted with it return at their last version, with their
   labels and messages. No child runs twice.
-- Retention keeps these labels, messages and agents for ``snapshots_keep``. If any of them is gone,
-  restoring a checkpoint of the deleted agent raises ``PointNotFound``.
+- Retention keeps these labels, messages and agents, and the agent's last version, for
+  ``snapshots_keep``. If any of them is gone, restoring a checkpoint of the deleted agent raises
+  ``PointNotFound``.
 - Each report that the restored version had not taken arrives once, even if a later version took it.
   Reports that it had taken do not arrive again, and an unread repeat is withdrawn.
 - The restored state has the hash of the original version, unless one of the things above has
@@ -110,6 +111,7 @@ def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
     present, returning = session._document, Returning()
     if was_deleted := not present["session_id"]:
         last = last_state(context.recovery, agent_id, before)
+        _check_ledger_is_known(context, target, last)
         returning = find_returning(context.recovery, target, last)
         _prepare_undoing(session, target, last, returning)
         present = _last_of_life(target, last).agent.document
@@ -156,6 +158,22 @@ def _prepare_undoing(
         context.directory.write(agent_id, {}, LifeNote(at=wall_ms(), undo=undo))
     for deleted, state in reversed(belongings):
         _restore_belonging(context, deleted, state)
+
+
+def _check_ledger_is_known(context: Context, target: Recovered, last: Recovered | None) -> None:
+    """Only a deleted agent's last state has all its effects. Without it, they could be repeated."""
+    if _last_of_life(target, last) is last:
+        return
+    with suppress(PointNotFound):
+        following = at(context.recovery, target.agent_id, target.version + 1)
+        if not following.agent.document["session_id"]:
+            return  # the deletion follows directly
+    if last is None:
+        raise no_longer_kept(target.agent_id, "its last version, which lists its effects")
+    raise PointNotFound(
+        f"agent {target.agent_id!r}: version {target.version} is that of an earlier agent with "
+        "this id, and lacks its later effects; restore that agent's last version first, or fork it"
+    )
 
 
 def _last_of_life(target: Recovered, last: Recovered | None) -> Recovered:
