@@ -537,9 +537,13 @@ class SharedState:
         seen = self._seen
 
         def apply(state: StateView, version: int) -> tuple[int, dict[str, bool], T]:
-            state._recorder.write_back()  # a transaction's earlier edits are not the function's
-            before, given = len(state._recorder.ops), ObservedFields(state.data)
+            recorder = state._recorder
+            if recorder.is_lent(recorder.document["data"]):  # a transaction's own dict
+                recorder.write_back()
+            before, given = len(recorder.ops), ObservedFields(state.data)
             result = _called(function, given)
+            if transaction is None:  # otherwise, later edits of the same block count too
+                recorder.write_back()
             changed = {name: name in state.data for name in _changed_fields(state, before)}
             check_result(self._agent_id, result, given, state.data, changed)
             if self._resolution is not None:
@@ -572,8 +576,8 @@ class SharedState:
 def _changed_fields(state: StateView, before: int) -> list[str]:
     """The fields that the operations of a draft have changed since there were ``before``."""
     recorder = state._recorder
-    recorder.write_back()  # objects and inserted values that were edited in place
-    paths = [op[1] for op in filter(None, recorder.ops[before:])]
+    paths = [*(op[1] for op in filter(None, recorder.ops[before:])), *recorder.edited_places()]
+    paths = [path for path in paths if path[0] == "data"]
     names = dict.fromkeys(recorder.types.load_key(path[1]) for path in paths if len(path) > 1)
     if any(len(path) == 1 for path in paths):  # the dict as a whole was cleared
         names |= dict.fromkeys(_versions(state))

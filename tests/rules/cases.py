@@ -236,7 +236,7 @@ def what_happens_to_unread_messages(stage):
     equal((unread(hw, "a"), unread(hw, "fork"), hw.status("a")), (["unread"], [], "stopped"))
     hw.delete("a")
     hw.restore("a", version)
-    equal((unread(hw, "a"), hw.status("a")), ([], "stopped"))
+    equal((unread(hw, "a"), hw.status("a")), (["unread"], "stopped"))
 
 
 @case

@@ -340,6 +340,8 @@ class SessionBase(FormerSession):
             self._recorder, self._drafter = Recorder(self._document, types=self._types), caller
             self._recorder.source, self._recorder.watch = self._inbox, self._watch
         view = self._recorder.reset()
+        if self._watch.parts or self._watch.inserted:
+            self._watch.begin_change()
         self._edition += 1
         self._open, self._collected = True, False
         return view

@@ -95,11 +95,12 @@ class Change:
       gets ``Conflict``. Waiting callers get ``Unavailable`` once a block has been open for
       ``send_timeout`` plus 5 s.
     - Inside a change, Python's rules hold. The state shares what you insert, so an edit counts
-      through either of them. To insert a copy, use ``headwater.plain()``. After the block, an
-      object that you inserted and never read from the state is yours alone.
+      through either of them. To insert a copy, use ``headwater.plain()``.
     - If you edit a model or a tuple's list from the state outside of the change that read it,
       assign it in your next change. Otherwise that change raises ``ChangeRejected``. While you hold
       hundreds of objects, the error may come later, by the end of the step or session.
+    - A value that you inserted and never read from the state is yours between changes. If you edit
+      it within a later change, insert it again, or that change raises ``ChangeRejected``.
     - If you extend a string, or assign a text that begins with it, only the new text is sent. A
       string of under 64 characters is sent whole, unless you extend it twice in a row.
     - If a partition's failover takes longer than the lease, the writer reads its change back from

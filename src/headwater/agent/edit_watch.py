@@ -1,7 +1,10 @@
-"""Edits outside of a change, of values that an agent's state has returned.
+"""Edits that no change stores, of values that have been in an agent's state.
 
-A view refuses such an edit at once. A model, a dataclass or a tuple's list is a real object, so the
-session compares each of them with how it was, for as long as the program holds it.
+A view refuses such an edit at once. A model, a dataclass or an inserted dict is a real object, so
+the session compares each of them with how it was, for as long as the program holds it.
+
+A value that the state has returned must not be edited. One that the program has only inserted is
+its own between changes, but an edit within a later block is meant for the state.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from headwater.state.loans import Place, entries_of
 from headwater.state.objects import StoredObject, family_of
 from headwater.state.types import shown_path
 from headwater.state.unknown_fields import is_noted
+from headwater.state.values import SCALARS
 from headwater.threads import current_caller
 
 _PARTS_PER_CHANGE = 200
@@ -38,7 +42,9 @@ class _WatchedPart:
     """What it held when it was returned or last stored."""
     place: Place
     reader: int
-    """The id of the thread or task that read it."""
+    """The id of the thread or task that read or inserted it."""
+    is_own: bool
+    """Whether the program has inserted it, and never read it from the state."""
 
     def references(self) -> int:
         """How many references the value has, without this one and that of the call that counts."""
@@ -59,21 +65,34 @@ class SessionEditWatch:
         self._lock = threading.RLock()
         self.parts: dict[int, _WatchedPart] = {}
         """By the ids of their values."""
+        self.inserted: list[tuple[list[Any], Place]] = []
+        """What the last change has inserted: each value, alone in a list, with its place."""
         self._new: list[int] = []
         """The parts that no change has compared yet."""
+        self._own: list[int] = []
+        """The program's own parts that the open change compares."""
+        self._compares_all = False
+        """Whether the open change compares all parts, and not only the new ones."""
         self._budget = 0
         """How many parts the next change may compare."""
         self._prune_at = _FIRST_PRUNING
 
-    def add(self, value: Any, place: Place) -> None:
+    def add(self, value: Any, place: Place, *, is_own: bool = False) -> None:
         """Watch a value from now on."""
         reader = id(current_caller())
         with self._lock:
             if len(self.parts) >= self._prune_at:  # the program reads much, and changes nothing
-                self._prune(keep=self._edited(self.parts))
+                self._prune(keep=[*self._edited(self.parts), *self._own])
             for part, contents in _parts(value):
-                self.parts[id(part)] = _WatchedPart(part, contents, place, reader)
-                self._new.append(id(part))
+                known = self.parts.get(id(part))
+                if not is_own or known is None or known.is_own:
+                    self.parts[id(part)] = _WatchedPart(part, contents, place, reader, is_own)
+                    self._new.append(id(part))
+
+    def note_inserted(self, value: Any, place: Place) -> None:
+        """A change has stored a value. If the program still holds it, the next one watches it."""
+        self.inserted.append(([value], place))
+        self.accept(value)
 
     def accept(self, value: Any) -> None:
         """Accept the edits so far of whatever is watched within a value that is being stored."""
@@ -83,22 +102,37 @@ class SessionEditWatch:
             for part, _ in _parts(value):
                 watched = self.parts.get(id(part))
                 if watched is not None and watched.is_edited():
-                    self.add(watched.value, watched.place)
+                    self.add(watched.value, watched.place, is_own=watched.is_own)
+
+    def begin_change(self) -> None:
+        """Choose the parts that a change compares, and note how the program's own ones are now."""
+        with self._lock:
+            inserted, self.inserted = self.inserted, []
+            for values, place in inserted:
+                for value in _held(values):
+                    self.add(value, place, is_own=True)
+            self._budget += _PARTS_PER_CHANGE + len(self._new)
+            self._compares_all = self._budget >= len(self.parts)
+            keys = self.parts if self._compares_all else self._new
+            self._own = [key for key in keys if key in self.parts and self.parts[key].is_own]
+            for watched in [self.parts[key] for key in self._own]:
+                if watched.is_edited():
+                    self.add(watched.value, watched.place, is_own=True)
+            if self._compares_all:
+                self._budget = 0
 
     def check_change(self) -> None:
         """At the end of a change, raise :class:`ChangeRejected` for an edit that it has not stored.
         Another thread or task may still be about to assign what it has edited.
         """
         with self._lock:
-            self._budget += _PARTS_PER_CHANGE + len(self._new)
-            if self._budget < len(self.parts):
-                edited, dropped = self._edited(self._new), set[int]()
-                self._new = []
-            else:
-                edited = self._edited(self.parts)
-                dropped = self._prune(keep=edited)
-            caller = id(current_caller())
-            self._refuse([k for k in edited if k in dropped or self.parts[k].reader == caller])
+            parts, caller = self.parts, id(current_caller())
+            own = [k for k in self._own if k in parts and parts[k].reader == caller]
+            edited = [key for key in own if parts[key].is_edited()]
+            edited += self._edited(parts if self._compares_all else self._new)
+            dropped = self._prune(keep=edited) if self._compares_all else set[int]()
+            self._new, self._own, self._compares_all = [], [], False
+            self._refuse([key for key in edited if key in dropped or parts[key].reader == caller])
 
     def check_all(self) -> None:
         """At the end of a step or a session, raise :class:`ChangeRejected` for any edit."""
@@ -118,8 +152,9 @@ class SessionEditWatch:
                 del self.parts[key]
 
     def _edited(self, keys: Iterable[int]) -> list[int]:
+        """The edited parts among those with these ids, without the program's own."""
         parts = self.parts
-        return [key for key in keys if key in parts and parts[key].is_edited()]
+        return [k for k in keys if k in parts and not parts[k].is_own and parts[k].is_edited()]
 
     def _refuse(self, edited: list[int]) -> None:
         """Report the edits once, so that the session stays usable."""
@@ -131,9 +166,9 @@ class SessionEditWatch:
                 watched.contents = _contents(watched.value)
         raise ChangeRejected(
             f"agent {self._agent_id!r}: a value from {format_path(shown_path(place))} was edited "
-            "outside of the change that read it, and that edit is not stored. Read and edit it "
-            "in one agent.change(), or assign it in your next change. For a copy of your own, use "
-            "headwater.plain()"
+            "outside of the change that read or inserted it, and that edit is not stored. Read it "
+            "again in the change that edits it, or assign it in that change. For a copy of your "
+            "own, use headwater.plain()"
         )
 
     def _prune(self, keep: list[int]) -> set[int]:
@@ -156,9 +191,27 @@ class SessionEditWatch:
             held += reached
         for key in dropped.difference(keep):
             del parts[key]
-        self._new, self._budget = [], 0
+        self._new = []
         self._prune_at = 2 * len(parts) + _FIRST_PRUNING
         return dropped
+
+
+def _held(values: list[Any]) -> Iterator[Any]:
+    """The outermost parts within ``values`` that the program still holds. It empties the list, so
+    that each other part is freed before its contents are counted.
+    """
+    while values:
+        if sys.getrefcount(values[-1]) > 2:  # the list, and the argument of this call
+            yield values.pop()
+        elif _is_part(values[-1]):
+            values += filter(_is_part, _contents(values.pop()))
+        else:
+            values.pop()
+
+
+def _is_part(value: Any) -> bool:
+    kind: type = type(value)
+    return kind not in SCALARS and _has_contents(kind)
 
 
 def _parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
@@ -166,8 +219,7 @@ def _parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
     waiting, seen = [value], set[int]()
     while waiting:
         part = waiting.pop()
-        kind: type = type(part)
-        if _has_contents(kind) and id(part) not in seen:
+        if _is_part(part) and id(part) not in seen:
             seen.add(id(part))
             yield part, (contents := _contents(part))
             waiting += contents

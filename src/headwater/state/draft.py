@@ -70,8 +70,8 @@ class EditWatch(Protocol):
     def add(self, value: Any, place: Place) -> None:
         """Watch a value from now on."""
 
-    def accept(self, value: Any) -> None:
-        """Accept the edits so far of whatever is watched within a value that is being stored."""
+    def note_inserted(self, value: Any, place: Place) -> None:
+        """Note that a change has stored a value, with all edits so far."""
 
 
 class Recorder:
@@ -217,6 +217,11 @@ class Recorder:
             ops = [packed_op(op) for op in diff_values(place, loan.stored, edited[0])]
             self.put_patched(container, place, loan.stored, edited[0], ops)
 
+    def edited_places(self) -> list[Place]:
+        """Where the values stood at first that have edits which are not written back yet."""
+        loans = self._loans
+        return [] if loans is None else [each.place for each in loans if loans.is_edited(each)]
+
     def _end_loans(self, loans: list[Loan], exported: list[tuple[View, Any]]) -> None:
         """From now on, an edit of a value that the state has returned is refused."""
         self._loans, self.views = None, {}
@@ -227,8 +232,8 @@ class Recorder:
         for loan in loans:
             if loan.was_read:
                 self.watch.add(loan.value, loan.place)
-            else:
-                self.watch.accept(loan.value)
+            elif not loan.was_popped:
+                self.watch.note_inserted(loan.value, loan.place)
 
     def rollback(self) -> None:
         """Undo all operations."""
@@ -330,7 +335,7 @@ class Recorder:
 
         def release(part: Any, value: Any) -> None:
             if (loan := loans.of(part)) is not None:
-                loan.was_read = False
+                loan.was_read, loan.was_popped = False, True
             elif (view := self.views.pop(id(part), None)) is not None:
                 forward_to(view, value)
 

@@ -49,6 +49,8 @@ class Loan:
     was assigned. Each item records its own edits, or has its own loan."""
     was_read: bool = False
     """Whether the state has returned the value to the program."""
+    was_popped: bool = False
+    """Whether the program has taken the value out of the state again."""
 
     def has_same_entries(self) -> bool:
         """For a loan with `entries`: whether nothing was added, removed, replaced or moved."""
@@ -139,6 +141,12 @@ class Loans:
         if on_part is not None:
             on_part(stored, value)
         return value
+
+    def is_edited(self, loan: Loan) -> bool:
+        """Whether the end of the change has to write a value back."""
+        return (
+            self.edited(loan) is not None if loan.entries is None else not loan.has_same_entries()
+        )
 
     def edited(self, loan: Loan) -> tuple[Any, bytes] | None:
         """The new stored form of a value and its bytes; None if its copy is up to date."""

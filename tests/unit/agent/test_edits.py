@@ -308,6 +308,59 @@ def test_what_an_earlier_change_has_returned_is_watched(agent, read):
         next_change(agent)
 
 
+def insert_reply(state):
+    state.messages.append(reply := {"content": ""})
+    return reply
+
+
+def insert_part(state):
+    state.messages.append({"parts": [part := {}]})
+    return part
+
+
+def move_popped(state):
+    state.data["done"].append(item := state.data["todo"].pop(0))
+    return item
+
+
+@pytest.mark.parametrize("between", [0, 3])
+@pytest.mark.parametrize("insert", [insert_reply, insert_part, move_popped])
+def test_a_later_change_refuses_an_edit_of_an_inserted_value(hw, agent, insert, between):
+    with agent.change() as state:
+        item = insert(state)
+    for _ in range(between):
+        item["mine"] = item.get("mine", 0) + 1
+        next_change(agent)
+    with pytest.raises(ChangeRejected, match="read or inserted it"), agent.change():
+        item["content"] = "hi"
+    with agent.change() as state:
+        item["content"] = "hello"
+        state.data["last"] = item
+    assert stored(hw).data["last"]["content"] == "hello"
+
+
+def test_what_the_program_has_inserted_and_dropped_is_not_watched(agent):
+    with agent.change() as state:
+        state.messages.append({"parts": [{"plan": Plan()}, ([],)]})
+    with agent.change():
+        assert (agent._watch.parts, agent._watch.inserted) == ({}, [])
+
+
+def test_a_shared_state_in_a_transaction_stores_a_later_edit(hw):
+    board, ticket = hw.shared("board"), {}
+    board.write(open=[], plan=Plan())
+
+    def add(data):
+        data["open"].append(ticket)
+        data["plan"].goal = "tea"
+
+    with hw.transaction() as tx:
+        board.update(add, transaction=tx)
+        ticket["owner"] = "ann"
+    assert hw.shared("board").read() == {"open": [{"owner": "ann"}], "plan": Plan(goal="tea")}
+    assert hw.shared("board").write(plan=None) == ("plan",)
+
+
 def test_a_view_that_an_earlier_change_has_moved_is_refused(agent):
     with agent.change() as state:
         state.data["done"].append(item := state.data["todo"][0])
