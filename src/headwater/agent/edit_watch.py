@@ -10,7 +10,6 @@ its own between changes, but an edit within a later block is meant for the state
 from __future__ import annotations
 
 import sys
-import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -53,18 +52,24 @@ class _WatchedPart:
     def is_edited(self) -> bool:
         try:
             return _contents(self.value) != self.contents
-        except Exception:  # noqa: BLE001 - only a new item is compared, by the program's own code
+        except (TypeError, ValueError, ChangeRejected):  # a new item, as an array or an ended view
             return True
 
 
+_Parts = dict[int, _WatchedPart]
+"""By the ids of their values."""
+
+
 class SessionEditWatch:
-    """The values that one session's state has returned. Thread-safe."""
+    """The values that one session's state has returned or stored.
+
+    Any thread may call `add`. There is no lock, which a signal's exception could leave held, so
+    each method works on its own copy of the entries that it needs.
+    """
 
     def __init__(self, agent_id: str) -> None:
         self._agent_id = agent_id
-        self._lock = threading.RLock()
-        self.parts: dict[int, _WatchedPart] = {}
-        """By the ids of their values."""
+        self.parts: _Parts = {}
         self.inserted: list[tuple[list[Any], Place]] = []
         """What the last change has inserted: each value, alone in a list, with its place."""
         self._new: list[int] = []
@@ -77,17 +82,20 @@ class SessionEditWatch:
         """How many parts the next change may compare."""
         self._prune_at = _FIRST_PRUNING
 
-    def add(self, value: Any, place: Place, *, is_own: bool = False) -> None:
-        """Watch a value from now on."""
+    def add(self, value: Any, place: Place) -> None:
+        """Watch a value that the state has returned."""
+        if len(self.parts) >= self._prune_at:  # the program reads much, and changes nothing
+            self._prune(keep={*_edited(self.parts.copy()), *self._own})
+        self._note(value, place, is_own=False)
+
+    def _note(self, value: Any, place: Place, *, is_own: bool) -> None:
+        """Note how a value is now. An own value leaves the parts that were read as they were."""
         reader = id(current_caller())
-        with self._lock:
-            if len(self.parts) >= self._prune_at:  # the program reads much, and changes nothing
-                self._prune(keep=[*self._edited(self.parts), *self._own])
-            for part, contents in _parts(value):
-                known = self.parts.get(id(part))
-                if not is_own or known is None or known.is_own:
-                    self.parts[id(part)] = _WatchedPart(part, contents, place, reader, is_own)
-                    self._new.append(id(part))
+        for part, contents in _parts(value):
+            known = self.parts.get(id(part))
+            if not is_own or known is None or known.is_own:
+                self.parts[id(part)] = _WatchedPart(part, contents, place, reader, is_own)
+                self._new.append(id(part))
 
     def note_inserted(self, value: Any, place: Place) -> None:
         """A change has stored a value. If the program still holds it, the next one watches it."""
@@ -98,102 +106,105 @@ class SessionEditWatch:
         """Accept the edits so far of whatever is watched within a value that is being stored."""
         if not self.parts:
             return
-        with self._lock:
-            for part, _ in _parts(value):
-                watched = self.parts.get(id(part))
-                if watched is not None and watched.is_edited():
-                    self.add(watched.value, watched.place, is_own=watched.is_own)
+        for part, _ in _parts(value):
+            watched = self.parts.get(id(part))
+            if watched is not None and watched.is_edited():
+                self._note(part, watched.place, is_own=watched.is_own)
 
     def begin_change(self) -> None:
         """Choose the parts that a change compares, and note how the program's own ones are now."""
-        with self._lock:
-            inserted, self.inserted = self.inserted, []
-            for values, place in inserted:
-                for value in _held(values):
-                    self.add(value, place, is_own=True)
-            self._budget += _PARTS_PER_CHANGE + len(self._new)
-            self._compares_all = self._budget >= len(self.parts)
-            keys = self.parts if self._compares_all else self._new
-            self._own = [key for key in keys if key in self.parts and self.parts[key].is_own]
-            for watched in [self.parts[key] for key in self._own]:
-                if watched.is_edited():
-                    self.add(watched.value, watched.place, is_own=True)
-            if self._compares_all:
-                self._budget = 0
+        inserted, self.inserted = self.inserted, []
+        for values, place in inserted:
+            for value in _held(values):
+                self._note(value, place, is_own=True)
+        self._budget += _PARTS_PER_CHANGE + len(self._new)
+        self._compares_all = self._budget >= len(self.parts)
+        if self._compares_all:
+            self._budget = 0
+        caller = id(current_caller())
+        compared = self._compared().items()
+        own = {key: each for key, each in compared if each.is_own and each.reader == caller}
+        for watched in own.values():
+            if watched.is_edited():
+                self._note(watched.value, watched.place, is_own=True)
+        self._own = list(own)
+
+    def _compared(self) -> _Parts:
+        return self.parts.copy() if self._compares_all else self._entries(self._new)
+
+    def _entries(self, keys: Iterable[int]) -> _Parts:
+        return {key: each for key in keys if (each := self.parts.get(key)) is not None}
 
     def check_change(self) -> None:
         """At the end of a change, raise :class:`ChangeRejected` for an edit that it has not stored.
         Another thread or task may still be about to assign what it has edited.
         """
-        with self._lock:
-            parts, caller = self.parts, id(current_caller())
-            own = [k for k in self._own if k in parts and parts[k].reader == caller]
-            edited = [key for key in own if parts[key].is_edited()]
-            edited += self._edited(parts if self._compares_all else self._new)
-            dropped = self._prune(keep=edited) if self._compares_all else set[int]()
-            self._new, self._own, self._compares_all = [], [], False
-            self._refuse([key for key in edited if key in dropped or parts[key].reader == caller])
+        edited = {key: each for key, each in self._entries(self._own).items() if each.is_edited()}
+        edited |= _edited(self._compared())
+        dropped = self._prune(keep=edited) if self._compares_all else set[int]()
+        self._new, self._own, self._compares_all = [], [], False
+        caller = id(current_caller())
+        self._refuse([e for key, e in edited.items() if key in dropped or e.reader == caller])
 
     def check_all(self) -> None:
         """At the end of a step or a session, raise :class:`ChangeRejected` for any edit."""
-        if not self.parts:
-            return
-        with self._lock:
-            edited = self._edited(self.parts)
+        if self.parts:
+            edited = _edited(self.parts.copy())
             self._prune(keep=edited)
-            self._refuse(edited)
+            self._refuse(list(edited.values()))
 
     def forget_edits(self) -> None:
         """Ignore the edits so far: their step has failed before it could assign them."""
-        if not self.parts:
-            return
-        with self._lock:
-            for key in self._edited(self.parts):
-                del self.parts[key]
+        for key in _edited(self.parts.copy()):
+            self.parts.pop(key, None)
 
-    def _edited(self, keys: Iterable[int]) -> list[int]:
-        """The edited parts among those with these ids, without the program's own."""
-        parts = self.parts
-        return [k for k in keys if k in parts and not parts[k].is_own and parts[k].is_edited()]
-
-    def _refuse(self, edited: list[int]) -> None:
+    def _refuse(self, edited: list[_WatchedPart]) -> None:
         """Report the edits once, so that the session stays usable."""
         if not edited:
             return
-        place = self.parts[edited[0]].place
-        for key in edited:
-            if (watched := self.parts.get(key)) is not None:
-                watched.contents = _contents(watched.value)
+        for watched in edited:
+            watched.contents = _contents(watched.value)
+        place = format_path(shown_path(edited[0].place))
         raise ChangeRejected(
-            f"agent {self._agent_id!r}: a value from {format_path(shown_path(place))} was edited "
-            "outside of the change that read or inserted it, and that edit is not stored. Read it "
-            "again in the change that edits it, or assign it in that change. For a copy of your "
-            "own, use headwater.plain()"
+            f"agent {self._agent_id!r}: a value from {place} was edited outside of the change that "
+            "read or inserted it, and that edit is not stored. Read it again in the change that "
+            "edits it, or assign it in that change. For a copy of your own, use headwater.plain()"
         )
 
-    def _prune(self, keep: list[int]) -> set[int]:
+    def _prune(self, keep: Iterable[int]) -> set[int]:
         """Stop watching the parts that the program can no longer reach, except for ``keep``, and
         return the ids of all of them.
-
-        Weak references would not do: lists and many classes allow none, and a part must be compared
-        once more after the program has dropped it. So this counts references, as Python's own
-        collector does.
         """
-        parts = self.parts
-        children = {key: [n for n in map(id, parts[key].contents) if n in parts] for key in parts}
-        # Each link is two references: one from the parent, and one from its copy in `contents`.
-        links = Counter(child for each in children.values() for child in each)
-        held = [key for key in parts if parts[key].references() > 2 * links[key]]
-        dropped = set(parts).difference(held)
-        while held:
-            reached = dropped.intersection(children[held.pop()])
-            dropped -= reached
-            held += reached
+        dropped = _unreachable(self.parts.copy())
         for key in dropped.difference(keep):
-            del parts[key]
-        self._new = []
-        self._prune_at = 2 * len(parts) + _FIRST_PRUNING
+            self.parts.pop(key, None)
+        self._new = [key for key in self._new if key in self.parts]
+        self._prune_at = 2 * len(self.parts) + _FIRST_PRUNING
         return dropped
+
+
+def _edited(parts: _Parts) -> _Parts:
+    """The edited ones, without the program's own."""
+    return {key: each for key, each in parts.items() if not each.is_own and each.is_edited()}
+
+
+def _unreachable(parts: _Parts) -> set[int]:
+    """The ids of the parts that the program has dropped.
+
+    Weak references would not do: lists and many classes allow none, and a part must be compared
+    once more after the program has dropped it. So this counts references, as Python's own collector
+    does.
+    """
+    children = {key: [n for n in map(id, parts[key].contents) if n in parts] for key in parts}
+    # Each link is two references: one from the parent, and one from its copy in `contents`.
+    links = Counter(child for each in children.values() for child in each)
+    held = [key for key in parts if parts[key].references() > 2 * links[key]]
+    dropped = set(parts).difference(held)
+    while held:
+        reached = dropped.intersection(children[held.pop()])
+        dropped -= reached
+        held += reached
+    return dropped
 
 
 def _held(values: list[Any]) -> Iterator[Any]:

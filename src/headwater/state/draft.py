@@ -223,17 +223,16 @@ class Recorder:
         return [] if loans is None else [each.place for each in loans if loans.is_edited(each)]
 
     def _end_loans(self, loans: list[Loan], exported: list[tuple[View, Any]]) -> None:
-        """From now on, an edit of a value that the state has returned is refused."""
-        self._loans, self.views = None, {}
+        """From now on, an edit of a shared value is refused. After an exception, it is repeated."""
         for view, stored in exported:  # another draft may read it until its own end
             view._outlast(stored)
-        if self.watch is None or self.is_internal:
-            return
-        for loan in loans:
-            if loan.was_read:
-                self.watch.add(loan.value, loan.place)
-            elif not loan.was_popped:
-                self.watch.note_inserted(loan.value, loan.place)
+        if (watch := self.watch) is not None and not self.is_internal:
+            for loan in loans:
+                if loan.was_read:
+                    watch.add(loan.value, loan.place)
+                elif not loan.was_popped:
+                    watch.note_inserted(loan.value, loan.place)
+        self._loans, self.views = None, {}
 
     def rollback(self) -> None:
         """Undo all operations."""
