@@ -286,7 +286,7 @@ class UnclaimedSession(WritingSession):
         head = self._agent.head
         if self._may_follow_undoing and head.version and not head.owned:
             self._context.inboxes.take_back(head)
-            self._may_follow_undoing = False
+        self._may_follow_undoing = False
         return self._appender.append("CHANGE", patch)
 
     def _settle(self, pending: Pending, level: Level) -> None:
