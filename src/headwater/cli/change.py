@@ -229,6 +229,7 @@ def fork(
             origin = client.at(agent_id, moment)
             repeated = repeated_effects(client, origin)
         version = repeated.version
+        client._history.check_unused(_checked(new_id))
         client._history.plan_copy(agent_id, origin.agent.document, _checked(new_id))  # may refuse
         what = f"create agent {new_id!r} with the state of {agent_id!r} at version {version}"
         warning = repeated.warning("--later-effects", is_used=later_effects)

@@ -22,6 +22,7 @@ from headwater.errors import (
 )
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.exports import encode_export
+from headwater.log.fold import Head
 from headwater.log.notes import MAX_REASON, Forget, Note
 from headwater.log.records import IdLike
 from headwater.recovery import Recovered
@@ -72,8 +73,9 @@ class AgentHistories:
         if later_effects:
             restore_ledger(document, self._forked(self._newest(trip.recovered)))
         note_inherited(document)
+        known = self.check_unused(new_id)
         write = self.plan_copy(agent_id, trip.recovered.agent.document, new_id)
-        with self._beginning(new_id, session) as opened:
+        with self._beginning(new_id, session, known) as opened:
             write(opened, document)
         return self._written(new_id)
 
@@ -83,8 +85,6 @@ class AgentHistories:
         """Raise unless a copy of an agent's state ``stored`` can be whole. Returns what writes the
         new agent's conversations, and then its state.
         """
-        if self._recovery.look(new_id).head.exists:
-            raise _exists(new_id)
         copier = self._conversations
         if (conversation := copier.as_conversation(agent_id, stored, new_id)) is not None:
             return lambda opened, _: copier.write(opened, conversation)
@@ -179,22 +179,32 @@ class AgentHistories:
         checkpoint, document = read_export(decrypt_export(keyring_of(self._recovery.config), data))
         check_not_own(new_id)
         check_structure(document, checkpoint.agent_id)
+        known = self.check_unused(new_id)
         write = self.plan_copy(checkpoint.agent_id, document, new_id)
         _continue_last_step(document, None)
         note_inherited(document)
-        with self._beginning(new_id, session) as opened:
+        with self._beginning(new_id, session, known) as opened:
             write(opened, document)
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
             details = {**checkpoint.details, "imported": origin}
             opened.checkpoint(checkpoint.type, checkpoint.label, details)
         return self._written(new_id)
 
-    @contextmanager
-    def _beginning(self, new_id: str, session: IdLike | None) -> Iterator[Session]:
-        """Own an agent that did not exist; :class:`AgentExists` if it does."""
-        known = self._recovery.look(new_id).head
-        if known.exists:
+    def check_unused(self, new_id: str) -> Head:
+        """The head of an id that no agent has; :class:`AgentExists` otherwise."""
+        head = self._recovery.look(new_id).head
+        if head.exists:
             raise _exists(new_id)
+        return head
+
+    @contextmanager
+    def _beginning(
+        self, new_id: str, session: IdLike | None, known: Head | None = None
+    ) -> Iterator[Session]:
+        """Own an agent that did not exist; :class:`AgentExists` if it does. ``known`` is a result
+        of :meth:`check_unused`.
+        """
+        known = known or self.check_unused(new_id)
         try:
             owned = self._own(new_id, session)
         except AgentOwned as error:

@@ -405,8 +405,8 @@ def test_a_fork_does_not_trust_a_stale_broker(hw, monkeypatch):
     look, stale = hw._recovery.look, hw._recovery.look("copy")
     put = Session._put
 
-    def put_and_isolate(session, document):
-        put(session, document)
+    def put_and_isolate(session, document, **options):
+        put(session, document, **options)
         monkeypatch.setattr(
             hw._recovery,
             "look",
