@@ -35,6 +35,11 @@ parameters = {{ id = "a-{operations.split("|")[0]}", question = "QUESTION", wait
 """
     for operations in ("read|start", "send", "call", "answer", "cancel", "result|events")
 )
+EXISTING += """
+[[operations]]
+include-operation-id = "desk_start"
+checks.positive_data_acceptance.enabled = false  # another task under a used id gets 422
+"""
 CHAT = """
 [[operations]]
 include-operation-id = "function_stop_turn"
