@@ -226,7 +226,7 @@ def test_an_agent_is_not_recovered_again_and_again(hw, lookups):
     assert hw.cancel("cancelled", clean_up=False) == ["cancelled"]
     assert (lookups["done"], lookups["cancelled"]) == (1, 1)
     hw.delete("cancelled")
-    assert lookups["cancelled"] == 3
+    assert lookups["cancelled"] == 4  # one is for the labels that an undoing brings back
 
 
 def test_a_result_is_not_one_that_the_barrier_shows_to_be_past(hw, other, monkeypatch):

@@ -68,7 +68,7 @@ def test_a_changed_object_is_published_and_rehearsed(typed, claim):
         with agent.change() as state:
             state.data[1].steps.append(Point(1))
             assert agent.state.data[1].steps == [Point(1)]
-        agent.state.data[1].goal = "a copy"
+        agent.copy().data[1].goal = "a copy"
         assert agent.state.data == typed.recover(name).state.data == {1: Plan("a", [Point(1)])}
     (rehearsed,) = typed.rehearse([name], lambda state, event: event.apply(state))
     assert (rehearsed.events, rehearsed.different_at) == (2, None)
