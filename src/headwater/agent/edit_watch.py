@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from functools import lru_cache
@@ -29,7 +29,6 @@ _PARTS_PER_CHANGE = 200
 """How many held parts a change compares again, on average. With more of them, some changes skip
 the comparison, so that the cost of a change does not follow what the program holds."""
 _FIRST_PRUNING = 10_000
-_COLLECTIONS = (dict, list, set, tuple, frozenset)
 
 
 @dataclass(slots=True)
@@ -222,7 +221,7 @@ def _held(values: list[Any]) -> Iterator[Any]:
 
 def _is_part(value: Any) -> bool:
     kind: type = type(value)
-    return kind not in SCALARS and _has_contents(kind)
+    return _lister_of(kind) is not None
 
 
 def _parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
@@ -230,25 +229,30 @@ def _parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
     waiting, seen = [value], set[int]()
     while waiting:
         part = waiting.pop()
-        if _is_part(part) and id(part) not in seen:
+        kind: type = type(part)
+        if (read := _lister_of(kind)) is not None and id(part) not in seen:
             seen.add(id(part))
-            yield part, (contents := _contents(part))
-            waiting += contents
-
-
-@lru_cache(4096)
-def _has_contents(kind: Any) -> bool:
-    if issubclass(kind, Enum):
-        return False
-    return issubclass(kind, _COLLECTIONS) or family_of(kind) is not None
+            yield part, (contents := read(part))
+            waiting += [each for each in contents if type(each) not in SCALARS]
 
 
 def _contents(part: Any) -> list[Any]:
-    if isinstance(part, _COLLECTIONS):
-        return entries_of(part)
     kind: type = type(part)
+    read = _lister_of(kind)
+    assert read is not None
+    return read(part)
+
+
+@lru_cache(4096)
+def _lister_of(kind: Any) -> Callable[[Any], list[Any]] | None:
+    """What lists the contents of a value of this class; None if it has none to edit."""
+    if issubclass(kind, Enum):
+        return None
+    if issubclass(kind, dict):
+        return entries_of
+    if issubclass(kind, list | set | tuple | frozenset):
+        return list
     if kind is StoredObject:
-        return [part.fields]
+        return lambda value: [value.fields]
     family = family_of(kind)
-    assert family is not None
-    return entries_of(family.fields(part))
+    return None if family is None else lambda value: entries_of(family.fields(value))
