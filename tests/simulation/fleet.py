@@ -12,7 +12,7 @@ import headwater
 from consumers.detectors.service import DetectionService
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
-from headwater.errors import HeadwaterError
+from headwater.errors import HeadwaterError, Unavailable
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import CommandKind, FailureEvent, ProcessRole
@@ -138,7 +138,13 @@ def run_owner(world: World, name: str) -> None:
 
 def start_agents(world: World, agents: list[str]) -> None:
     """An operator starts the hosted agents, each on the first node that takes it."""
-    control = CommandClient(world.config("operator"), "operator")
+    control = None
+    while control is None:
+        try:
+            control = CommandClient(world.config("operator"), "operator")
+        except Unavailable as error:
+            world.say("operator", f"could not connect: {str(error)[:100]}")
+            kernel.sim.sleep(0.5)
     for agent_id in agents:
         while not _start(world, control, agent_id):
             kernel.sim.sleep(0.5)
