@@ -309,7 +309,7 @@ def test_messages_outlive_their_events_and_their_cluster(headwater_kafka, tmp_pa
     restored(new := fresh_config(headwater_kafka, partitions=None), str(tmp_path))
     with headwater.connect(new) as hw, hw.agent("chat") as agent:
         assert list(hw.agents()) == [each.agent_id for each in hw.recover_many()] == ["chat"]
-        assert hw.send("chat", 1, key=1) == ids[1]
+        assert hw.send("chat", 1, topic="b", key=1) == ids[1]
         hw.send("chat", 4)
         assert take(agent) == [0, 2, 4]
 
