@@ -244,14 +244,15 @@ class Flaky(HostedAgent):
 
 
 class Insistent(HostedAgent):
-    """Spawns in every step, with the number of its messages as the task."""
+    """Spawns in every step. The task of a retry is the number of its messages."""
 
     def step(self, agent):
         with agent.change() as state:
             for each in state.inbox.take():
                 state.messages.append(each.payload["error"] or each.payload["value"])
             if len(state.messages) < 5:
-                state.spawn("child", kind=Flaky, task=len(state.messages), retry=state.task)
+                task = len(state.messages) if state.task else 0
+                state.spawn("child", kind=Flaky, task=task, retry=state.task)
         return Wait()
 
 

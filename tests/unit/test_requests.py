@@ -15,6 +15,7 @@ from headwater import (
     AgentCancelled,
     AgentExists,
     AsyncClient,
+    Failed,
     HostedAgent,
     KeyReused,
     Migrations,
@@ -25,6 +26,7 @@ from headwater.fleet.records import RouteStatus
 from headwater.log.inboxes import inbox_id
 from headwater.state.life import FIRST_TASK
 from headwater.state.runtime import set_runtime
+from headwater.state.spawning import REQUESTS
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, app
 
@@ -155,19 +157,70 @@ def test_every_first_start_names_its_task(harness):
             harness.start(name, kind=Desk, task=Item("coffee"))
 
 
-@pytest.mark.parametrize("other", [{"task": Item("coffee")}, {"kind": order}, {"labels": {"n": 1}}])
-def test_one_change_spawns_one_child_under_an_id(harness, other):
-    first = {"kind": Desk, "task": Item("tea")}
+@pytest.mark.parametrize(
+    "other", [{"task": Item("coffee")}, {"kind": order}, {"labels": {"n": 2}}, {"topic": "t"}]
+)
+def test_an_id_names_one_spawn(harness, other):
+    first = {"kind": Desk, "task": Item("tea"), "labels": {"n": 1}}
     with harness.hw.agent("parent") as agent:
-        for name in ("first", "second"):
+        for _ in range(2):  # in the change that spawns, and in a later one
             with agent.change() as state:
-                state.spawn(name, **first)
-                state.spawn(name, kind="Desk", task={"name": "tea"})
-                with pytest.raises(AgentExists, match="its own id"):
-                    state.spawn(name, **first | other)
-            with agent.change() as state:  # as a step does after a deploy
-                state.spawn(name, **first | other)
-            assert harness.state(name).task == Item("tea")
+                state.spawn("child", **first)
+                state.spawn("child", kind="Desk", task={"name": "tea"})
+                state.spawn("child", kind=Desk)
+                with pytest.raises(AgentExists, match="first request is stored"):
+                    state.spawn("child", **first | other)
+            assert harness.state("child").task == Item("tea")
+
+
+def test_each_spawn_has_the_task_that_it_was_given(harness):
+    task = {}
+    with harness.hw.agent("parent") as agent:
+        for _ in range(2):
+            with agent.change() as state:
+                for task["n"] in (1, 2):
+                    state.spawn(f"child-{task['n']}", kind=Desk, task=task)
+    assert [harness.state(f"child-{n}").task for n in (1, 2)] == [{"n": 1}, {"n": 2}]
+
+
+def test_a_spawn_repeats_one_of_a_renamed_kind(harness):
+    class Counter(Desk):
+        former_kinds = ("Desk",)
+
+    with harness.hw.agent("parent") as agent:
+        for kind in (Desk, Counter):
+            with agent.change() as state:
+                state.spawn("child", kind=kind, task="tea")
+        assert agent.state.children == {"child": "Desk"}
+
+
+def test_a_step_repeats_its_first_spawn_and_its_retry():
+    class Picky(HostedAgent):
+        def step(self, agent):
+            with agent.change() as state:
+                state.then(Wait(topics=["never"]) if state.task == "tea" else Failed("no"))
+
+    with Harness(Picky) as harness, harness.hw.agent("parent") as agent:
+        for _ in range(3):
+            with agent.change() as state:
+                state.spawn("child", kind=Picky, task="coffee")
+                if (has_failed := bool(state.inbox.take("children"))) or state.step:
+                    state.spawn("child", kind=Picky, task="tea", topic="again", retry=has_failed)
+                    state.step += 1
+            harness.advance(1)
+        assert (agent.state.step, harness.state("child").task) == (2, "tea")
+        with pytest.raises(AgentExists, match="another task"), agent.change() as state:
+            state.spawn("child", kind=Picky, task="milk")
+
+
+def test_a_spawn_of_an_older_release_is_not_compared(harness):
+    with harness.hw.agent("parent") as agent:
+        with agent.change() as state:
+            state.spawn("child", kind=Desk, task="tea")
+            set_runtime(state._recorder, REQUESTS, None)
+        with agent.change() as state:
+            state.spawn("child", kind=Desk, task="coffee")
+    assert harness.state("child").task == "tea"
 
 
 def test_a_message_with_start_and_a_source_reach_an_agent_with_another_task(harness):

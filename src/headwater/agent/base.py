@@ -33,9 +33,10 @@ from headwater.recovery import Recovered
 from headwater.state.draft import Recorder, StateView
 from headwater.state.inbox import has_set_aside, has_taken
 from headwater.state.ledger import LEDGER, LedgerEntries
-from headwater.state.life import OUTBOX, StepOrigin, seal_next
+from headwater.state.life import StepOrigin, seal_next
 from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
 from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime, runtime_of
+from headwater.state.spawns import OUTBOX
 from headwater.state.types import Stored
 from headwater.state.values import copy_value, heaviest, pack
 from headwater.state.version import STATE_VERSION, version_of

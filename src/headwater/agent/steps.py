@@ -31,7 +31,6 @@ from headwater.state.inbox import WakeRequest, as_topics, unread_stops
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, RecordedEffect
 from headwater.state.life import (
     BLOCKS,
-    OUTBOX,
     REPORTED,
     START,
     STRICT,
@@ -51,6 +50,7 @@ from headwater.state.life import (
 )
 from headwater.state.model import Document
 from headwater.state.runtime import NEXT, runtime_of, set_runtime
+from headwater.state.spawns import OUTBOX
 from headwater.threads import in_thread
 
 log = logging.getLogger("headwater.node")

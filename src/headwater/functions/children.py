@@ -33,14 +33,17 @@ from headwater.state.life import (
     CHILDREN,
     Failed,
     KindLike,
+    StartRecord,
     as_labels,
     former_names,
     kind_name,
     outcome_of,
+    state_version_of,
     wait_of,
 )
 from headwater.state.reports import AWAITED, USUAL_TOPIC
 from headwater.state.runtime import runtime_of
+from headwater.state.spawning import add_child
 from headwater.state.spawns import report_key
 from headwater.state.types import Stored
 from headwater.state.values import unpack
@@ -111,10 +114,14 @@ class TurnChildren:
         await replay.admit(name, site)
         replay.check_limit(site)
         child = self._id_of(name)
-        stored, labels = Stored(self._types.store(task, ("task",))[0]), as_labels(labels)
+        stored = Stored(self._types.store(task, ("task",))[0])
+        record = StartRecord(kind_name(kind), as_labels(labels), topic=USUAL_TOPIC)
 
         def start(_: object, state: Any) -> None:
-            state.spawn(child, kind=kind, task=stored, labels=labels)
+            # Not compared as in `state.spawn`: the id has the task's digest, or a key that says
+            # that the task may change.
+            if child not in runtime_of(state._recorder.document).get(CHILDREN, ()):
+                add_child(state._recorder, child, record, stored, state_version_of(kind))
 
         journal.put_record(name, child)
         journal.edit(start)

@@ -14,10 +14,10 @@ from typing import Any, Generic, Protocol, TypeVar, overload
 import msgspec
 
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
-from headwater.state import belongings, life
+from headwater.state import belongings, life, spawning
 from headwater.state.assignments import SHARING
 from headwater.state.diff import diff_values
-from headwater.state.ids import IdLike, as_id
+from headwater.state.ids import IdLike
 from headwater.state.inbox import Inbox, MessageSource
 from headwater.state.loans import Loan, Loans, Place, at, entries_of
 from headwater.state.model import FIELDS, AgentState, Document, field_value
@@ -622,7 +622,8 @@ class StateView(Proxy):
         topic: str = "children",
         retry: bool = False,
     ) -> str:
-        """Start a child if this change counts, and return its id. Spawning it again does nothing.
+        """Start a child if this change counts, and return its id. The same spawn again does
+        nothing, and another one under its id raises :class:`AgentExists`.
 
         When it ends, this agent gets one message of ``topic``, whose payload has ``agent_id``,
         ``value`` and ``error``. An id that another agent has is such an error.
@@ -630,11 +631,7 @@ class StateView(Proxy):
         With ``retry``, a child whose error was taken runs again: it continues from its state, with
         ``task`` if that is given. Each retry is answered by one more message.
         """
-        start = life.StartRecord(
-            life.kind_name(kind), life.as_labels(labels), topic=as_id(topic, "topic")
-        )
-        version = life.state_version_of(kind)
-        return life.add_child(self._recorder, agent_id, start, task, version, retry=retry)
+        return spawning.spawn(self._recorder, agent_id, kind, task, labels, topic, retry=retry)
 
     @property
     def attached(self) -> dict[str, bool]:

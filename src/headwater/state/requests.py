@@ -47,6 +47,11 @@ class RequestDigests(NamedTuple):
             return not _split(self.typed).isdisjoint(_split(other.typed))
         return not _split(self.plain).isdisjoint(_split(other.plain))
 
+    def union(self, other: RequestDigests) -> RequestDigests:
+        """Digests that match what either matches."""
+        plain, typed = (_split(own) | _split(its) for own, its in zip(self, other, strict=True))
+        return RequestDigests(b"".join(sorted(plain)), b"".join(sorted(typed)))
+
 
 class ParsedJson(Stored):
     """The stored form of the ``value`` that a validation has made of the JSON ``given``. The same
