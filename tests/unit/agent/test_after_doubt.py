@@ -14,16 +14,10 @@ from headwater import WEAK, Conflict, InDoubt, Unavailable
 from headwater.agent.async_session import AsyncSession
 from headwater.errors import ChangeRejected, ChangesDropped
 from headwater.ext import _unclaimed
-from tests.support.memory_log import AGENT, MemoryWriter, memory_process
+from tests.support.memory_log import AGENT, MemoryWriter
 from tests.support.sessions import append
 
 LOSS = (ChangesDropped, Conflict)
-
-
-@pytest.fixture
-def process(monkeypatch):
-    with memory_process(monkeypatch) as made:
-        yield made
 
 
 @pytest.fixture(params=["owner", "unclaimed"])

@@ -17,14 +17,8 @@ from headwater.agent.async_session import AsyncSession
 from headwater.agent.before import before_draft
 from headwater.agent.turns import Turn
 from headwater.errors import ChangeRejected, ChangesDropped, SessionClosed
-from tests.support.memory_log import AGENT, memory_process
+from tests.support.memory_log import AGENT
 from tests.support.sessions import append
-
-
-@pytest.fixture
-def process(monkeypatch):
-    with memory_process(monkeypatch) as made:
-        yield made
 
 
 @pytest.fixture(params=["owner", "unclaimed"])

@@ -30,17 +30,11 @@ from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import HostedAgent
 from headwater.state import ledger
 from headwater.state.ledger import LEDGER, MAX_RESULT_BYTES, recorded_effects
-from tests.support.memory_log import AGENT, memory_process
+from tests.support.memory_log import AGENT
 from tests.support.sessions import append
 from tests.unit.test_effects import Tool, another_process
 
 either_kind = pytest.mark.parametrize("idempotent", [False, True])
-
-
-@pytest.fixture
-def process(monkeypatch):
-    with memory_process(monkeypatch) as made:
-        yield made
 
 
 @pytest.fixture
