@@ -31,7 +31,7 @@ class Changeable(Protocol):
     def _check_version(self, expected: int) -> None:
         """Raise :class:`Conflict` unless the state is at this version."""
 
-    def _begin(self, change: object, caller: Caller | None = None) -> StateView:
+    def _begin(self, change: object, caller: Caller | None, is_internal: bool) -> StateView:
         """Open the draft of ``change``."""
 
     async def _on_thread(self, call: Callable[[], StateView]) -> StateView:
@@ -107,7 +107,14 @@ class Change:
       the log before it reports success.
     """
 
-    __slots__ = ("__weakref__", "_expected_version", "_level", "_session", "pending")
+    __slots__ = (
+        "__weakref__",
+        "_expected_version",
+        "_is_internal",
+        "_level",
+        "_session",
+        "pending",
+    )
 
     def __init__(
         self, session: Changeable, level: Level, expected_version: int | None = None
@@ -115,6 +122,7 @@ class Change:
         self._session = session
         self._level = level
         self._expected_version = expected_version
+        self._is_internal = False
         self.pending: Pending | None = None
         """The event once it was sent; None for a change of nothing."""
 
@@ -126,14 +134,16 @@ class Change:
     def _begin(self) -> StateView:
         if self._expected_version is not None:
             self._session._check_version(self._expected_version)
-        return self._session._begin(self)
+        return self._session._begin(self, None, self._is_internal)
 
     def __enter__(self) -> StateView:
         session, caller = self._session, current_caller()
         try:
             if not session._turn.ask(self, caller):
                 session._turn.wait(self)
-            return session._begin(self, caller) if self._expected_version is None else self._begin()
+            if self._expected_version is not None:
+                return self._begin()
+            return session._begin(self, caller, self._is_internal)
         except BaseException:
             session._leave(self)
             raise
@@ -161,7 +171,7 @@ class Change:
                 await session._inbox.load_async()
             if self._expected_version is not None or session._needs_settling:
                 return await session._on_thread(self._begin)
-            return session._begin(self, caller)
+            return session._begin(self, caller, self._is_internal)
         except BaseException:
             session._leave(self)
             raise

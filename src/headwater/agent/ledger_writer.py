@@ -90,7 +90,7 @@ class EffectOwner(Protocol):
     def _peek_ledger(self) -> tuple[LedgerEntries, int]:
         """The ledger and the state's step, without a wait or a copy."""
 
-    def change(self, *, level: Level | None = None) -> Change:
+    def _internal_change(self, *, level: Level | None = None) -> Change:
         """An exclusive block whose draft becomes one event."""
 
     def _allow_repetition(self) -> None:
@@ -331,10 +331,9 @@ class LedgerWriter:
         """One change: the outcomes that are not sent yet, and ``edit``. By default, it ``expires``
         old effects only with an edit.
         """
-        change = self.session.change(level=level)
+        change = self.session._internal_change(level=level)
         try:
             with change as state:
-                state._recorder.is_internal = True
                 sent = self.draft(state, edit, expires=expires)
         except InDoubt:
             self.session._allow_repetition()
@@ -349,10 +348,9 @@ class LedgerWriter:
         expires: bool | None = None,
     ) -> None:
         """:meth:`write` without blocking the event loop."""
-        change = self.session.change(level=level)
+        change = self.session._internal_change(level=level)
         try:
             async with change as state:
-                state._recorder.is_internal = True
                 sent = self.draft(state, edit, expires=expires)
         except InDoubt:
             self.session._allow_repetition()

@@ -271,12 +271,12 @@ class Session(WritingSession):
         flight = self._flight
         return self._blocked is not None or flight.doubt is not None or flight.interrupted
 
-    def _begin(self, change: object = None, caller: Caller | None = None) -> StateView:
+    def _begin(self, change: object, caller: Caller | None, is_internal: bool) -> StateView:
         """Open the draft of ``change``, which has the turn."""
         flight = self._flight
         if self._unreported.by_caller or self._blocked or flight.doubt or flight.interrupted:
             self._prepare()
-        return self._open_draft(caller)
+        return self._open_internal_draft(caller) if is_internal else self._open_draft(caller)
 
     def _prepare(self, *, replaces: bool = False) -> None:
         """At the start of a turn: settle any doubt, and raise what the caller has to know first."""

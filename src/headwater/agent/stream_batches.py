@@ -22,7 +22,8 @@ INTERVAL_S = 0.2
 
 class StreamBatches(Generic[K]):
     """The first piece of each draft is sent at once, and then what has gathered in `INTERVAL_S`.
-    ``change`` is the session's, and ``put`` appends text to a draft in the state. Thread-safe.
+    ``change`` opens an internal change, and ``put`` appends text to a draft in the state.
+    Thread-safe.
     """
 
     def __init__(
@@ -99,7 +100,6 @@ class StreamBatches(Generic[K]):
         """Put what has gathered into a change. Raises the error that a timer has met."""
         if self._error is not None:
             raise self._error
-        state._recorder.is_internal = True
         for draft, pieces in self._take().items():
             self._put(state, draft, "".join(pieces))
 

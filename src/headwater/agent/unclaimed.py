@@ -160,16 +160,16 @@ class UnclaimedSession(WritingSession):
             self._settle(self._append_change(patch), level)
 
     def _changing(self, draft: Callable[[StateView], None], alone: Headers) -> Staged[None]:
-        """:meth:`change` as a staged call, for a draft that is never empty. The session's records
-        get the headers ``alone`` unless the call is in a wave.
+        """:meth:`_internal_change` as a staged call, for a draft that is never empty. The session's
+        records get the headers ``alone`` unless the call is in a wave.
         """
         if not (yield from in_wave()):
             self._appender.headers = alone
-            with self.change() as state:
+            with self._internal_change() as state:
                 return draft(state)
         level = self._level_of(None)
         with span("change", agent_id=self.agent_id, level=level.name), self._turn():
-            draft(self._begin())
+            draft(self._begin(None, None, is_internal=True))
             begun, pending = self._begin_operation(), self._publish(block=True)
             assert pending is not None
             yield from awaiting_report(self._context, pending)
@@ -221,10 +221,10 @@ class UnclaimedSession(WritingSession):
         if self.version != expected:
             raise self._unexpected_version(self.version, expected)
 
-    def _begin(self, change: object = None, caller: Caller | None = None) -> StateView:
+    def _begin(self, change: object, caller: Caller | None, is_internal: bool) -> StateView:
         """Open the draft of ``change``, which has the turn."""
         self._prepare()
-        return self._open_draft(caller)
+        return self._open_internal_draft(caller) if is_internal else self._open_draft(caller)
 
     def _draft_was_sent(self) -> bool:
         return self._sent is not None

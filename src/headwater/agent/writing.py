@@ -96,6 +96,20 @@ class WritingSession(SessionBase, ABC):
             return TracedChange(self, self._level_of(level, wait), expected_version, self.agent_id)
         return Change(self, self._level_of(level, wait), expected_version)
 
+    def _internal_change(
+        self, *, level: Level | None = None, expected_version: int | None = None
+    ) -> Change:
+        """:meth:`change` for Headwater's own writes; see `Recorder.is_internal`."""
+        change = self.change(level=level, expected_version=expected_version)
+        change._is_internal = True
+        return change
+
+    def _open_internal_draft(self, caller: Caller | None = None) -> StateView:
+        """With the turn: open the draft of one of Headwater's own writes."""
+        state = self._open_draft(caller)
+        state._recorder.is_internal = True
+        return state
+
     def replace(
         self, state: AgentState, *, level: LevelLike | None = None, wait: bool | None = None
     ) -> None:
@@ -324,8 +338,7 @@ class WritingSession(SessionBase, ABC):
         if not block:
             raise BufferError
         try:
-            self._open_draft()
-            self._recorder.is_internal = True
+            self._open_internal_draft()
             aside = note_failure(self._recorder, taken, self._inbox.max_attempts)
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
@@ -376,8 +389,7 @@ class WritingSession(SessionBase, ABC):
         """
         try:
             self._make_ready()
-            cross_off(self._open_draft()._recorder, unchanged(self._document, spawns))
-            self._recorder.is_internal = True
+            cross_off(self._open_internal_draft()._recorder, unchanged(self._document, spawns))
             if (pending := self._publish(block=True)) is not None:
                 self._settle(pending, EVENTUAL)
         finally:
@@ -487,7 +499,7 @@ class WritingSession(SessionBase, ABC):
         """Raise :class:`Conflict` unless the state is at this version."""
 
     @abstractmethod
-    def _begin(self, change: object, caller: Caller | None = None) -> StateView:
+    def _begin(self, change: object, caller: Caller | None, is_internal: bool) -> StateView:
         """Open the draft of ``change``, which has the turn."""
 
     @abstractmethod

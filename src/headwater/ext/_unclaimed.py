@@ -62,8 +62,7 @@ def update(hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
             agent.refresh()
         try:
             try:
-                with agent.change() as state:
-                    state._recorder.is_internal = True
+                with agent._internal_change() as state:
                     result = edit(state)
             except InDoubt as in_doubt:
                 try:

@@ -248,7 +248,7 @@ class AgentLives:
                     marks: Headers = [(START_HEADER, start.kind.encode())]
                     yield from session._changing(draft, marks * (is_whole and not head.sequence))
                 else:
-                    with session.change() as state:
+                    with session._internal_change() as state:
                         draft(state)
                 return True, session._document
         return None
@@ -272,7 +272,6 @@ class AgentLives:
         elif is_new and version == NODES_VERSION and session._code_version is None:
             set_runtime(state._recorder, FRESH, session.version + 1)
         if task is not None:
-            state._recorder.is_internal = True  # saves comparing the task at the end
             state.task = task
         set_runtime(state._recorder, START, start._asdict())
         types, version = self._context().recovery.types, version or session._code_version

@@ -329,8 +329,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         while agent.version == self._stamp_version or _stamp_of(agent.state.data) == self._stamp:
             is_new = self._stamp.edition is None
             with suppress(Conflict), without_checkpoints(agent) if is_new else nullcontext():
-                with agent.change() as state:
-                    state._recorder.is_internal = True
+                with agent._internal_change() as state:
                     if is_new:
                         state.data = _new_data(self.thread_id)
                     result = edit(state)
@@ -531,8 +530,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         with self._store.connect().agent(page_id, session=_SESSION, claim=None) as page:
             if page.version == 0:
                 with suppress(Conflict), without_checkpoints(page):
-                    with page.change(expected_version=0) as state:
-                        state._recorder.is_internal = True
+                    with page._internal_change(expected_version=0) as state:
                         state.data = {LAYOUT_KEY: LAYOUT, "blocks": blocks}
                     return True
         return False

@@ -35,7 +35,7 @@ async def invoke_streaming(
 ) -> Any:
     """As ``graph.ainvoke`` with ``version="v2"``, after :func:`begin_stream`."""
     latest, interrupts = None, list[Any]()
-    batches = StreamBatches(agent.change, partial(_append, graph))
+    batches = StreamBatches(agent._session._internal_change, partial(_append, graph))
     stream: Any = graph.astream(
         *given, stream_mode=["values", "messages"], subgraphs=True, **options
     )

@@ -17,7 +17,7 @@ class TurnDrafts:
     def __init__(self, replay: Replay, stop: TurnStop) -> None:
         self._replay, self._stop = replay, stop
         self._written: set[str] = set()
-        self.batches = StreamBatches(replay.session.change, self._put)
+        self.batches = StreamBatches(replay.session._internal_change, self._put)
 
     def add(self, text: object) -> None:
         """Raises in a call that has to end."""
