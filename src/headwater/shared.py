@@ -529,8 +529,8 @@ class SharedState:
         - The function cannot be async. If it returns a dict with new values for the fields, such as
           ``{**data, "count": 2}``, the call raises ``ChangeRejected`` and writes nothing. To return
           a result that could be mistaken for the fields, put it inside a tuple.
-        - Of a field with several values, the function gets the last. Those that this object has not
-          read stay.
+        - Of a field with several values, the function gets the last. The values that this object
+          has not read stay.
         - What it returns or raises is based on the newest state, even if it changes nothing.
         """
         # No copy: a later read replaces the dict, and own writes add nothing about other writers.

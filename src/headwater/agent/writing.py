@@ -11,7 +11,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
@@ -35,6 +35,7 @@ from headwater.errors import (
     HeadwaterError,
     InDoubt,
     RetryableError,
+    UnsupportedValue,
 )
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.inboxes import InboxRequest
@@ -43,6 +44,7 @@ from headwater.recovery import Recovered
 from headwater.state.calls import keep_calls
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
+from headwater.state.dropped_fields import check_replacement
 from headwater.state.inbox import WakeRequest, as_topics, has_set_aside, note_failure
 from headwater.state.ledger import LedgerEntries, keep_ledger
 from headwater.state.model import FIELDS, AgentState, Document, document_of
@@ -50,7 +52,8 @@ from headwater.state.patch import encode_patch
 from headwater.state.replies import SHIFT
 from headwater.state.runtime import keep_runtime, runtime_of
 from headwater.state.spawns import Spawn, cross_off, spawns_of, unchanged
-from headwater.state.unknown_fields import has_unknown_fields, keep_unknown_fields
+from headwater.state.types import Types
+from headwater.state.unknown_fields import OUTDATED, Origins
 from headwater.state.values import pack
 from headwater.state.version import STATE_VERSION
 from headwater.threads import Caller, current_caller, in_session_thread, pause
@@ -153,7 +156,7 @@ class WritingSession(SessionBase, ABC):
         document["session_id"], document["request_id"] = self.session_id, self._who.request_id
         self._stamp(document["metadata"])
         self._watch.accept([getattr(state, name) for name in FIELDS])
-        document = self._with_unknown_fields(document)
+        self._check_unknown_fields(state, document)
         keep_ledger(document, self._document)
         self._follow_calls(document["tool_contexts"])
         if document["step"] < self._document["step"]:
@@ -169,16 +172,15 @@ class WritingSession(SessionBase, ABC):
             raise self._too_large(patch)
         return document, patch
 
-    def _with_unknown_fields(self, document: Document) -> Document:
-        """A new state whose objects keep the fields that their classes lack, unless it is the
-        result of a migration, which decides what stays.
-        """
+    def _check_unknown_fields(self, state: AgentState, document: Document) -> None:
+        """Refuse a new state that may drop unknown fields. Only a migration may drop them."""
         new, old = (each["metadata"].get(STATE_VERSION, 1) for each in (document, self._document))
-        if not has_unknown_fields() or new != old:
-            return document
-        self._types.load(self._document)  # only objects that were read pass their fields on
-        kept: Document = keep_unknown_fields(self._document, document)
-        return kept
+        if not OUTDATED or new != old:
+            return
+        origins: Origins = {}
+        with suppress(UnsupportedValue):  # a subclass of the state may convert its own values
+            Types.any().store({name: getattr(state, name) for name in FIELDS}, (), origins)
+        check_replacement(self._document, document, origins, self._types)
 
     def checkpoint(
         self,

@@ -35,7 +35,7 @@ from headwater.state.life import FRESH, start_of
 from headwater.state.model import FIELDS, AgentState, Document, document_of
 from headwater.state.patch import keys_in_place
 from headwater.state.runtime import NEXT, runtime_of
-from headwater.state.types import Stored, Types
+from headwater.state.types import Types
 from headwater.state.version import STATE_VERSION, version_of
 
 log = logging.getLogger("headwater.migrations")
@@ -306,7 +306,7 @@ def upgrade_session(session: Session | UnclaimedSession, migrations: Migrations)
             if isinstance(session, Session):
                 session.replace(after)
             else:
-                with session.change(level=EVENTUAL, expected_version=known) as draft:
+                with session._internal_change(level=EVENTUAL, expected_version=known) as draft:
                     _assign(draft, before, after)
         except Conflict:
             if attempt == _TRIES:
@@ -329,12 +329,7 @@ def _assign(draft: StateView, before: AgentState, after: AgentState) -> None:
         if isinstance(old, dict) and isinstance(new, dict):
             _assign_map(getattr(draft, name), old, new)
         elif not _same(old, new):
-            setattr(draft, name, _stored(draft, new))
-
-
-def _stored(draft: Any, value: Any) -> Stored:
-    """Unlike an assigned object, a stored form inherits no fields from the one that it replaces."""
-    return Stored(draft._recorder.types.store(value)[0])
+            setattr(draft, name, new)
 
 
 def _same(old: Any, new: Any) -> bool:
@@ -348,4 +343,4 @@ def _assign_map(draft: Any, old: dict[str, Any], new: dict[str, Any]) -> None:
         del draft[key]
     for key, value in new.items():
         if key not in kept or not _same(old[key], value):
-            draft[key] = _stored(draft, value)
+            draft[key] = value

@@ -12,9 +12,10 @@ from headwater.functions.inputs import from_json, is_json
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.replay import Replay
 from headwater.state.draft import StateView
+from headwater.state.dropped_fields import check_replacement
 from headwater.state.journal import APPENDED, DATA_BEFORE, JOURNAL, NOTES, TASK, data_at_start
 from headwater.state.types import Stored
-from headwater.state.unknown_fields import keep_unknown_fields
+from headwater.state.unknown_fields import OUTDATED, Origins
 from headwater.state.values import pack
 
 
@@ -25,6 +26,9 @@ class TurnCopies:
         self._journal, self._control, self._unused = replay.journal, replay.control, replay.unused
         self._published: dict[str, Any] = {}
         """For the next change, so that a replay does not show its earlier values again."""
+        self._all_published: dict[str, Any] = {}
+        """The newest value of each key that this run has published."""
+        self._origins: Origins = {}
         self.old_messages: list[Any] = []
         """The items with which :attr:`messages` began; none unless the function has read it."""
 
@@ -47,8 +51,12 @@ class TurnCopies:
     @cached_property
     def data(self) -> Any:
         """The copy of ``state.data``."""
+        return self._control.types.load(self._old_data())
+
+    def _old_data(self) -> dict[str, Any]:
+        """The stored form of the data with which the turn began."""
         data = data_at_start(self._control.document["data"], self._journal.stored.get(NOTES, {}))
-        return self._control.types.load({k: data[k] for k in data if k not in (QUESTIONS, STREAM)})
+        return {key: data[key] for key in data if key not in (QUESTIONS, STREAM)}
 
     def task(self, annotation: Any) -> Any:
         """JSON is converted once, since a field's default may be a new UUID or the time."""
@@ -75,12 +83,22 @@ class TurnCopies:
     def publish(self, values: dict[str, Any]) -> None:
         """See ``ctx.publish``."""
         stored, data = self._stored_data(values), self._control.document["data"]
-        self.data.update(values)
+        copy = self.data  # reading it finds the unknown fields
+        self._check_published(stored)
+        copy.update(values)
         for key in stored:
             if self._journal.get(DATA_BEFORE.of(key)) is None:
                 self._journal.put(DATA_BEFORE.of(key), [data[key]] if key in data else [])
         self._published |= stored
         self._journal.edit(self._put_published)
+
+    def _check_published(self, stored: dict[str, Any]) -> None:
+        """Published values stay if the turn fails, so they must drop no field by themselves."""
+        new = self._all_published | stored
+        if OUTDATED:
+            old = {key: value for key, value in self._old_data().items() if key in new}
+            check_replacement(old, new, self._origins, self._control.types)
+        self._all_published = new
 
     def _put_published(self, _: object, state: StateView) -> None:
         _update_data(self._published, state)
@@ -93,23 +111,28 @@ class TurnCopies:
 
     def store(self) -> None:
         """Add the copies to the turn's last change."""
+        types, old, new = self._control.types, [], []
         if self.has_messages:
-            messages = self._control.types.store(list(self.messages), ("messages",))[0]
+            messages = types.store(list(self.messages), ("messages",), self._origins)[0]
+            old.append(self._control.document["messages"])
+            new.append(messages)
             self._journal.edit(partial(_put_messages, messages))
         if "data" in vars(self):
-            self._published = {}
-            self._journal.edit(partial(_put_data, self._stored_data(dict(self.data))))
+            self._published, data = {}, self._stored_data(dict(self.data))
+            old.append(self._old_data())
+            new.append(data)
+            self._journal.edit(partial(_put_data, data))
+        check_replacement(old, new, self._origins, types)
 
     def _stored_data(self, data: dict[Any, Any]) -> Any:
         if reserved := {QUESTIONS, STREAM} & data.keys():
             raise ConfigError(f"ctx.data[{min(reserved)!r}] is reserved; use another key")
-        return self._control.types.store(data, ("data",))[0]
+        return self._control.types.store(data, ("data",), self._origins)[0]
 
 
 def _put_messages(new: list[Any], _: object, state: StateView) -> None:
     state.tool_contexts[JOURNAL].get(NOTES, {}).pop(APPENDED, None)  # a clean-up keeps its notes
     old = state._recorder.document["messages"]
-    new = keep_unknown_fields(old, new)
     if pack(new[: len(old)]) != pack(old):
         state.messages = Stored(new)
     elif len(new) > len(old):
@@ -125,6 +148,6 @@ def _put_data(new: dict[str, Any], _: object, state: StateView) -> None:
 
 def _update_data(new: dict[str, Any], state: StateView) -> None:
     old, load_key = state._recorder.document["data"], state._recorder.types.load_key
-    for key, value in keep_unknown_fields(old, new).items():
+    for key, value in new.items():
         if key not in old or pack(old[key]) != pack(value):
             state.data[load_key(key)] = Stored(value)

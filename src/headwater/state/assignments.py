@@ -28,7 +28,7 @@ def _share_list(replaced: View, container: Any, value: list[Any]) -> bool:
     copied, packed = recorder.take_items(items, place, head)
     ops = [(SPLICE, place, head, stop - head, Raw(packed))] if copied or head < stop else []
     recorder.put_patched(container, place, old, old[:head] + copied + old[stop:], ops)
-    recorder.keep_items(replaced, (*place, head), items, copied, old[head:stop])
+    recorder.keep_items(replaced, (*place, head), items, copied)
     return True
 
 
@@ -58,7 +58,7 @@ def _share_dict(replaced: View, container: Any, value: dict[Any, Any]) -> bool:
     ops += [(SET, (*place, name), Raw(packed)) for name, packed in changed.items()]
     recorder.put_patched(container, place, old, items, ops)
     for name, (copied, packed) in taken.items():
-        recorder.keep(Loan(added[name], copied, (*place, name), replaced, old.get(name), packed))
+        recorder.keep(Loan(added[name], copied, (*place, name), replaced, packed))
     return True
 
 

@@ -17,6 +17,7 @@ from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
 from headwater.state import belongings, life, spawning
 from headwater.state.assignments import SHARING
 from headwater.state.diff import diff_values
+from headwater.state.dropped_fields import DraftObjects
 from headwater.state.ids import IdLike
 from headwater.state.inbox import Inbox, MessageSource
 from headwater.state.loans import Loan, Loans, Place, at, entries_of
@@ -33,11 +34,11 @@ from headwater.state.patch import (
     roll_back,
 )
 from headwater.state.popped import forward_to
-from headwater.state.runtime import RUNTIME
+from headwater.state.runtime import RUNTIME, is_reserved
 from headwater.state.sequences import ListView, MessagesView, SetView
 from headwater.state.tags import has_tags
 from headwater.state.types import MOST_BYTES, NO_TYPES, Proxy, Types, shown_path
-from headwater.state.unknown_fields import has_same_positions, has_unknown_fields
+from headwater.state.unknown_fields import OUTDATED
 from headwater.state.values import SCALARS, pack
 from headwater.state.views import (
     ENDED,
@@ -85,6 +86,7 @@ class Recorder:
         "_grown",
         "_late",
         "_loans",
+        "_objects",
         "_ordered",
         "_taken_bytes",
         "_view",
@@ -121,8 +123,8 @@ class Recorder:
         self.has_gaps = False
         """Whether ``ops`` has None in place of what can be undone and is not recorded."""
         self.is_internal = False
-        """Whether the change is Headwater's own. It then inserts copies, and need not store what
-        the program has edited elsewhere."""
+        """Whether the change is Headwater's own. It then inserts copies, may drop unknown fields,
+        and need not store what the program has edited elsewhere."""
         self.views: dict[int, View] = {}
         """The views that this change has returned, by the ids of their containers."""
         self.popped: dict[int, View] = {}
@@ -132,6 +134,7 @@ class Recorder:
         """The short text that was extended last, and its length; kept between drafts."""
         self._late = False
         self._loans: Loans | None = None
+        self._objects: DraftObjects | None = None
         self._ordered: set[int] | None = None
         """The ids of the maps whose whole order of keys is in ``undo``."""
         self._taken_bytes = 0
@@ -156,8 +159,15 @@ class Recorder:
     def loans(self) -> Loans:
         """The values that the draft shares with the program."""
         if self._loans is None:
-            self._loans = Loans(self.types)
+            self._loans = Loans(self.types, self.objects.origins)
         return self._loans
+
+    @property
+    def objects(self) -> DraftObjects:
+        """What the check for dropped fields needs to know of this change."""
+        if self._objects is None:
+            self._objects = DraftObjects()
+        return self._objects
 
     @property
     def is_empty(self) -> bool:
@@ -170,7 +180,7 @@ class Recorder:
         """The packed patch of what has been done so far; see `headwater.state.patch`.
 
         Raises `ChangeRejected` where an exception, as from a signal, has ended some operation
-        halfway, and the change continued after it.
+        halfway, and the change continued after it, or where it may drop an unknown field.
         """
         if self._loans is not None:
             self.write_back()
@@ -179,6 +189,8 @@ class Recorder:
             raise ChangeRejected(
                 "an exception interrupted an operation on this state; make the whole change again"
             )
+        if OUTDATED and self._objects is not None:
+            self._objects.check(self.undo, self.ops, self.types)
         if self._late:
             for i, op in enumerate(self.ops):
                 if type(op) is list:
@@ -216,6 +228,11 @@ class Recorder:
         else:
             ops = [packed_op(op) for op in diff_values(place, loan.stored, edited[0])]
             self.put_patched(container, place, loan.stored, edited[0], ops)
+            self._note_added(edited[0], place)
+
+    def _note_added(self, stored: Any, place: Place) -> None:
+        if OUTDATED and not self.is_internal and not is_reserved(place):
+            self.objects.note_added(stored)
 
     def edited_places(self) -> list[Place]:
         """Where the values stood at first that have edits which are not written back yet."""
@@ -238,7 +255,7 @@ class Recorder:
         """Undo all operations."""
         if (loans := self._loans) is not None:
             self._end_loans(list(loans), [(view, view._target) for view in loans.exported.values()])
-        self._ordered = None
+        self._objects = self._ordered = None
         roll_back(self.undo)
         self.ops.clear()
         self.runtime = self.document["tool_contexts"].get(RUNTIME)
@@ -251,7 +268,7 @@ class Recorder:
         """
         self.ops, self.undo = [], []
         self._late = self.has_gaps = self.closed = self.is_internal = False
-        self.refusal = self._loans = self._ordered = self.taken = None
+        self.refusal = self._loans = self._objects = self._ordered = self.taken = None
         if self.views or self.popped:
             self.views, self.popped = {}, {}
         self.runtime = self.document["tool_contexts"].get(RUNTIME)
@@ -262,7 +279,7 @@ class Recorder:
         """End the change: until `reset`, every view of it raises `ChangeRejected`."""
         self.refusal = ENDED
         self.closed = True
-        self._loans = None
+        self._loans = self._objects = None
         if self.views or self.popped:
             self.views, self.popped = {}, {}
 
@@ -291,7 +308,8 @@ class Recorder:
         if loan is None and kind is not None:
             return self._view_of(kind, stored, place, parent)
         if loan is None:
-            loan = self.loans.add(Loan(self.types.load(stored), stored, place, parent, stored))
+            value = self.types.load(stored)
+            loan = self.loans.add(Loan(value, stored, place, parent, was_loaded=True))
         loan.was_read = True
         return loan.value
 
@@ -312,21 +330,17 @@ class Recorder:
 
     def keep(self, loan: Loan) -> None:
         """Share a value that was just inserted, if the program can edit it."""
-        is_own = self.is_internal or _is_reserved(loan.place)
+        is_own = self.is_internal or is_reserved(loan.place)
         if not is_own and is_editable(loan.value, loan.stored):
             self.loans.add(loan)
 
-    def keep_items(
-        self, parent: View, first: Place, items: list[Any], copies: list[Any], old: list[Any]
-    ) -> None:
-        """`keep` for items that have replaced ``old`` in a list, from the place ``first`` on."""
+    def keep_items(self, parent: View, first: Place, items: list[Any], copies: list[Any]) -> None:
+        """`keep` for the items of a list, from the place ``first`` on."""
         if SCALARS.issuperset(map(type, copies)):
             return
         *path, start = first
-        formers = old if has_unknown_fields() and has_same_positions(old, copies) else []
         for i, (item, copied) in enumerate(zip(items, copies, strict=True)):
-            former = formers[i] if i < len(formers) else None
-            self.keep(Loan(item, copied, (*path, int(start) + i), parent, former))
+            self.keep(Loan(item, copied, (*path, int(start) + i), parent))
 
     def take_out(self, stored: Any) -> Any:
         """The value of a part that was popped. Its views stand for that value from now on."""
@@ -400,6 +414,7 @@ class Recorder:
             taken = self.types.store(value, place)
         else:
             taken = self.loans.store(value, place)
+            self._note_added(taken[0], place)
         self._taken_bytes += len(taken[1])
         if self._taken_bytes > _MOST_TAKEN_BYTES:
             size_bytes, self._taken_bytes = self._taken_bytes, 0  # the caller may continue
@@ -467,11 +482,12 @@ class Recorder:
         if share is not None and share(View(self, old, place, parent), container, value):
             new = container[place[-1]]
             self.loans.note_successor(old, new)
+            self.objects.note_successor(old, new)
             self.keep(Loan(value, new, place, parent, entries=entries_of(value)))
         else:
             copied, packed = self.take(value, place)
             self.put_taken(container, place, old, copied, packed)
-            self.keep(Loan(value, copied, place, parent, old, packed))
+            self.keep(Loan(value, copied, place, parent, packed))
 
     def _grow(self, container: Any, place: Place, old: str, value: str) -> bool:
         """Set a text that begins with the old one; False where it is better set as a whole."""
@@ -520,13 +536,8 @@ class Recorder:
         self.undo.append((REFILL, target, target.copy()))
         target.clear()
         target.update(own)
+        self._note_added(own, path)
         self.ops.append((SET, path, _Raw(packed)))
-
-
-def _is_reserved(place: Place) -> bool:
-    """Whether a place is within Headwater's own entries, whose code reads the document directly."""
-    has_reserved_keys = place[0] in ("tool_contexts", "metadata")
-    return has_reserved_keys and len(place) > 1 and str(place[1]).startswith("headwater.")
 
 
 class _Field(Generic[T]):

@@ -1,5 +1,5 @@
-"""The values that a draft shares with the program: those that the program has inserted, and the
-objects and tuples that it has read.
+"""The values that a draft shares with the program: the values that the program has inserted, and
+the objects and tuples that it has read.
 
 They cannot record edits as views do. So the document holds a copy of each, the state shows the
 value itself in place of that copy, and the end of the change writes back what differs.
@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from headwater.errors import PathItem, UnsupportedValue, format_path
 from headwater.state.types import Types, shown_path
-from headwater.state.unknown_fields import keep_unknown_fields
+from headwater.state.unknown_fields import Origins
 from headwater.state.values import pack
 
 Place = tuple[PathItem, ...]
@@ -40,13 +40,13 @@ class Loan:
     """Where the copy stood at first."""
     parent: ContainerView | None
     """The view of the container that holds the copy; None for a field of the state."""
-    former: Any = None
-    """What stood at that place before the change."""
     packed: bytes | None = None
     """The bytes of the copy, if they are known."""
     entries: list[Any] | None = None
     """Only for a list or dict that shares items with the one that it replaced: its entries when it
     was assigned. Each item records its own edits, or has its own loan."""
+    was_loaded: bool = False
+    """Whether the value was made from the copy, and not inserted."""
     was_read: bool = False
     """Whether the state has returned the value to the program."""
     was_popped: bool = False
@@ -62,8 +62,9 @@ class Loan:
 class Loans:
     """The loans of one draft."""
 
-    def __init__(self, types: Types) -> None:
+    def __init__(self, types: Types, origins: Origins) -> None:
         self._types = types
+        self._origins = origins
         self._by_stored: dict[int, Loan] = {}
         self._successors: dict[int, tuple[Any, Any]] = {}
         """By id, a replaced list or dict, and the one that has taken over some of its items."""
@@ -83,9 +84,7 @@ class Loans:
         return self._by_stored.get(id(stored))
 
     def add(self, loan: Loan) -> Loan:
-        """Note a loan, and return it. It inherits `Loan.former` from one that it replaces."""
-        if (replaced := self.of(loan.former)) is not None:
-            loan.former = replaced.former
+        """Note a loan, and return it."""
         self._by_stored[id(loan.stored)] = loan
         return loan
 
@@ -154,8 +153,7 @@ class Loans:
         if packed == (loan.packed or pack(loan.stored)):
             return None
         # A class that changed gives other bytes for the same object; reading must not rewrite it.
-        was_loaded = loan.former is loan.stored
-        if was_loaded and packed == self._types.store(self._types.load(loan.stored))[1]:
+        if loan.was_loaded and packed == self._types.store(self._types.load(loan.stored))[1]:
             return None
         return stored, packed
 
@@ -163,7 +161,7 @@ class Loans:
         """`Types.store` for a value that goes into this draft."""
         was_storing, self.is_storing = self.is_storing, True
         try:
-            return self._types.store(value, place)
+            return self._types.store(value, place, self._origins)
         finally:
             self.is_storing = was_storing
 
@@ -177,11 +175,9 @@ class Loans:
             )
         self._being_stored.add(id(loan))
         try:
-            stored, packed = self.store(loan.value, loan.place)
+            return self.store(loan.value, loan.place)
         finally:
             self._being_stored.discard(id(loan))
-        whole = keep_unknown_fields(loan.former, stored)
-        return (stored, packed) if whole is stored else (whole, pack(whole, loan.place))
 
 
 def entries_of(container: Any) -> list[Any]:

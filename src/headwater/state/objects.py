@@ -36,7 +36,8 @@ class StoredObject:
     - Reading an object never rewrites it. If a field's type has changed, it keeps its stored value.
       A new field gets its default, and the SDKs' models get None for a missing field.
     - Stored fields that a class does not declare stay, so older code preserves what newer code
-      wrote. If you read an object and put another of its class in its place, that gets them too.
+      wrote. One change cannot both remove an object that has such fields, and add one of its class
+      without them, as from ``dataclasses.replace``. That raises ``ChangeRejected``.
     - A Pydantic model keeps its extra fields, missing fields and ``model_fields_set``. Private
       attributes are not stored. They are initialised again, and ``model_post_init`` runs.
     - A class in a script is the same class whether you run the script or import it as a top-level

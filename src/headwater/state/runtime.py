@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
+from headwater.errors import PathItem
 from headwater.state.model import Document
 from headwater.state.patch import Op, PatchError, apply_patch
 from headwater.state.types import Stored
@@ -28,6 +29,9 @@ CANCELLED = "cancelled"
 DEFERRED = "deferred"
 """The messages that are answered later."""
 
+OWN_PREFIX = "headwater."
+"""Begins the keys of Headwater's own entries in ``tool_contexts`` and ``metadata``."""
+
 _FIELD = "tool_contexts"
 
 
@@ -38,12 +42,14 @@ class RuntimeDraft(Protocol):
     runtime: dict[str, Any] | None
 
     @property
-    def view(self) -> Any:
-        """The state, to be changed."""
-
-    @property
     def tool_contexts(self) -> Any:
         """That field as the document has it, to be changed."""
+
+
+def is_reserved(place: Sequence[PathItem]) -> bool:
+    """Whether a place is within Headwater's own entries, whose code reads the document directly."""
+    has_reserved_keys = place[0] in (_FIELD, "metadata")
+    return has_reserved_keys and len(place) > 1 and str(place[1]).startswith(OWN_PREFIX)
 
 
 def runtime_of(document: Document) -> Mapping[str, Any]:

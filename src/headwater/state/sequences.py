@@ -64,7 +64,7 @@ class ListView(View):
         target.append(copied)
         recorder.ops.append((APPEND, path, Raw(packed)))
         if type(copied) not in SCALARS:
-            recorder.keep(Loan(value, copied, place, self, None, packed))
+            recorder.keep(Loan(value, copied, place, self, packed))
 
     def extend(self, values: Iterable[Any]) -> None:
         """As `list.extend`; where one value is unsupported, nothing changes."""
@@ -176,7 +176,7 @@ class ListView(View):
         recorder.undo.append((UNSPLICE, target, start, len(copied), old, len(target)))
         target[start : start + len(old)] = copied
         recorder.ops.append((SPLICE, path, start, len(old), Raw(packed)))
-        recorder.keep_items(self, (*path, start), new, copied, old)
+        recorder.keep_items(self, (*path, start), new, copied)
 
     def _reorder(self, ordered: list[Any]) -> None:
         """Put the same items in another order: none of them is copied, views of them stay good."""
@@ -299,7 +299,7 @@ class SetView(View):
         changed = self._plain().copy()
         if method(changed, *given) is NotImplemented:
             raise TypeError(f"not a set: {type(others[0]).__name__}")
-        own, packed = self._recorder.types.store(changed, path)
+        own, packed = self._recorder.types.store(changed, path, self._recorder.objects.origins)
         if packed != pack(target, path):
             self._recorder.refill_set(path, target, own, packed)
             if has_tags(own):

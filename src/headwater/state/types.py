@@ -37,7 +37,7 @@ from headwater.state.objects import StoredObject, classes_in, family_of, name_of
 from headwater.state.repeats import check_repeats
 from headwater.state.sizes import FIXED_SIZE, flat_size, measure_text, room_after
 from headwater.state.special import RecordedZone, Refused
-from headwater.state.unknown_fields import note_unknown_fields, with_hidden_fields
+from headwater.state.unknown_fields import OUTDATED, Origins, note_read, with_hidden_fields
 from headwater.state.values import MAX_DEPTH, SCALARS, TOO_DEEP, copy_and_pack, pack, unpack
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -172,7 +172,8 @@ class Types:
             for cls in classes_in(subclass):
                 self._add(cls)
 
-    def _class_for(self, name: str) -> type | None:
+    def class_for(self, name: str) -> type | None:
+        """The named class whose objects are stored under this name."""
         found = self._classes.get(name) or self._classes.get(name.partition("[")[0])
         if found is not None:
             return found
@@ -184,11 +185,13 @@ class Types:
         alike = {cls for cls in alike if "." not in cls.__module__}
         return alike.pop() if len(alike) == 1 else None
 
-    def store(self, value: Any, path: Sequence[PathItem] = ()) -> tuple[Any, bytes]:
+    def store(
+        self, value: Any, path: Sequence[PathItem] = (), origins: Origins | None = None
+    ) -> tuple[Any, bytes]:
         """The stored form of a value, which shares nothing mutable with it, and its bytes.
 
         Raises `UnsupportedValue`, and `TooLarge` before anything large is copied; both name the
-        place, given that the value stands at ``path``.
+        place, given that the value stands at ``path``. Objects that were read go into ``origins``.
         """
         kind = type(value)
         try:
@@ -205,7 +208,7 @@ class Types:
             pass
         self._check_repeats(value)
         try:
-            return self._write(_ValueWriter(self, _UNMEASURED_ITEMS), value, path)
+            return self._write(_ValueWriter(self, _UNMEASURED_ITEMS, origins), value, path)
         except _ManyItems:
             pass
         self._convert(self.new_measure().add, value, path)
@@ -213,7 +216,7 @@ class Types:
             with suppress(OverflowError, UnicodeEncodeError):
                 packed = _encode(value)
                 return _decode(packed), packed
-        return self._write(_ValueWriter(self), value, path)
+        return self._write(_ValueWriter(self, origins=origins), value, path)
 
     def check_size(self, value: Any, path: Sequence[PathItem] = ()) -> None:
         """Raise `TooLarge` as `store` does, and `UnsupportedValue` for nesting that is too deep.
@@ -322,9 +325,9 @@ class Types:
         raise ValueError("unknown tag")
 
     def _load_object(self, name: str, flat: Any, unset: Any, as_json: Any) -> Any:
-        if (cls := self._class_for(name)) is None and self._takes_subclasses:
+        if (cls := self.class_for(name)) is None and self._takes_subclasses:
             self._add_subclass(name)  # before its fields, whose classes it names
-            cls = self._class_for(name)
+            cls = self.class_for(name)
         fields = self.load(dict(zip(flat[::2], flat[1::2], strict=True)))
         stored = StoredObject(name, fields, tuple(unset), tuple(as_json))
         if cls is None or (family := family_of(cls)) is None:
@@ -336,19 +339,23 @@ class Types:
         except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
             problem = f"the stored {name} does not fit its class ({error}); migrate the state"
             return replace(stored, problem=problem)
-        if not fields.keys() <= objects.declared_fields(cls):
-            _note_unknown(value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value))
+        if cls in OUTDATED or not fields.keys() <= objects.declared_fields(cls):
+            _note_read(value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value))
         return value
 
 
-def _note_unknown(value: Any, stored: tuple[Any, ...], held: Collection[str]) -> None:
-    """Keep the stored fields that an object's class does not declare; it has those in ``held``."""
+def _note_read(value: Any, stored: tuple[Any, ...], held: Collection[str]) -> None:
+    """Keep the stored fields that an object's class does not declare. ``held`` names the fields
+    that the object has as attributes.
+    """
     cls: type = type(value)
     declared, flat, as_json = objects.declared_fields(cls), stored[2], stored[4]
     unknown = [name for name in flat[::2] if name not in declared]
     hidden = [name for name in unknown if name in as_json or name not in held]
-    inherited = [] if objects.takes_extra_fields(cls) else unknown
-    note_unknown_fields(value, stored, inherited, hidden)
+    if not objects.takes_extra_fields(cls):
+        OUTDATED.add(cls)
+    if hidden or cls in OUTDATED:
+        note_read(value, stored, hidden)
 
 
 NO_TYPES = Types()
@@ -414,10 +421,13 @@ class _ValueWriter:
     Raises `_ManyItems` before it converts more than ``most_items``.
     """
 
-    __slots__ = ("_items_left", "_size_bytes", "_types", "_verbatim", "needs_copy")
+    __slots__ = ("_items_left", "_origins", "_size_bytes", "_types", "_verbatim", "needs_copy")
 
-    def __init__(self, types: Types, most_items: int = sys.maxsize) -> None:
+    def __init__(
+        self, types: Types, most_items: int = sys.maxsize, origins: Origins | None = None
+    ) -> None:
         self._types = types
+        self._origins = origins
         self._items_left = most_items
         self._size_bytes = 0
         self._verbatim = False
@@ -539,7 +549,7 @@ class _ValueWriter:
                 stored = self._model(value, level)
             else:
                 stored = self._object(StoredObject(name_of(cls), family.fields(value)), level)
-            return with_hidden_fields(value, stored)
+            return with_hidden_fields(value, stored, self._origins)
         if isinstance(value, str | bytes) and len(value) > self._types.max_bytes:
             raise Oversized(len(value))
         builtin = as_builtin(value)

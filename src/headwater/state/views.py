@@ -339,7 +339,7 @@ class MapView(View):
         for key, (copied, packed) in recorder.take_entries(new, path).items():
             place, old = (*path, key), target.get(key, MISSING)
             recorder.put_taken(target, place, old, copied, packed)
-            recorder.keep(Loan(new[key], copied, place, self, old, packed))
+            recorder.keep(Loan(new[key], copied, place, self, packed))
 
     def clear(self) -> None:
         """As `dict.clear`."""

@@ -1,5 +1,6 @@
-"""Older code keeps the fields that newer code has stored."""
+"""Older code keeps the fields that newer code has stored, or its change is refused."""
 
+import copy
 import dataclasses
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -10,7 +11,8 @@ from pydantic import BaseModel
 
 import headwater
 from headwater.client.migrations import upgrade_session
-from headwater.state import unknown_fields
+from headwater.errors import ChangeRejected
+from headwater.state import dropped_fields, unknown_fields
 from headwater.state.objects import StoredObject, name_of
 from headwater.testing import Harness
 
@@ -67,7 +69,7 @@ def budgets(harness, agent_id="a"):
     def found(stored):
         if type(stored) is dict:
             return found(list(stored.values()))
-        if type(stored) not in (list, tuple):
+        if type(stored) not in (list, tuple, set):
             return []
         own = [stored[stored.index("budget") + 1]] if "budget" in stored else []
         return own + [budget for each in stored for budget in found(each)]
@@ -78,6 +80,7 @@ def budgets(harness, agent_id="a"):
 
 @pytest.fixture
 def harness():
+    unknown_fields.OUTDATED.clear()  # as in a new process
     with Harness(types=TYPES) as harness:
         yield harness
 
@@ -99,88 +102,240 @@ def test_an_edit_in_place_keeps_the_field(harness, cls):
     assert (harness.state("a").data["plan"].goal, budgets(harness)) == ("delta", [900])
 
 
-def move(state):
-    state.messages.append(state.data.pop("plan"))
-
-
 def assign(state):
     state.data["plan"] = renewed(state.data["plan"])
 
 
-def assign_twice(state):
-    assign(state)
-    assign(state)
+def without_claim(harness, edit):
+    with harness.hw.agent("a", claim=None) as agent, agent.change() as state:
+        edit(state)
 
 
-def merge(state):
-    state.data = {**state.data, "plan": renewed(state.data["plan"])}
+def in_transaction(harness, edit):
+    with harness.hw.transaction() as tx:
+        edit(tx.change("a"))
 
 
-def update(state):
-    state.data.update(plan=renewed(state.data["plan"]))
+def by_replace(harness, edit):
+    with harness.hw.agent("a") as agent:
+        edit(whole := agent.copy())
+        agent.replace(whole)
 
 
-def assign_plain_copy(state):
+def in_function(harness, edit):
+    @headwater.function(types=TYPES)
+    def planner(ctx):
+        edit(ctx)
+
+    harness.deploy(planner)
+    harness.start("a", kind=planner)
+
+
+@pytest.fixture(params=[change, without_claim, in_transaction, by_replace, in_function])
+def write(request, harness):
+    """Makes an edit through each entry."""
+    return lambda edit: request.param(harness, edit)
+
+
+def fill(harness, cls):
+    """Four objects with a budget, and one that older code has stored."""
+
+    def edit(state):
+        state.data.update(plan=newer(cls), other=[], holder=Holder([newer(cls, "sea", 7)]))
+        state.messages.extend([cls(goal="old"), newer(cls, "b", 1), newer(cls, "a", 2)])
+
+    change(harness, edit)
+    return budgets(harness)
+
+
+def move(state):
+    state.messages.append(state.data.pop("plan"))
+
+
+def copy_all(state):
     state.data = headwater.plain(state.data)
 
 
-@pytest.mark.parametrize("edit", [move, assign, assign_twice, merge, update, assign_plain_copy])
-@pytest.mark.parametrize("cls", CLASSES)
-def test_a_moved_or_renewed_object_keeps_the_field(harness, cls, edit):
-    change(harness, lambda state: state.data.update(other=[], plan=newer(cls)))
-    change(harness, edit)
-    assert budgets(harness) == [900]
+def merge(state):
+    state.data = {**state.data, "count": 1}
 
 
-@pytest.mark.parametrize("cls", CLASSES)
-def test_a_renewed_object_within_another_keeps_the_field(harness, cls):
-    def edit(state):
-        state.data["holder"].plan = renewed(state.data["holder"].plan)
+def reorder(state):
+    state.messages.sort(key=lambda plan: plan.goal)
 
-    change(harness, lambda state: state.data.update(holder=Holder(newer(cls))))
-    change(harness, edit)
-    assert (harness.state("a").data["holder"].plan.goal, budgets(harness)) == ("river!", [900])
+
+def slice_all(state):
+    state.messages = [*state.messages[1:], state.messages[0]]
+
+
+def add_and_remove(state):
+    state.data["other"].append(state.data["plan"])
+    state.data["other"].clear()
+
+
+def edit_all(state):
+    for plan in [state.data["plan"], *state.data["holder"].plan, *state.messages]:
+        plan.goal += "!"
+
+
+def edit_and_move(state):
+    edit_all(state)
+    move(state)
+
+
+KEEPING = [move, copy_all, merge, reorder, slice_all, add_and_remove]
 
 
 @pytest.mark.parametrize(
-    ("made", "expected"),
+    ("cls", "edit"),
     [
-        (lambda plans: [renewed(each) for each in plans], [1, 2, 3]),
-        (lambda plans: [plans[0], renewed(plans[1]), plans[2], Frozen("new")], [1, 2, 3]),
-        (lambda plans: [*plans[1:], Frozen("new")], [2, 3]),
-        (lambda plans: plans[::-1], [3, 2, 1]),
+        *((cls, edit) for cls in (Ordinary, Frozen) for edit in KEEPING),
+        *((cls, move) for cls in (Struct, Named, Model)),
+        *((cls, edit_all) for cls in MUTABLE),
+        (Slotted, edit_and_move),
     ],
 )
-def test_a_field_stays_with_its_item_of_a_list(harness, made, expected):
-    change(harness, lambda s: s.messages.extend(newer(Frozen, str(n), n) for n in (1, 2, 3)))
-    change(harness, lambda state: setattr(state, "messages", made(list(state.messages))))
-    assert budgets(harness) == expected
+def test_objects_that_were_read_keep_their_fields_beside_a_new_one(harness, write, cls, edit):
+    stored = fill(harness, cls)
+    write(lambda state: (edit(state), state.messages.append(cls(goal="new"))))
+    assert sorted(budgets(harness)) == sorted(stored)
+    assert harness.state("a").messages[-1].goal == "new"
 
 
-@pytest.mark.parametrize("cls", CLASSES)
-def test_replace_keeps_the_field(harness, cls):
-    change(harness, lambda state: state.data.update(same=newer(cls, budget=1), plan=newer(cls)))
-    with harness.hw.agent("a") as agent:
-        whole = harness.hw.get("a").state
-        assign(whole)
-        agent.replace(whole)
-    assert (harness.state("a").data["plan"].goal, budgets(harness)) == ("river!", [1, 900])
+def filter_and_renew(state):
+    state.messages = [renewed(plan) for plan in state.messages if plan.goal == "a"]
 
 
-@pytest.mark.parametrize("cls", CLASSES)
-def test_a_function_keeps_the_field(cls):
-    @headwater.function(types=TYPES)
-    def planner(ctx):
-        assign(ctx)
-        ctx.messages.append(ctx.messages.pop(0))
+def renew_elsewhere(state):
+    state.messages.append(renewed(state.data.pop("plan")))
 
-    with Harness(planner) as harness:
-        change(harness, lambda state: state.data.update(plan=newer(cls)))
-        change(
-            harness, lambda state: state.messages.extend([newer(cls, "a", 1), newer(cls, "b", 2)])
-        )
-        harness.start("a", kind=planner)
-        assert (harness.state("a").data["plan"].goal, budgets(harness)) == ("river!", [900, 2, 1])
+
+def renew_within(state):
+    state.data["holder"].plan[0] = renewed(state.data["holder"].plan[0])
+
+
+def renew_in_merge(state):
+    state.data = {**state.data, "plan": renewed(state.data["plan"])}
+
+
+def renew_after_insertion(state):
+    state.data["other"] = made = []
+    made.append(renewed(state.messages[-1]))
+    del state.messages[-1]
+
+
+def renew_and_clear(state):
+    state.data["other"].append(renewed(state.messages[-1]))
+    state.messages.clear()
+
+
+def renew_a_plain_copy(state):
+    state.data["plan"] = headwater.plain(renewed(state.data["plan"]))
+
+
+def renew_beside_an_equal_budget(state):
+    assign(state)
+    state.messages.append(newer(type(state.data["plan"]), "lake"))
+
+
+def put_unrelated(state):
+    state.data["plan"] = type(state.data["plan"])(goal="unrelated")
+
+
+DROPPING = [
+    filter_and_renew,
+    renew_elsewhere,
+    renew_within,
+    renew_in_merge,
+    renew_after_insertion,
+    renew_and_clear,
+    renew_a_plain_copy,
+    renew_beside_an_equal_budget,
+    put_unrelated,
+]
+
+
+@pytest.mark.parametrize(
+    ("cls", "edit"), [*((cls, assign) for cls in CLASSES), *((Frozen, edit) for edit in DROPPING)]
+)
+def test_a_new_object_cannot_replace_one_with_unknown_fields(harness, write, cls, edit):
+    stored = fill(harness, cls)
+    with pytest.raises(ChangeRejected, match=rf"{cls.__name__} .*'budget'.* in place.* migration"):
+        write(edit)
+    assert budgets(harness) == stored
+
+
+def test_nor_in_a_set(harness):
+    def edit(state):
+        state.data["plans"] ^= {Frozen("river"), Frozen("delta")}
+
+    change(harness, lambda state: state.data.update(plans={newer(Frozen)}))
+    change(harness, lambda state: state.data["plans"].add(Frozen("sea")))
+    with pytest.raises(ChangeRejected, match="'budget'"):
+        change(harness, edit)
+    assert budgets(harness) == [900]
+
+
+def test_nor_in_a_shared_state(harness):
+    board = harness.hw.shared("a")
+    board.write(plan=newer(Frozen))
+    with pytest.raises(ChangeRejected, match="'budget'"):
+        board.write(plan=renewed(board.read()["plan"]))
+    with pytest.raises(ChangeRejected, match="'budget'"):
+        board.update(lambda data: data.update(plan=renewed(data["plan"])))
+    assert budgets(harness) == [900]
+
+
+def test_nor_as_a_published_value(harness):
+    def edit(ctx):
+        ctx.publish(plan=None, other=[])
+        with pytest.raises(ChangeRejected, match="'budget'"):
+            ctx.publish(other=[Frozen("delta")])
+
+    fill(harness, Frozen)
+    in_function(harness, edit)
+    assert harness.state("a").data["other"] == []
+
+
+@pytest.mark.parametrize("cls", [Ordinary, Model])
+def test_a_copy_that_has_the_field_may_replace_its_original(harness, write, cls):
+    def edit(state):
+        state.data["plan"] = made = copy.copy(state.data["plan"])
+        made.goal = "delta"
+
+    change(harness, lambda state: state.data.update(plan=newer(cls)))
+    write(edit)
+    assert (harness.state("a").data["plan"].goal, budgets(harness)) == ("delta", [900])
+
+
+def test_an_object_may_be_removed_while_another_is_edited(harness, write):
+    def edit(state):
+        state.messages.pop(0)
+        state.messages[0].goal = "next"
+
+    change(harness, lambda state: state.messages.extend([newer(Slotted), Slotted("sea")]))
+    write(edit)
+    assert harness.state("a").messages == [Slotted("next")]
+
+
+def test_an_object_that_is_added_in_a_later_change_inherits_nothing(harness):
+    change(harness, lambda state: state.data.update(plan=newer(Frozen)))
+    change(harness, lambda state: state.data.pop("plan"))
+    change(harness, lambda state: state.data.update(plan=Frozen("unrelated")))
+    assert budgets(harness) == []
+
+
+def test_the_check_looks_only_at_what_the_change_touches(harness, monkeypatch):
+    def edit(state):
+        state.data = {**state.data, "count": 1}
+        state.data["plans"][5].goal = "delta"
+        state.data["plans"].append(Slotted("new"))
+
+    change(harness, lambda s: s.data.update(plans=[newer(Slotted, str(n)) for n in range(1000)]))
+    items, opened = dropped_fields._items, []
+    monkeypatch.setattr(dropped_fields, "_items", lambda part: opened.append(part) or items(part))
+    change(harness, edit)
+    assert 0 < len(opened) < 50
 
 
 def test_a_field_that_is_stored_as_json_stays_so(harness):
@@ -192,21 +347,15 @@ def test_a_field_that_is_stored_as_json_stays_so(harness):
     assert stored[2:] == (("goal", "delta", "link", url), (), ("link",))
 
 
-def remove_first(state):
-    state.data["plan"] = renewed(state.data.pop("plan"))
-
-
 @pytest.mark.parametrize(
     ("cls", "edit"),
     [
-        (Slotted, lambda state: state.data.update(plan=Slotted("unrelated"))),
         (Slotted, lambda state: state.data.update(plan=Frozen(state.data["plan"].goal))),
-        (Slotted, remove_first),
         (Open, assign),
         (Ordinary, lambda state: delattr(state.data["plan"], "budget")),
     ],
 )
-def test_an_unrelated_object_inherits_nothing(harness, cls, edit):
+def test_a_field_may_go_if_its_class_or_the_program_says_so(harness, cls, edit):
     change(harness, lambda state: state.data.update(plan=newer(cls)))
     change(harness, edit)
     assert budgets(harness) == []
@@ -235,7 +384,7 @@ def test_the_notes_of_objects_that_were_dropped_are_freed(harness):
             assert {agent.state.data["plan"].goal for _ in range(100)} == {"river"}
             with agent.change() as state:
                 state.step += 1
-        assert (len(agent._watch.parts), len(unknown_fields._of_objects.by_id) < 2000) == (1, True)
+        assert (len(agent._watch.parts), len(unknown_fields._read.by_id) < 2000) == (1, True)
         with agent.change() as state:
             state.messages.append(kept)
     assert budgets(harness) == [900, 900]
