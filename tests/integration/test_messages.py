@@ -4,7 +4,8 @@ import asyncio
 import json
 import secrets
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from uuid import UUID
 
@@ -242,7 +243,7 @@ def test_of_rival_messages_under_one_key_one_is_stored(hw, other, name, is_async
 
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("knows_inbox", [False, True])
-def test_a_cancelled_agent_refuses_all_but_repetitions(hw, other, is_async, knows_inbox):
+def test_a_cancelled_agent_refuses_messages(hw, other, is_async, knows_inbox):
     def send(agent_id, payload, key):
         if is_async:
             return asyncio.run(headwater.AsyncClient(hw).send(agent_id, payload, key=key))
@@ -256,26 +257,134 @@ def test_a_cancelled_agent_refuses_all_but_repetitions(hw, other, is_async, know
     for each in names:
         with pytest.raises(headwater.AgentCancelled):
             send(each, "paid", "later")
-    assert send(written_to, "paid", "k") == first
+    with pytest.raises(headwater.AgentCancelled):
+        send(written_to, "paid", "k")
     assert (payloads(hw.inbox(written_to)), hw.inbox(quiet)) == (["paid"], [])
     other.delete(written_to)
     other.start(written_to, kind="Undeployed")
     assert send(written_to, "again", "k") > first
 
 
-def test_an_agent_whose_deletion_has_begun_refuses_messages(hw, other, name):
-    part = create(hw, f"{name}/part")
-    with hw.agent(name) as agent, agent.change() as state:
-        state.attach(part)
-    other.send(name, "in time")
-    with other.agent(part):
+@contextmanager
+def stalled_follower(hw, agent_id):
+    """Within the block, ``hw`` knows the agent as it is now, unless it waits for later records."""
+    recovery = hw._recovery
+    recent, glance, found = recovery.follower.recent, recovery.glance, recovery.look(agent_id)
+
+    def stalled_recent(partition, keys, start, until=0):
+        if agent_id.encode() in keys and not until:
+            return [], start
+        return recent(partition, keys, start, until)
+
+    def stalled_glance(name, until=0, **options):
+        if name == agent_id and until == 0:
+            return replace(found, agent=found.agent.share())
+        return glance(name, until, **options)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(recovery.follower, "recent", stalled_recent)
+        patched.setattr(recovery, "glance", stalled_glance)
+        yield
+
+
+@pytest.mark.parametrize("start", [None, "Undeployed"])
+def test_a_message_and_its_repetitions_raise_if_the_follower_lacks_the_cancellation(
+    hw, other, name, start
+):
+    other.start(name, kind="Undeployed")
+    for each in (hw, other):
+        each.send(name, "in time")
+    with stalled_follower(hw, name), stalled_follower(other, name):
+        with headwater.connect(hw.config) as third:
+            third.cancel(name)
+        for each in (hw, hw, other):
+            with pytest.raises(headwater.AgentCancelled):
+                each.send(name, "too late", key="k", start=start)
+    assert payloads(hw.inbox(name))[-1] == "too late"  # it was refused after its write
+
+
+@contextmanager
+def interrupted_deletion(hw, other, name):
+    """The deletion of ``name`` has begun, and cannot continue within the block."""
+    with other.agent(f"{name}/part"):
         with pytest.raises(headwater.AgentOwned):
             hw.delete(name, timeout=0.1)
+        yield
+
+
+@pytest.fixture
+def owner(hw, name):
+    """A started agent with an attachment."""
+    with hw.agent(name) as agent, agent.change() as state:
+        state.attach(create(hw, f"{name}/part"))
+    hw.start(name, kind="Undeployed")
+    return name
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_an_agent_whose_deletion_has_begun_refuses_messages(hw, other, owner, is_async):
+    def request(method, **options):
+        if is_async:
+            method = getattr(headwater.AsyncClient(sender), method)
+            return asyncio.run(method(owner, "too late", **options))
+        return getattr(sender, method)(owner, "too late", **options)
+
+    other.send(owner, "in time")
+    with (
+        interrupted_deletion(hw, other, owner),
+        headwater.connect(hw.config, send_timeout="2s") as sender,
+    ):
         with pytest.raises(headwater.AgentNotFound, match="being deleted"):
+            request("send")
+        with pytest.raises(headwater.AgentNotFound, match="being deleted"):
+            request("call", timeout=0)
+        with pytest.raises(headwater.Unavailable, match="nothing was stored"):
+            request("send", start="Undeployed")
+    assert payloads(hw.inbox(owner)) == ["in time"]
+
+
+def test_a_message_with_start_waits_for_a_deletion_and_reaches_a_new_agent(
+    hw, other, owner, monkeypatch
+):
+    def after_the_deletion(attempt, timeout_s):
+        interrupted.close()
+        hw.delete(owner)
+        return attempt()
+
+    monkeypatch.setattr("headwater.life.delivering.repeat", after_the_deletion)
+    hw.send(owner, "old")
+    with ExitStack() as interrupted:
+        interrupted.enter_context(interrupted_deletion(hw, other, owner))
+        hw.send(owner, "new", start="Undeployed")
+    assert payloads(hw.inbox(owner)) == ["new"]
+
+
+def test_a_message_raises_if_the_follower_lacks_the_begin_of_a_deletion(hw, other, owner):
+    with headwater.connect(hw.config) as sender:
+        for _ in range(2):
+            sender.send(owner, "in time")
+        with (
+            stalled_follower(sender, owner),
+            interrupted_deletion(hw, other, owner),
+            pytest.raises(headwater.AgentNotFound, match="being deleted"),
+        ):
+            sender.send(owner, "too late")
+
+
+def test_a_message_raises_if_the_follower_lacks_a_deletion_that_has_left_the_inbox(
+    hw, other, name, monkeypatch
+):
+    def interrupted(*_, **__):
+        raise KeyboardInterrupt
+
+    for _ in range(2):
+        other.send(name, "in time")
+    monkeypatch.setattr(hw._inboxes, "deleting", interrupted)
+    with stalled_follower(other, name):
+        with pytest.raises(KeyboardInterrupt):
+            hw.delete(name)
+        with pytest.raises(headwater.AgentNotFound, match="was deleted"):
             other.send(name, "too late")
-    hw.delete(name)
-    other.send(create(hw, name), "new")
-    assert payloads(hw.inbox(name)) == ["new"]
 
 
 @pytest.mark.parametrize("interrupted", [False, True])

@@ -356,3 +356,33 @@ def test_http_and_a_program_repeat_each_others_starts(harness):
             201,
         ]
     assert not harness.start(exposed.agent_id("ann", "2"), kind=Desk, task=Item("tea"))
+
+
+@pytest.mark.parametrize("start", [None, Desk])
+def test_the_repetition_of_a_message_that_a_cancelled_agent_has_left_unread_raises(
+    harness, hw, start
+):
+    harness.start("a", kind=Desk)
+    taken = harness.send("a", 1, key="taken")
+    harness.stop("a")
+    hw.send("a", 2, key="unread")
+    harness.cancel("a")
+    assert hw.send("a", 1, key="taken", start=start) == taken
+    with pytest.raises(AgentCancelled):
+        hw.send("a", 2, key="unread", start=start)
+
+
+@headwater.function
+def echo(ctx, turns):
+    for _ in range(turns):
+        message = ctx.receive("")
+        ctx.reply(message, message.payload)
+
+
+@pytest.mark.parametrize("turns", [1, 2])
+def test_a_call_with_the_key_of_a_send_names_that_cause(turns):
+    with Harness(echo) as harness:
+        harness.start("a", kind=echo, task=turns)
+        harness.send("a", 1, key="k")
+        with pytest.raises(headwater.CallFailed, match=r"If send\(\) has used the key"):
+            harness.hw.call("a", 1, key="k")

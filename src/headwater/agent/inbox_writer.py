@@ -17,7 +17,6 @@ from headwater.agent.barriers import Barriers
 from headwater.agent.claim import Claimant, may_be_undone
 from headwater.agent.context import Context
 from headwater.agent.group_commit import Contest, GroupCommit, Lead, QueuedWrite, TryAgain, repeat
-from headwater.agent.pending import Pending
 from headwater.agent.staging import (
     awaiting_report,
     glancing,
@@ -135,13 +134,27 @@ def _owes_deletion(life: LifeEntry) -> bool:
     return life.deletion in (Duty.DELETE, Duty.ERASE) and life.has_epoch(life.deletion_epoch)
 
 
-def _refusal_by(found: Recovered) -> AgentCancelled | AgentNotFound | None:
-    """The error for a new message, if the agent can never read it."""
+class _Refusal(NamedTuple):
+    """Why an agent can read no more messages. ``cursor`` tells which ones it has taken."""
+
+    error: AgentCancelled | AgentNotFound
+    cursor: InboxCursor
+
+    def applies_to(self, message_id: int | None) -> bool:
+        """Whether a message is new, and so has no id, or is stored and unread."""
+        return message_id is None or self.cursor.is_unread(message_id)
+
+
+def _refusal_by(found: Recovered, known: KnownLife | None) -> _Refusal | None:
+    """None if the agent may still read a message."""
+    agent_id, document = found.agent_id, found.agent.document
+    cursor = InboxCursor.of(runtime_of(document))
     if found.head.deleted:
-        return AgentNotFound(f"agent {found.agent_id!r} was deleted")
-    document = found.agent.document
+        return _Refusal(AgentNotFound(f"agent {agent_id!r} was deleted"), cursor)
+    if known and _owes_deletion(known.life) and known.head.version == found.version:
+        return _Refusal(AgentBeingDeleted(f"agent {agent_id!r} is being deleted"), cursor)
     if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
-        return AgentCancelled(found.agent_id, cancel_reason(document) or "")
+        return _Refusal(AgentCancelled(agent_id, cancel_reason(document) or ""), cursor)
     return None
 
 
@@ -154,8 +167,8 @@ def _needs_reader(batch: Iterable[_Outgoing]) -> bool:
     return any(each.write.needs_reader for each in batch)
 
 
-class AgentExpiring(AgentNotFound):
-    """The agent has expired, and its id is not free yet."""
+class AgentBeingDeleted(AgentNotFound):
+    """The agent's deletion or expiry has begun, and its id is not free yet."""
 
 
 def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
@@ -203,7 +216,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._outcomes: _Outcomes = {}
         """Those that hold if the record that was sent is admitted."""
         self._life = FollowedLife(context.recovery, agent_id)
-        self._refusal: AgentCancelled | AgentNotFound | None = None
+        self._refusal: _Refusal | None = None
         """Why the agent can never read a message of the present batch."""
         self._born: tuple[int, int] = -1, 0
         """The ``step`` of an inbox, and the version of the deletion that came before its life."""
@@ -232,7 +245,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         *,
         needs_reader: bool = False,
     ) -> Staged[int]:
-        """Store a message, and return its id; see ``InboxStore.send`` and ``posting``."""
+        """Store a message, and return its id; see ``InboxStore.send`` and ``sending_checked``."""
         parcel = _Parcel([(message, None)], limits, life, needs_reader=needs_reader)
         receipt = yield from self._storing(parcel)
         return receipt.only_id() + receipt.shift
@@ -243,16 +256,27 @@ class InboxWriter(GroupCommit[_Parcel]):
         limits: InboxLimits | None,
         life: int | None,
         released: Collection[int],
+        *,
+        needs_reader: bool,
     ) -> Staged[int]:
         """See ``InboxStore.calling``."""
-        parcel = _Parcel([(message, None)], limits, life, released=released)
+        parcel = _Parcel(
+            [(message, None)], limits, life, released=released, needs_reader=needs_reader
+        )
         return (yield from self._storing(parcel)).only_id()
 
     def delivering(
-        self, letters: Sequence[Letter], limits: InboxLimits, life: int | None, *, is_new: bool
+        self,
+        letters: Sequence[Letter],
+        limits: InboxLimits,
+        life: int | None,
+        *,
+        is_new: bool,
+        needs_reader: bool,
     ) -> Staged[InboxReceipt]:
         """See ``InboxStore.delivering``."""
-        return self._storing(_Parcel(letters, limits, life, asks_run=True), int(is_new))
+        parcel = _Parcel(letters, limits, life, asks_run=True, needs_reader=needs_reader)
+        return self._storing(parcel, int(is_new))
 
     def _storing(self, parcel: _Parcel, agent_version: int = 0) -> Staged[InboxReceipt]:
         recovery, inbox = self._context.recovery, self._inbox
@@ -289,9 +313,9 @@ class InboxWriter(GroupCommit[_Parcel]):
                 return _certain_version(head)
         return 0
 
-    def _send_ahead(self, found: Recovered | None, agent_version: int, has_life: bool) -> None:
+    def _send_ahead(self, found: Recovered | None, agent_version: int, knows_life: bool) -> None:
         """:meth:`_propose`, if that needs no request. The next leader reads the record back.
-        ``has_life``: the caller has just brought the agent's life up to date.
+        ``knows_life``: the caller has just brought the agent's life up to date.
         """
         inbox = self._inbox
         if inbox.sent is not None:
@@ -306,7 +330,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._context.recovery.formats.require()
         with self._changed:
             self._batch = self._choose([each for each in self._waiting if not each.done])
-        if _needs_reader(self._batch) and (not has_life or _has_ended(self._life.known)):
+        if _needs_reader(self._batch) and (not knows_life or _has_ended(self._life.known)):
             self._batch = ()
             return
         self._refusal = None
@@ -345,13 +369,11 @@ class InboxWriter(GroupCommit[_Parcel]):
                 outcomes = self._outcomes if self._is_admitted() else {}
             except HeadwaterError as error:
                 outcomes = dict.fromkeys(batch, self._failure_after_sending(error))
-            else:
-                outcomes = outcomes | self._too_late(outcomes, self._inbox.sent)
         if self._inbox.next_offset > self.next_offset:
             self.messages = messages_of(self._inbox.agent.document)
             self.next_offset = self._inbox.next_offset
         until = self.next_offset if self._inbox.sent is None else self._inbox.sent.offset + 1
-        for each, outcome in outcomes.items():
+        for each, outcome in (outcomes | self._refusals_after_write(outcomes, until)).items():
             if isinstance(outcome, HeadwaterError):
                 each.end(error=outcome)
             else:
@@ -360,32 +382,32 @@ class InboxWriter(GroupCommit[_Parcel]):
         if not outcomes:
             raise TryAgain(self._timed_out())
 
-    def _too_late(self, outcomes: _Outcomes, sent: Pending) -> _Outcomes:
-        """The errors for the new messages in an admitted record, if the agent is cancelled and has
-        not taken them. The follower may have lacked the cancellation when the record was sent.
+    def _refusals_after_write(self, outcomes: _Outcomes, until: int) -> _Outcomes:
+        """The errors for stored messages that the agent can never read, by its records below
+        ``until``. The follower may have lacked some of these records before the write.
         """
-        new = {
-            each: outcome.ids[0]
+        stored = {
+            each: outcome.ids
             for each, outcome in outcomes.items()
-            if each.write.needs_reader and isinstance(outcome, InboxReceipt)
-            if outcome.ids and outcome.ids[0] >= sent.version * MAX_BATCH
+            if each.write.needs_reader and isinstance(outcome, InboxReceipt) and outcome.ids
         }
         with suppress(HeadwaterError):  # the message is stored, which another error would deny
-            if new and _has_ended(self._life.catch_up(sent.offset)):
-                found = self._context.recovery.look(self._agent_id, until=sent.offset)
-                cursor = InboxCursor.of(runtime_of(found.agent.document))
-                if isinstance(refusal := _refusal_by(found), AgentCancelled):
-                    return {each: refusal for each, id_ in new.items() if cursor.is_unread(id_)}
+            if stored and _has_ended(known := self._life.catch_up(until - 1)):
+                found = self._context.recovery.look(self._agent_id, until=until - 1)
+                if found.head.deleted and found.next_offset >= until:
+                    return {}  # it may have taken the messages before its deletion
+                if found.head.deleted:  # a delivery follows its agent, and is sent to the next one
+                    stored = {each: ids for each, ids in stored.items() if not each.write.asks_run}
+                if refusal := _refusal_by(found, known):
+                    unread = (e for e, ids in stored.items() if all(map(refusal.applies_to, ids)))
+                    return dict.fromkeys(unread, refusal.error)
         return {}
 
-    def _confirmed_refusal(self) -> AgentCancelled | AgentNotFound | None:
+    def _confirmed_refusal(self) -> _Refusal | None:
         self._sync()  # an isolated broker may not know that the id was reused
         with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
             found = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset)
-            known = self._life.known
-            if known and _owes_deletion(known.life) and known.head.version == found.version:
-                return AgentNotFound(f"agent {self._agent_id!r} is being deleted")
-            return _refusal_by(found)
+            return _refusal_by(found, self._life.known)
         return None
 
     def _propose(self, batch: Sequence[_Outgoing]) -> _Outcomes:
@@ -519,7 +541,7 @@ class InboxWriter(GroupCommit[_Parcel]):
             found = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset)
             is_over = is_over and found.head.exists
         if not is_over:
-            raise AgentExpiring(f"agent {self._agent_id!r} has expired, and is being erased")
+            raise AgentBeingDeleted(f"agent {self._agent_id!r} has expired, and is being erased")
         return True
 
     def _plan(
@@ -539,9 +561,9 @@ class InboxWriter(GroupCommit[_Parcel]):
         if parcel.life is not None and parcel.life < self._born_version():
             return AgentNotFound(f"agent {self._agent_id!r} was deleted")
         if parcel.needs_reader and self._refusal is not None:
-            is_cancelled = isinstance(self._refusal, AgentCancelled)
-            if not (is_cancelled and change.is_repeated(parcel.letters[0][0])):
-                return self._refusal
+            first_ids = [change.sent_before(each, parcel.released) for each, _ in parcel.letters]
+            if any(map(self._refusal.applies_to, first_ids)):
+                return self._refusal.error
         try:
             return change.add_all(
                 parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released

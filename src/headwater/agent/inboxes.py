@@ -270,7 +270,7 @@ class Inboxes:
         message, limits = self._prepare(agent_id, payload, topic, key, sender, unlimited)
         return self._writer(agent_id).sending(message, limits, life)
 
-    def posting(
+    def sending_checked(
         self, agent_id: str, payload: Any, topic: str, key: object, sender: object
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
@@ -286,11 +286,15 @@ class Inboxes:
         key: str | None,
         life: int | None,
         released: Collection[int],
+        *,
+        needs_reader: bool,
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
         message, limits = self._prepare(agent_id, payload, topic, key, CALLER, False)
         message = as_request(message, payload, self.context.recovery.types)
-        return self._writer(agent_id).calling(message, limits, life, released)
+        return self._writer(agent_id).calling(
+            message, limits, life, released, needs_reader=needs_reader
+        )
 
     def _prepare(
         self, agent_id: str, payload: Any, topic: str, key: object, sender: object, unlimited: bool
@@ -309,9 +313,11 @@ class Inboxes:
         life: int | None,
         *,
         is_new: bool,
+        needs_reader: bool,
     ) -> Staged[InboxReceipt]:
         """See :class:`InboxStore`."""
-        return self._writer(agent_id).delivering(letters, limits, life, is_new=is_new)
+        writer = self._writer(agent_id)
+        return writer.delivering(letters, limits, life, is_new=is_new, needs_reader=needs_reader)
 
     def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
         """See :class:`InboxStore`."""

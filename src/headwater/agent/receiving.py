@@ -85,7 +85,7 @@ class InboxStore(Protocol):
     ) -> Staged[int]:
         """:meth:`send` as a call of a wave."""
 
-    def posting(
+    def sending_checked(
         self, agent_id: str, payload: Any, topic: str, key: object, sender: object
     ) -> Staged[int]:
         """:meth:`sending` for ``Client.send``. Unlike Headwater's own messages, it raises
@@ -100,9 +100,12 @@ class InboxStore(Protocol):
         key: str | None,
         life: int | None,
         released: Collection[int],
+        *,
+        needs_reader: bool,
     ) -> Staged[int]:
         """:meth:`sending` for a call, which gets the stored id. The keys of the ``released``
-        messages count as unused. Raises `KeyReused`.
+        messages count as unused. Raises `KeyReused`. If it ``needs_reader``, it is refused as in
+        :meth:`sending_checked`.
         """
 
     def note_agent(self, agent_id: str, agent: Document) -> None:
@@ -138,9 +141,11 @@ class InboxStore(Protocol):
         life: int | None,
         *,
         is_new: bool,
+        needs_reader: bool,
     ) -> Staged[InboxReceipt]:
         """Store messages that ask for a run, or redeliveries of one message each, in one record.
         ``life`` is as in :meth:`send`. ``is_new``: the caller has just written the first version.
+        ``needs_reader`` is as in :meth:`calling`.
         """
 
     def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:

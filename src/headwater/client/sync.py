@@ -447,7 +447,8 @@ class Client:
         Notes:
         - Payloads are compared as :meth:`start` compares tasks, and ``sender`` is not compared. Nor
           are messages whose key a source, or a release before 0.13.0, has used first.
-        - A cancelled agent accepts messages without ``start`` until it has cleaned up.
+        - A cancelled agent accepts messages without ``start`` until it has cleaned up. After that,
+          a repetition succeeds only if the agent has taken the message.
         - The ``topic``, ``key`` and ``sender`` can each have 1,024 bytes. ``sender`` is free text.
         - It also stores nothing if it raises ``UnsupportedValue``, or ``OutdatedService`` because a
           node or service is too old for the agent's first message.
@@ -469,7 +470,7 @@ class Client:
         agent_id = check_not_own(agent_id)
         if first is not None:
             return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
-        return (yield from self._inboxes.posting(agent_id, payload, **options))
+        return (yield from self._inboxes.sending_checked(agent_id, payload, **options))
 
     def call(
         self,

@@ -11,13 +11,13 @@ Notes:
 - A call waits while its agent sleeps, is queued, has no node, or was stopped or paused by a person.
 - It raises `AgentFailed` if the agent fails, has no attempts left or is quarantined. It raises
   `AgentCancelled` if the agent is cancelled and ``on_cancel`` does not reply. It raises
-  `AgentNotFound` after a deletion, even if the id is used again.
+  `AgentNotFound` once a deletion has begun, even if the id is used again.
 - It raises `CallFailed` if the agent finishes without a reply and no message reopens it. It also
   does so if the message is set aside, and can then be repeated after a redelivery.
 - A new call to a finished agent stores nothing. If a call raises while its message is unread, the
   agent can still take the message after it is resumed or reopened.
 - A repeated call with its key gets the first reply, also after the agent has finished or was
-  restored. That includes a key from ``send``, but a hosted graph replies only to calls. Keys and
+  restored. That includes a key from ``send`` if a class has replied to that message. Keys and
   replies end with a deletion or an expiry, and a fork gets neither.
 - An agent keeps 10,000 replies to keys, within a quarter of ``max_state_bytes``. If a reply had to
   make room, its key raises `ReplyExpired` while it is among the inbox's newest 10,000 keys. After
@@ -72,12 +72,14 @@ from headwater.log.records import StateChange
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.followed import FollowedAgent
 from headwater.recovery.inboxes import unread_messages
+from headwater.state.belongings import has_relatives
 from headwater.state.calls import released_calls
 from headwater.state.inbox import InboxCursor
 from headwater.state.life import outcome_of, start_of, wait_of
 from headwater.state.model import Document
 from headwater.state.patch import decode_patch
 from headwater.state.replies import (
+    CALLER,
     REPLIES,
     RETENTION,
     UNDONE,
@@ -173,6 +175,7 @@ class AgentCall:
         self.life: int | None = None
         self.released: Collection[int] = ()
         """The ids of earlier calls whose keys that life has released for new use."""
+        self.has_relatives = False
         self.message_id = 0
         self._right_to_send = threading.Lock()
         """Taken by whichever comes first: the start of the sending, or its timeout."""
@@ -257,6 +260,7 @@ class AgentCall:
             return
         context, agent_id = self._context, self.agent_id
         send = partial(context.inboxes.calling, agent_id, self._payload, self._topic, self.key)
+        send = partial(send, needs_reader=self.has_relatives)
         try:
             self.message_id = yield from send(self.life, self.released)
         except AgentNotFound:
@@ -436,6 +440,7 @@ class ReplyReader(FollowedAgent):
         if call.key and not ending:
             call.released = released_calls(runtime_of(self.agent.document), self._context.now_ms())
         self._context.inboxes.note_agent(self._agent_id, self.agent.document)
+        call.has_relatives = has_relatives(self._agent_id, self.agent.document)
         call.life = self.head.version
         call.wake.set()
         return None
@@ -455,6 +460,8 @@ class ReplyReader(FollowedAgent):
             return ReplyExpired(
                 f"agent {agent_id!r} has taken the message, and no longer keeps its reply"
             )
+        if is_answered and not isinstance(ending, AgentFailed | AgentNotFound):
+            return self._missing_reply(call, ending)
         if ending is not None:
             return ending
         if is_unread and call.is_slow and self._has_left_inbox(message_id):
@@ -462,10 +469,6 @@ class ReplyReader(FollowedAgent):
         if is_undone:
             return CallFailed(
                 agent_id, "its state was restored or replaced by one without the call"
-            )
-        if not is_open:
-            return CallFailed(
-                agent_id, "it took the message without state.inbox.reply() or defer()"
             )
         if message_id in cursor.aside and call.attempts != cursor.attempts[message_id]:
             unread = unread_messages(self._recovery, agent_id)  # they know of a redelivery
@@ -478,6 +481,20 @@ class ReplyReader(FollowedAgent):
         if is_first:
             call.wake.set()  # its timeout counts now
         return None
+
+    def _missing_reply(self, call: AgentCall, ending: Exception | None) -> Exception:
+        """The error for a message that the agent has taken, and left without a reply."""
+        _, stored = self._context.inboxes.sent(self._agent_id)  # may lack a taken message
+        is_call = any(each.id == call.message_id and each.sender == CALLER for each in stored)
+        if call.key and not is_call:
+            return CallFailed(
+                self._agent_id,
+                "it took the first message with this key, and gave no reply. If send() has used "
+                "the key, that message was no call; give each request its own key",
+            )
+        return ending or CallFailed(
+            self._agent_id, "it took the message without state.inbox.reply() or defer()"
+        )
 
     def _has_left_inbox(self, message_id: int) -> bool:
         """Whether senders have removed a message, as far as this connection has seen."""

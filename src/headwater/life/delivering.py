@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from headwater.agent.claim import same_session
 from headwater.agent.context import Context
 from headwater.agent.group_commit import TryAgain, repeat
-from headwater.agent.inbox_writer import AgentExpiring, portions
+from headwater.agent.inbox_writer import AgentBeingDeleted, portions
 from headwater.agent.inboxes import (
     RepeatedLetters,
     as_request,
@@ -51,6 +51,7 @@ from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.followed import FollowedAgent
+from headwater.state.belongings import has_relatives
 from headwater.state.inbox import InboxCursor, Message, StoredMessage
 from headwater.state.life import (
     CANCELLED,
@@ -124,7 +125,7 @@ class Deliveries:
             except AgentCancelled:
                 if not (message.key and context.inboxes.has_key(agent_id, message.key)):
                     raise
-                return alone(context.inboxes.posting(agent_id, payload, topic, key, sender))
+                return alone(context.inboxes.sending_checked(agent_id, payload, topic, key, sender))
         return receipt.only_id() + receipt.shift
 
     def deliver(self, agent_id: str, kind: KindLike, *args: Any) -> int:
@@ -142,7 +143,7 @@ class Deliveries:
         many of the first are stored now or were before: all, unless the inbox is full.
 
         After an error some of the first may be stored, and the same call can be made again. If one
-        is too large, none is. It does not wait for an expiry, but raises :class:`Unavailable`.
+        is too large, none is. It does not wait for a deletion, but raises :class:`Unavailable`.
         """
         count = 0
         for message, _ in letters:
@@ -213,7 +214,10 @@ class Deliveries:
         ):
             # That life may have ended since, or expire now. Its inbox ends with it: send again.
             with suppress(AgentNotFound), closing(_AgentWatch(recovery, found)) as watch:
-                receipt = yield from self._store(agent_id, letters, found.version)
+                needs_reader = has_relatives(agent_id, found.agent.document)
+                receipt = yield from self._store(
+                    agent_id, letters, found.version, needs_reader=needs_reader
+                )
                 with _leaving_to_compactor(agent_id):
                     watch.read_through(receipt.until - 1)
                     letters = resent(letters, receipt) if watch.was_deleted else letters
@@ -224,6 +228,7 @@ class Deliveries:
                         # The request may be missing because the inbox was deleted.
                         watch.read_through(recovery.events_end(watch.partition) - 1)
                 if not watch.was_deleted:
+                    _check_not_cancelled(agent_id, watch.agent.document, receipt)
                     return receipt
         try:
             receipt = yield from self._start_and_store(agent_id, first, letters, unused)
@@ -264,7 +269,9 @@ class Deliveries:
         def store(document: Document, is_new: bool) -> Staged[None]:
             if RULES[situation_in(document), LifeEvent.RECORD] is Reaction.REFUSE:
                 raise AgentCancelled(agent_id, runtime_of(document)[CANCELLED])
-            receipts.append((yield from self._store(agent_id, letters, None, is_new=is_new)))
+            needs_reader = has_relatives(agent_id, document)
+            storing = self._store(agent_id, letters, None, is_new=is_new, needs_reader=needs_reader)
+            receipts.append((yield from storing))
 
         def attempt(found: Recovered | None) -> Staged[InboxReceipt]:
             try:
@@ -272,7 +279,7 @@ class Deliveries:
                     agent_id, start, first.task, version, former, send=store, found=found,
                     parent_version=partial(refuse_repeats, self._context(), letters),
                 )  # fmt: skip
-            except AgentExpiring as error:
+            except AgentBeingDeleted as error:
                 busy = Unavailable(f"{error}; nothing was stored: try again")
                 is_of_source = letters[0][1] is not None  # which serves other agents meanwhile
                 raise (busy if is_of_source else TryAgain(busy)) from None
@@ -291,13 +298,19 @@ class Deliveries:
         return repeat(lambda: alone(attempt(None)), timeout_s)
 
     def _store(
-        self, agent_id: str, letters: Sequence[Letter], life: int | None, *, is_new: bool = False
+        self,
+        agent_id: str,
+        letters: Sequence[Letter],
+        life: int | None,
+        *,
+        is_new: bool = False,
+        needs_reader: bool = False,
     ) -> Staged[InboxReceipt]:
         context = self._context()
         limits = limits_for(context.config, agent_id, letters[0][0])
         crash_point("delivery.before_message")
         receipt = yield from context.inboxes.delivering(
-            agent_id, letters, limits, life, is_new=is_new
+            agent_id, letters, limits, life, is_new=is_new, needs_reader=needs_reader
         )
         crash_point("delivery.after_message")
         return receipt
@@ -384,6 +397,14 @@ def _is_of_kind(found: Recovered, kinds: Sequence[str]) -> bool:
     if (start := start_of(document)) is None or CANCELLED in runtime_of(document):
         return False
     return start.kind in kinds
+
+
+def _check_not_cancelled(agent_id: str, document: Document, receipt: InboxReceipt) -> None:
+    """After a write for which only a glance, which may lack a cancellation, was read."""
+    if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
+        runtime = runtime_of(document)
+        if receipt.ids and all(map(InboxCursor.of(runtime).is_unread, receipt.ids)):
+            raise AgentCancelled(agent_id, runtime[CANCELLED])
 
 
 @contextmanager

@@ -405,7 +405,7 @@ class InboxChange:
         """
         if isinstance(message, InboxRequest):
             return self._request(message.topic, unpack(message.payload))
-        if (known := self._sent_before(message, released)) is not None:
+        if (known := self.sent_before(message, released)) is not None:
             self._check_same(message, known)
             return known
         size_bytes = self.size_bytes + len(message.payload)
@@ -473,10 +473,6 @@ class InboxChange:
         self._used_ids += 1
         return (self._inbox.head.version + 1) * MAX_BATCH + self._used_ids - 1
 
-    def is_repeated(self, message: StoredMessage) -> bool:
-        """Whether an earlier message has its key."""
-        return self._sent_before(message, ()) is not None
-
     def add_all(
         self,
         letters: Iterable[Letter],
@@ -530,7 +526,8 @@ class InboxChange:
             self._requests[name] = {k: n for k, n in merged if self._cursor.is_unread(int(k))}
         return request_id
 
-    def _sent_before(self, message: StoredMessage, released: Collection[int]) -> int | None:
+    def sent_before(self, message: StoredMessage, released: Collection[int]) -> int | None:
+        """The id of an earlier message with its key, unless that one is ``released``."""
         if message.key is None:
             return None
         known = self._inbox.document["data"].get(_digest(message.key))

@@ -76,6 +76,13 @@ def belongings_of(agent_id: str, document: Document, *, kept: bool = False) -> I
     return (Belonging(name, how, agent_id) for name, how in found.items() if name != agent_id)
 
 
+def has_relatives(agent_id: str, document: Document) -> bool:
+    """Whether the agent's deletion can take several steps. Only its life entry then tells that
+    this has begun, so senders need not read the entry of any other agent.
+    """
+    return bool(children_of(document) or parent_of(document) or attached_to(agent_id, document))
+
+
 def attached_to(agent_id: str, document: Document) -> dict[str, bool]:
     """By id, whether only an erasure reaches it."""
     declared: dict[str, bool] = runtime_of(document).get(ATTACHED, {})
