@@ -23,7 +23,9 @@ from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, a
 from headwater.state.conversations import (
     CONVERSATION_PREFIXES,
     FORK_COPY,
+    SESSION_PREFIX,
     conversation_labels,
+    inherit_session_effects,
     page_ids,
     renamed,
     replace_pages,
@@ -175,6 +177,17 @@ class ConversationCopier:
                 if document["session_id"]:
                     with self._beginning(agent_id) as opened:
                         self.write(opened, document, is_for_fork=True)
+
+    def continue_runs(
+        self, agent_id: str, new_id: str, fork: Document, copies: Sequence[ConversationCopy]
+    ) -> None:
+        """Let the state ``fork`` continue its origin's durable runs of the OpenAI Agents SDK."""
+        source_id = prefixed_id(SESSION_PREFIX, agent_id)
+        target_id = prefixed_id(SESSION_PREFIX, new_id)
+        for copy in copies:
+            if copy.agent_id == target_id != source_id:
+                session = copy.document or self._newest(target_id)
+                inherit_session_effects(fork, source_id, target_id, session)
 
     def write(self, opened: Session, document: Document, *, is_for_fork: bool = False) -> None:
         """Give a new agent a conversation. A thread stays empty until it has its own pages."""

@@ -93,6 +93,7 @@ class AgentHistories:
 
         def write(opened: Session, document: Document) -> None:
             copier.write_all(opened, copies)
+            copier.continue_runs(agent_id, new_id, document, copies)
             opened._put(document, attached=attached)
 
         return write

@@ -40,7 +40,12 @@ from headwater.ext._openai_responses import (
 )
 from headwater.ext._owned import attach_to_owner_async
 from headwater.ext._unclaimed import read, update
-from headwater.state.conversations import SESSION_PREFIX
+from headwater.state.conversations import (
+    SDK_RESULT,
+    SESSION_PREFIX,
+    SESSION_WRITES,
+    session_effects,
+)
 from headwater.state.types import NO_TYPES
 
 with needs_extra("openai-agents"):
@@ -74,12 +79,10 @@ _evaluate_approval = upstream(
     "agents.util._approvals:evaluate_function_tool_approval", "openai-agents"
 )
 
-_PAYLOAD = "openai-agents.json"
 _FAILED, _FAILURE = "_function_tool_default_failure_handled", "openai-agents.failure"
 """Marks an output as the SDK's error message, which need not fit the tool's schema: in the tool's
 context, and in the recorded result."""
-_WRITES, _WRITES_KEPT = "durable_writes", 100
-"""In the session's ``state.data``: the token and the result of its last durable writes."""
+_WRITES_KEPT = 100
 
 
 class _Seen(NamedTuple):
@@ -110,7 +113,8 @@ class HeadwaterSession:
     repeated step reads what its first attempt read, and writes nothing twice.
 
     Notes:
-    - A session that an agent writes under its own id is attached to that agent.
+    - A session that an agent writes under its own id is attached to that agent. A fork continues a
+      durable run in its copy of that session.
     - An id that is too long, or is not valid text, is hashed. ``agent_id`` has the result.
     - Each call reads the whole conversation. ``session_settings`` sets the default limit.
     - A write finishes even if its task is cancelled. ``Unavailable`` means that nothing was stored.
@@ -184,7 +188,7 @@ class HeadwaterSession:
     async def _replayed(self, call: str, body: Callable[[], Awaitable[Any]]) -> Any:
         if not self._durable:
             return await body()
-        return await _recorded(f"session/{_digest(self.agent_id)}/{call}", body, idempotent=True)
+        return await _recorded(session_effects(self.agent_id) + call, body, idempotent=True)
 
     async def _write(self, call: str, edit: Callable[[Any], T]) -> T:
         if not self._durable or current_agent() is None:
@@ -197,13 +201,13 @@ class HeadwaterSession:
         token = await self._replayed(f"{call}/token", new_token)
 
         def edit_once(state: Any) -> Any:
-            writes = plain(state.data.get(_WRITES, {}))
+            writes = plain(state.data.get(SESSION_WRITES, {}))
             if token in writes:
                 return writes[token]
             result = edit(state)
-            state.data.setdefault(_WRITES, {})[token] = result
+            state.data.setdefault(SESSION_WRITES, {})[token] = result
             if len(writes) >= _WRITES_KEPT:
-                del state.data[_WRITES][next(iter(writes))]
+                del state.data[SESSION_WRITES][next(iter(writes))]
             return result
 
         found: T = await self._replayed(call, lambda: self._update(edit_once))
@@ -433,7 +437,7 @@ async def _recorded(call: str, body: Callable[[], Awaitable[Any]], *, idempotent
         return await body()
 
     async def encoded() -> dict[str, str]:
-        return {_PAYLOAD: json.dumps(await body(), separators=(",", ":"))}
+        return {SDK_RESULT: json.dumps(await body(), separators=(",", ":"))}
 
     try:
         result = await make(session, call, encoded, idempotent=idempotent)
@@ -443,8 +447,8 @@ async def _recorded(call: str, body: Callable[[], Awaitable[Any]], *, idempotent
             error.__class__ = _also_of_the_sdk(kind)
         _stops.get([]).append(error)
         raise
-    if isinstance(result, dict) and result.keys() == {_PAYLOAD}:
-        return json.loads(result[_PAYLOAD])
+    if isinstance(result, dict) and result.keys() == {SDK_RESULT}:
+        return json.loads(result[SDK_RESULT])
     return result  # from confirm()
 
 

@@ -7,13 +7,16 @@ attaches it. Any other conversation may be shared, and belongs to no agent.
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from msgspec import msgpack
 
 from headwater.state.belongings import ATTACHED, LAYOUT_KEY, THREAD_PREFIX
 from headwater.state.ids import prefixed_id
+from headwater.state.ledger import LedgerEntries
 from headwater.state.model import Document
 from headwater.state.runtime import RUNTIME
 from headwater.state.values import copy_value, shallow
@@ -23,6 +26,11 @@ RECORD_PREFIX = "pydantic-ai/"
 CONVERSATION_PREFIXES = THREAD_PREFIX, SESSION_PREFIX, RECORD_PREFIX
 FORK_COPY = "copied_for_fork"
 """In ``data`` of a conversation that was copied with its agent: its id and version at that time."""
+SESSION_WRITES = "durable_writes"
+"""In ``data`` of an OpenAI Agents SDK session: the token and the result of its last durable writes.
+"""
+SDK_RESULT = "openai-agents.json"
+"""The only key in the result of an effect of that SDK's adapter. Its value is JSON text."""
 
 
 def own_conversations(agent_id: str) -> list[str]:
@@ -67,6 +75,27 @@ def attach_copies(document: Document, attached: Mapping[str, bool]) -> None:
     if attached:
         entries = document["tool_contexts"].setdefault(RUNTIME, {})
         entries.setdefault(ATTACHED, {}).update(attached)
+
+
+def session_effects(session_id: str) -> str:
+    """What the names of a durable session's effects contain; ``session_id`` is its state's id."""
+    return f"session/{hashlib.sha256(json.dumps(session_id).encode()).hexdigest()[:16]}/"
+
+
+def inherit_session_effects(fork: Document, source_id: str, copy_id: str, copy: Document) -> None:
+    """Let a fork replay its origin's calls to the session ``source_id`` as calls to its own copy,
+    up to the token of the last write that the copy has. The token keeps that write from being
+    stored twice, and all later calls are made anew.
+    """
+    entries = LedgerEntries(fork["tool_contexts"])
+    old, new = session_effects(source_id), session_effects(copy_id)
+    tokens = [{SDK_RESULT: json.dumps(each)} for each in copy["data"].get(SESSION_WRITES, ())]
+    calls = [each for each in entries.keyless() if each.finished and old in each.name]
+    while calls and calls[-1].result not in tokens:
+        calls.pop()
+    for call in calls:
+        own = replace(call, key=call.key.replace(old, new), name=call.name.replace(old, new))
+        entries.put(own, entries.call_of(call)._replace(inputs=None))  # the name is an input
 
 
 def conversation_labels(document: Document) -> dict[str, str]:
