@@ -71,11 +71,13 @@ def _ends_of_periods(agent: Followed, policy: RetentionPolicy) -> Iterator[int]:
         if record.increments:
             yield record.written_at + grace_ms
     for name in {checkpoint.agent_id for checkpoint in agent.checkpoints.values()}:
-        own = policy.checkpoints.of(name)
-        own = with_own_policy(own, agent.policies[name]) if name in agent.policies else own
-        for checkpoint in agent.checkpoints.values():
-            yield checkpoint.made_at + own.keep // _MS
-            yield checkpoint.made_at + own.compress_after // _MS
+        configured = policy.checkpoints.of(name)
+        former = (each.policy for each in agent.deletions.values() if each.policy)
+        for settings in {agent.policies.get(name, b""), *former}:
+            own = with_own_policy(configured, settings) if settings else configured
+            for checkpoint in agent.checkpoints.values():
+                yield checkpoint.made_at + own.keep // _MS
+                yield checkpoint.made_at + own.compress_after // _MS
 
 
 def forgettable_at(agent: Followed, policy: RetentionPolicy) -> int | None:

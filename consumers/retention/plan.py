@@ -159,9 +159,11 @@ def plan_agent(
     verdict = AgentRetention()
     chains = chains_of(agent.snapshots)
     checkpoints = policy.checkpoints.of(agent.agent_id)
+    returning = _kept_for_undoing(agent, checkpoints, now_ms, policy.history_ms)
     if agent.policy:
         checkpoints = with_own_policy(checkpoints, agent.policy)
     _choose_checkpoints(agent, checkpoints, now_ms, policy.history_ms, verdict)
+    verdict.live |= {checkpoint.key: checkpoint for checkpoint in returning}
     _keep_checkpoints(agent, chains, checkpoints, now_ms, cannot, verdict)
     for chain, end in zip(chains, _ends(agent, chains), strict=True):
         _keep_chain(agent, chain, end, policy, now_ms, verdict)
@@ -173,6 +175,21 @@ def plan_agent(
     if backup is not None:
         _await_backup(agent, chains, backup, verdict)
     return verdict
+
+
+def _kept_for_undoing(
+    agent: AgentRecords, configured: CheckpointPolicy, now_ms: int, history_ms: int
+) -> list[Marked]:
+    """The checkpoints that a deleted agent's own policy keeps while its last version is kept. An
+    undoing brings that policy back, so the configured one must not delete them before.
+    """
+    deletion = agent.deletion
+    if deletion is None or not deletion.policy or now_ms - deletion.at >= history_ms:
+        return []
+    if agent.policy and any(deletion.is_undone_by(c.checkpoint_id) for c in agent.checkpoints):
+        return []  # the policy is back
+    older = (each for each in agent.checkpoints if each.version < deletion.version)
+    return staying(older, with_own_policy(configured, deletion.policy), now_ms)
 
 
 def _choose_checkpoints(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Container, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -24,7 +25,16 @@ from headwater.kafka.outcomes import header_pairs
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, id_by_policy, mark, noted
 from headwater.log.deadletters import DeadLetter, Header, dead_letter
-from headwater.log.deletions import ERASES, deletion_mark
+from headwater.log.deletions import (
+    DELETED,
+    DELETION_KEYS,
+    ERASES,
+    KEEPS,
+    Deletion,
+    decode_deletion,
+    deletion_mark,
+    policy_at_reset,
+)
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
@@ -545,8 +555,7 @@ class Ledger:
         if change.kind in RESETTING:
             agent.begin_anew(offset, patch, erases=change.patch == ERASES)
             self._pending.is_awaited = True
-            if (deletion := deletion_mark(agent.head, change)) is not None:
-                agent.mark(deletion)
+            self._take_reset(agent, change)
         elif patch:
             agent.patches.append(patch)
             # Patches after a large one go into the next increment.
@@ -558,8 +567,26 @@ class Ledger:
         self._set_dirty(agent)
         if change.kind == "CHECKPOINT" and change.patch:
             self._note(agent, change)
-        elif change.kind == "DELETE":
-            self._set_policy(agent, b"")
+
+    def _take_reset(self, agent: Tracked, change: StateChange) -> None:
+        """A deletion moves the agent's own policy into its record, and its undoing moves it back."""
+        own = b""
+        if change.patch != ERASES and not is_inbox(agent.key):
+            own = self.index.get(POLICY_KEY, agent.key)
+            own = policy_at_reset(agent.head, own, self._last_deletion(agent))
+        if (marked := deletion_mark(agent.head, change, own)) is not None:
+            agent.mark(marked)
+            if change.patch == KEEPS:
+                agent.deletion = Deletion.of(marked)
+        self._set_policy(agent, b"" if change.kind == "DELETE" else own)
+
+    def _last_deletion(self, agent: Tracked) -> Deletion | None:
+        if agent.deletion is not None:
+            return agent.deletion
+        (value,) = self.index.peek(DELETION_KEYS[DELETED], [agent.key])
+        with suppress(UndecodableRecord):  # the event counts, whatever the copy in the index is
+            return decode_deletion(value) if value else None
+        return None
 
     def _change_policy(self, agent: Tracked, change: PolicyChange) -> None:
         before = self.index.get(POLICY_KEY, agent.key)

@@ -8,6 +8,7 @@ import msgspec
 
 from headwater.log.checkpoints import Checkpoint
 from headwater.log.deadletters import DeadLetter
+from headwater.log.deletions import Deletion
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Head
 from headwater.log.lists import AgentFacts, Rows
@@ -47,8 +48,8 @@ class Tracked(MovingHead):
     """An agent's head, its snapshots, and the pending patches."""
 
     __slots__ = (
-        "chain", "dirty", "in_parts", "key", "listed", "marked_at", "marked_version", "marks",
-        "patches", "pending_bytes", "prev", "reset", "sealed", "start_hash",
+        "chain", "deletion", "dirty", "in_parts", "key", "listed", "marked_at", "marked_version",
+        "marks", "patches", "pending_bytes", "prev", "reset", "sealed", "start_hash",
     )  # fmt: skip
 
     def __init__(
@@ -63,6 +64,8 @@ class Tracked(MovingHead):
         super().__init__(head)
         self.key = key
         self.chain = chain
+        self.deletion: Deletion | None = None
+        """Its last deletion without erasure since it was loaded. The pages may lack that."""
         self.dirty = False
         self.listed: AgentFacts | None = None
         """What its rows in the lists are of; None before its first entry."""

@@ -1,18 +1,21 @@
-"""Undoing a deletion brings back the agent's labels, unread messages and message keys."""
+"""Undoing a deletion brings back the agent's labels, unread messages, message keys and policy."""
 
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
 import headwater
 from headwater import AgentNotFound, PointNotFound, crash
 from headwater.agent import inbox_writer
+from headwater.config.checkpoint_policy import CheckpointPolicy
 from headwater.life import deleting, restoring, undeleting
 from headwater.log.inboxes import inbox_id
 from headwater.recovery.travel import at
 from headwater.testing import Harness
 
 LABELS = {"user": "u1"}
+POLICY = CheckpointPolicy(keep=timedelta(days=90))
 PLACES = ["life.after_note", "inbox.after_ack", "undelete.after_inbox", "undelete.after_record"]
 
 
@@ -50,6 +53,7 @@ def write(hw, agent_id):
 
 def furnish(hw, agent_id):
     hw.set_labels(agent_id, LABELS)
+    hw.set_checkpoint_policy(agent_id, keep="90d")
     return [hw.send(agent_id, text, key=text) for text in ("first", "second")]
 
 
@@ -106,6 +110,58 @@ def test_later_labels_outrank_those_of_the_start(harness, hw, labels):
     assert (hw.labels("a"), list(hw.get("a").state.messages)) == (labels, ["hello"])
 
 
+def test_the_policy_and_the_checkpoints_return_each_time(hw):
+    version, kept = write(hw, "a"), hw.checkpoint("a").checkpoint_id
+    hw.delete_checkpoint("a", hw.checkpoint("a").checkpoint_id)
+    furnish(hw, "a")
+    for _ in range(2):
+        hw.delete("a")
+        hw.restore("a", version)
+        assert hw.checkpoint_policy("a") == POLICY
+        assert [each.checkpoint_id for each in hw.checkpoints("a") if each.type == "manual"] == [
+            kept
+        ]
+    hw.set_checkpoint_policy("a")
+    hw.restore("a", write(hw, "a") - 1)
+    assert hw.checkpoint_policy("a") == CheckpointPolicy()
+
+
+@pytest.mark.parametrize("first", [{}, {"user": "start"}])
+@pytest.mark.parametrize("earlier", [None, {"user": "earlier"}])
+@pytest.mark.parametrize(
+    ("place", "labels"),
+    [
+        ("delete.before_record", LABELS),
+        ("delete.before_record", {}),
+        ("session.before_inbox_deleted", LABELS),
+    ],
+)
+def test_labels_that_are_set_during_the_deletion_return(
+    harness, hw, first, earlier, place, labels, monkeypatch
+):
+    harness.start("a", kind=Reader, labels=first)
+    hw.stop("a")
+    version = hw.get("a").version
+    if earlier:
+        hw.set_labels("a", earlier)
+    with monkeypatch.context() as patch:
+        patch.setattr(crash, "hook", lambda name: name == place and hw.set_labels("a", labels))
+        hw.delete("a")
+    hw.restore("a", version)
+    assert hw.labels("a") == labels
+    assert list(hw.agents(labels=LABELS)) == (["a"] if labels else [])
+
+
+def test_labels_that_the_start_has_replaced_do_not_return(harness, hw):
+    hw.set_labels("a", {"user": "before"})
+    harness.start("a", kind=Reader, labels=LABELS)
+    hw.stop("a")
+    version = hw.get("a").version
+    hw.delete("a")
+    hw.restore("a", version)
+    assert hw.labels("a") == LABELS
+
+
 def test_children_and_attached_agents_get_theirs_back(harness, hw):
     harness.start("a", kind=Reader, task="child")
     hw.stop("a")
@@ -118,6 +174,7 @@ def test_children_and_attached_agents_get_theirs_back(harness, hw):
     hw.restore("a", agent.version)
     harness.advance(60)
     assert contents(hw, "child") == contents(hw, "notes") == (LABELS, ["first", "second"])
+    assert hw.checkpoint_policy("child") == hw.checkpoint_policy("notes") == POLICY
     assert contents(hw, "a") == ({}, [])  # nor the report of the child's deletion
 
 
@@ -144,6 +201,7 @@ def test_the_compactor_completes_an_interrupted_undoing(harness, hw, place, monk
     undo_until(place, hw, "a", version, monkeypatch)
     harness.advance(60)
     assert (hw.get("a").state.step, *contents(hw, "a")) == (1, LABELS, ["first", "second"])
+    assert hw.checkpoint_policy("a") == POLICY
 
 
 @pytest.mark.parametrize("how", ["claim", "no claim", "transaction", "start"])
@@ -163,6 +221,7 @@ def test_a_new_agent_that_overtakes_the_undoing_inherits_nothing(harness, hw, ho
     harness.advance(60)
     hw.send("a", "new", key="first")
     assert contents(hw, "a") == ({}, ["new"])
+    assert hw.checkpoint_policy("a") == CheckpointPolicy()
 
 
 def test_nor_does_a_session_that_was_opened_before_the_undoing(hw, monkeypatch):
@@ -186,7 +245,7 @@ def test_only_the_last_agent_of_an_id_gets_its_messages_back(hw, is_older_releas
     furnish(hw, "a")
     hw.delete("a")
     hw.restore("a", version)
-    assert contents(hw, "a") == ({} if is_older_release else LABELS, ["first", "second"])
+    assert contents(hw, "a") == (LABELS, ["first", "second"])
     hw.delete("a")
     version = write(hw, "a")
     assert contents(hw, "a") == ({}, [])

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
 from headwater.backup.archive import Archive, end_of
-from headwater.backup.format import INDEX, Kept, Segment, encode_segment, open_segment
+from headwater.backup.format import CHECKPOINTS, INDEX, Kept, Segment, encode_segment, open_segment
 from headwater.backup.live import Live, live, values
 from headwater.backup.moment import (
     BackupMoment,
@@ -22,6 +22,7 @@ from headwater.backup.moment import (
 from headwater.backup.names import Offsets, SegmentName, chain, is_behind, up_to
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
 from headwater.loader import load_app
+from headwater.log.deletions import copy_key, is_deletion_key
 
 _ATTEMPTS = 5
 _APART = "so transactions, messages and children may be restored in part"
@@ -94,14 +95,21 @@ class BackupView(Archive):
             part.behind |= tail.keys() if tail else set()
         elif tail is not None and tail.keys():
             tail.left_out = part.behind
-            found = values(self, part.segments, (INDEX,))
-            index = {item.key: value for item, value in found if value is not None}
+            index = self._index_of(part)
             compact_tail = load_app("streams.snapshots.offline").compact_tail
             if problem := compact_tail(self, partition, index, tail):
                 self.warnings.append(f"partition {partition}: {problem}, {_APART}")
             part = self.again(part)
         view.tail = None
         return part
+
+    def _index_of(self, part: Live) -> dict[bytes, bytes]:
+        """With the copies of deletions, which a backup has only among the checkpoints."""
+        return {
+            item.key if item.topic == INDEX else copy_key(item.key): value
+            for item, value in values(self, part.segments, (INDEX, CHECKPOINTS))
+            if value is not None and (item.topic == INDEX or is_deletion_key(item.key))
+        }
 
     def later_damage(self, partition: int) -> Iterator[str]:
         """The damage in segments after the moment, which a later one would need."""

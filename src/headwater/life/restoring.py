@@ -10,9 +10,10 @@ Notes:
   are not rewound, but a hosted graph rewinds its thread at its next run.
 - A deleted agent returns with the ledger that it had at its deletion, and waits for ``hw.start``.
   An unfinished child continues, even if it was stopped or paused.
-- A deleted agent gets back its labels, unread messages and message keys, but not its own checkpoint
-  policy. Labels that were set since the deletion stay instead. If a release before 0.13.0 has
-  deleted it, its labels are those from its start or its thread's saver.
+- A deleted agent gets back its labels, unread messages, message keys and checkpoint policy. Labels
+  and settings from after the deletion stay instead. If a release before 0.13.0 has deleted it, it
+  may get the labels from its start or its thread's saver. If such a release has compacted the
+  deletion or the restore, it gets the configured policy.
 - Children and attached agents that were deleted with it return at their last version, with their
   labels and messages. No child runs twice.
 - Retention keeps these labels, messages and agents, and the agent's last version, for

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+
+from confluent_kafka import Message
 
 from headwater.agent.context import Context
 from headwater.errors import (
@@ -14,9 +17,14 @@ from headwater.errors import (
     Unavailable,
     UndecodableRecord,
     Unprovable,
+    UnsupportedFormat,
 )
+from headwater.kafka.outcomes import header_pairs
 from headwater.log.deleted_inboxes import DeletedContent, kept_labels, returning_part
+from headwater.log.fold import OUTSIDE, VERSIONED
 from headwater.log.inboxes import InboxRequest, inbox_id
+from headwater.log.lives import LIFE_HEADER, decode_life_note
+from headwater.log.records import parse
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.travel import at, last_state
@@ -25,6 +33,9 @@ from headwater.state.inbox import InboxCursor
 from headwater.state.life import start_of
 from headwater.state.model import Document
 from headwater.state.runtime import runtime_of
+
+_DELETING_MS = 600_000
+"""The most time from `keep_labels` to the DELETE. An undoing reads the events of that time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +73,7 @@ def find_returning(recovery: Recovery, target: Recovered, last: Recovered | None
     :class:`PointNotFound` if it had labels or unread messages that are no longer kept.
     """
     agent_id, past = target.agent_id, target.agent.document
-    last = last or target
+    is_last_kept, last = last is not None, last or target
     labels = thread_labels(agent_id, past)
     if start_of(past) not in (None, start_of(last.agent.document)):
         return Returning(labels=labels or None)  # a later agent with this id was deleted
@@ -71,6 +82,10 @@ def find_returning(recovery: Recovery, target: Recovered, last: Recovered | None
         kept = kept_labels(inbox, last.version)
         labels = labels if kept is None else kept
         returning = returning_part(inbox, InboxCursor.of(runtime_of(last.agent.document)))
+    if is_last_kept:  # retention keeps the events for as long
+        labels = _labels_at_deletion(recovery, agent_id, labels)
+    with suppress(UndecodableRecord):  # its index entry is being repaired
+        labels = noted_life(recovery, agent_id).labels or labels  # any since the deletion win
     return Returning(labels=None if labels == _start_labels(past) else labels, inbox=returning)
 
 
@@ -100,6 +115,40 @@ def _deleted_inbox(recovery: Recovery, last: Recovered) -> Document | None:
         if at(recovery, name, found.version + 1).next_offset > last.next_offset:
             return found.agent.document
     return None
+
+
+def _labels_at_deletion(recovery: Recovery, agent_id: str, kept: dict[str, str]) -> dict[str, str]:
+    """The ``kept`` labels, unless a note has replaced them between `keep_labels` and the DELETE."""
+    if (deletion := recovery.deletions.last(agent_id)) is None:
+        return kept
+    labels, newest = kept, (0, 0)
+    for event in _events_since(recovery, agent_id, deletion.at - _DELETING_MS):
+        with suppress(UndecodableRecord, UnsupportedFormat):
+            change = parse(event.key(), event.value(), recovery.skips)
+            if change.digest == deletion.hash:
+                return labels
+            if change.kind in OUTSIDE:
+                labels = _labels_after(event, labels)
+            elif (
+                place := (change.epoch, change.sequence)
+            ) > newest:  # else it is late, or a repeat
+                newest = place
+                # A start or a restore may replace labels, and `keep_labels` has read them since.
+                labels = kept if change.kind in VERSIONED else labels
+    return kept  # the events of the deletion are gone
+
+
+def _labels_after(event: Message, labels: dict[str, str]) -> dict[str, str]:
+    if not (header := dict(header_pairs(event)).get(LIFE_HEADER)):
+        return labels
+    note = decode_life_note(header)
+    return labels if note.labels is None or note.is_imported else note.labels
+
+
+def _events_since(recovery: Recovery, agent_id: str, at_ms: int) -> Iterable[Message]:
+    partition = recovery.partition_of(agent_id)
+    start = recovery.undecided.topic("events").first_kept_after(partition, at_ms)
+    return () if start is None else recovery.events(partition, {agent_id.encode()}, start)
 
 
 def _start_labels(document: Document) -> dict[str, str]:

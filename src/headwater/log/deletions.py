@@ -7,6 +7,7 @@ no release lists them. Retention never deletes them. The index has copies, for l
 
 from __future__ import annotations
 
+import json
 import re
 
 import msgspec
@@ -47,6 +48,8 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     at: int
     request_id: str | None = None
     """An inbox keeps the offsets of its sources there."""
+    policy: bytes = b""
+    """The agent's own settings for checkpoints, encoded. An erasure keeps none."""
 
     @classmethod
     def of(cls, marked: Checkpoint) -> Deletion:
@@ -60,6 +63,7 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             hash=marked.hash,
             at=marked.created_at,
             request_id=marked.request_id,
+            policy=marked.details.get("policy", "").encode(),
         )
 
     @property
@@ -83,12 +87,26 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return is_older and change.digest != self.hash
 
 
-def deletion_mark(head: Head, change: StateChange) -> Checkpoint | None:
-    """The record for ``checkpoints``, if ``change``, which has led to ``head``, needs one."""
+def deletion_mark(head: Head, change: StateChange, policy: bytes = b"") -> Checkpoint | None:
+    """The record for ``checkpoints``, if ``change``, which has led to ``head``, needs one.
+    ``policy`` is the agent's own, if the caller knows it.
+    """
     if change.kind != "DELETE" or change.patch not in _IDS:
         return None
-    fields = {"metadata": pack_metadata({"epoch": head.epoch}), "deleted": True}
+    kept = {"policy": policy.decode()} if policy and change.patch == KEEPS else {}
+    fields = {"metadata": pack_metadata({"epoch": head.epoch, **kept}), "deleted": True}
     return mark(head, _IDS[change.patch], CheckpointType.AUTOMATIC.value, **fields)
+
+
+def policy_at_reset(head: Head, own: bytes, earlier: Deletion | None) -> bytes:
+    """The own policy that a RESTORE continues with, or a DELETE keeps; that record has led to
+    ``head``. If it directly follows the ``earlier`` deletion, it undoes or repeats that deletion,
+    and so takes over its policy. The id's ``own`` settings were made since, and win.
+    """
+    if earlier is None or not earlier.policy or earlier.version + 1 != head.version:
+        return own
+    settings = json.loads(earlier.policy) | json.loads(own or b"{}")
+    return json.dumps(settings, sort_keys=True).encode()
 
 
 def expiry_request(head: Head) -> str:

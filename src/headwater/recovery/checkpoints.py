@@ -22,9 +22,16 @@ from headwater.log.checkpoints import (
     noted,
     split_key,
 )
-from headwater.log.deletions import DELETED, ERASED, Deletion, deletion_mark
+from headwater.log.deletions import (
+    DELETED,
+    DELETION_KEYS,
+    ERASED,
+    Deletion,
+    deletion_mark,
+    policy_at_reset,
+)
 from headwater.log.fastpath import MovingHead
-from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
+from headwater.log.fold import OUTSIDE, RESETTING, Admission, Head, admit, advance, genesis
 from headwater.log.notes import Forget, read_note, read_policy
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots import IndexEntry
@@ -135,12 +142,14 @@ def own_policy_of(recovery: Recovery, agent_id: str, *, must_exist: bool) -> byt
     :class:`AgentNotFound` if the agent ``must_exist``.
     """
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
-    if (index := recovery.other_records(partition, [key, POLICY_KEY + key])) is None:
+    keys = key, POLICY_KEY + key, DELETION_KEYS[DELETED] + key
+    if (index := recovery.other_records(partition, keys)) is None:
         index = IndexPartition(skips=recovery.skips)
-        index.apply(read_newest(recovery.scans, partition, key, POLICY_KEY + key).items())
+        index.apply(read_newest(recovery.scans, partition, *keys).items())
     entry = index.entry(key)
     held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
     held.policy = index.others.get(POLICY_KEY + key, b"")
+    held.checkpoints[DELETED] = index.others.get(DELETION_KEYS[DELETED] + key) or None
     _read_tail(recovery, agent_id, held, index.next_offset, None)
     if must_exist:
         _existing(held.head)
@@ -190,7 +199,10 @@ class _AgentCheckpoints:
             if admit(self.head, change) is not Admission.ADMITTED:
                 return
             self.head = advance(self.head, change)
-            if (deletion := deletion_mark(self.head, change)) is not None:
+            if change.kind in RESETTING:
+                earlier = None if (marked := self.get(DELETED)) is None else Deletion.of(marked)
+                self.policy = policy_at_reset(self.head, self.policy, earlier)
+            if (deletion := deletion_mark(self.head, change, self.policy)) is not None:
                 self.checkpoints[deletion.checkpoint_id] = deletion
         if change.kind == "DELETE":
             self.policy = b""

@@ -159,6 +159,10 @@ class _MemoryTopic:
     def first_after(self, partition: int, at_ms: int) -> int:
         return bisect_right(self._times, at_ms)
 
+    def first_kept_after(self, partition: int, at_ms: int) -> int:
+        """A lower bound, since callers pass the time in a record, which is by another clock."""
+        return 0
+
     def scan(self, partition: int, start: int | None, until: int | None) -> list[MemoryRecord]:
         return self._records[start:until]
 

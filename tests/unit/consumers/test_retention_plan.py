@@ -256,9 +256,9 @@ def lost(part: PartitionRecords, **more: Any) -> set[str]:
     return gone(planned(part, **more)) & {c.checkpoint_id for c in part.checkpoints.values()}
 
 
-def deleted(version: int, at: int) -> dict[str, Deletion]:
+def deleted(version: int, at: int, policy: bytes = b"") -> dict[str, Deletion]:
     place = {"version": version, "epoch": 1, "sequence": version, "hash": b""}
-    return {"a": Deletion(agent_id="a", erases=False, at=at, **place)}
+    return {"a": Deletion(agent_id="a", erases=False, at=at, policy=policy, **place)}
 
 
 def test_the_default_limits_neither_delete_nor_count_requested_checkpoints():
@@ -304,6 +304,14 @@ def test_requested_checkpoints_go_with_the_last_version_of_their_deleted_agent()
     marks = marked("old", 3, LAST_MONTH), marked("young", 4), marked("next", 7, LAST_MONTH)
     assert lost(with_checkpoints(*marks, deletions=deleted(6, YOUNG))) == set()
     assert lost(with_checkpoints(*marks, deletions=deleted(6, OLD))) == {"old"}
+
+
+def test_the_policy_of_a_deleted_agent_keeps_its_checkpoints_as_long_as_its_last_version():
+    policies = Config(bootstrap_servers="none:1", checkpoints={"keep": "7d"}).checkpoints
+    marks = marked("old", 3, LAST_MONTH), marked("next", 7, LAST_MONTH)
+    for at, expected in ((YOUNG, {"next"}), (OLD, {"old", "next"})):
+        part = with_checkpoints(*marks, deletions=deleted(6, at, b'{"keep": "90d"}'))
+        assert lost(part, policy=RetentionPolicy(checkpoints=policies)) == expected
 
 
 def test_retention_is_due_when_the_history_of_a_deleted_agent_ends():

@@ -13,6 +13,7 @@ from headwater.config.checkpoint_policy import TRIGGERS, CheckpointPolicies, Che
 from headwater.config.tables import encode_own_policy
 from headwater.errors import ConfigError
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
+from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.notes import Forget, Note, PolicyNote, encode_note
 from headwater.log.snapshots import decode_entry
 from headwater.state.patch import APPEND, REMOVE, SET, encode_patch
@@ -333,6 +334,23 @@ def test_an_own_policy_applies_from_before_the_first_change_until_the_deletion()
     rig.say(a, a.raw("DELETE"), a.claim(), a.say("a new agent"))
     assert [version for _, version in rig.checkpoints] == [1, 2, 3]
     assert not rig.store.index[b"!policy\0a"]
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+@pytest.mark.parametrize(
+    ("patches", "returned"),
+    [([KEEPS], {"max_kept": 3}), ([KEEPS, KEEPS], {"max_kept": 3}), ([KEEPS, ERASES], {})],
+)
+def test_an_own_policy_returns_when_the_deletion_is_undone(patches, returned, is_taken_over):
+    rig, a = PolicyRig(CheckpointPolicy(enabled=False)), Author("a")
+    rig.say(a, a.claim(), a.say("1"), own_policy(a, max_kept=3, every_steps=3))
+    for patch in patches:
+        rig.say(a, a.raw("DELETE", patch), a.claim())
+        assert not rig.store.index[b"!policy\0a"]
+        if is_taken_over:
+            rig.ledger = rig._taken_over()
+    rig.say(a, own_policy(a, every_steps=5), a.raw("RESTORE", encode_patch([(SET, ["step"], 1)])))
+    assert rig.store.index[b"!policy\0a"] == encode_own_policy({"every_steps": 5, **returned})
 
 
 def test_only_the_policy_of_an_existing_agent_hastens_a_commit():
