@@ -569,7 +569,7 @@ class Ledger:
             self._note(agent, change)
 
     def _take_reset(self, agent: Tracked, change: StateChange) -> None:
-        """A deletion moves the agent's own policy into its record, and its undoing moves it back."""
+        """A deletion moves the agent's own policy into its record; an undoing moves it back."""
         own = b""
         if change.patch != ERASES and not is_inbox(agent.key):
             own = self.index.get(POLICY_KEY, agent.key)

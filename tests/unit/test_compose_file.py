@@ -19,7 +19,7 @@ from headwater.cli import COMMANDS
 from headwater.cli.control import node
 from headwater.cli.services import compact, heal
 from headwater.cli.web import declarations
-from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.config.checkpoint_policy import PolicySettings
 from headwater.config.services import VARIABLES
 from headwater.config.sources import TABLES
 from headwater.demo.auditor import Auditor
@@ -76,8 +76,9 @@ def test_settings_are_passed_on() -> None:
     """Those that all services must agree on, and the options of compactors and strategies."""
     options = [*compact.params, *heal.params]
     variables = {each.envvar for each in options if isinstance(each.envvar, str)}
-    settings = (each.name for each in fields(CheckpointPolicy) if each.init)
-    variables |= {f"HEADWATER_CHECKPOINTS_{name.upper()}" for name in settings}
+    variables |= {
+        f"HEADWATER_CHECKPOINTS_{name.upper()}" for name in PolicySettings.__annotations__
+    }
     shared = (
         "CONFIG",
         "HEARTBEAT",

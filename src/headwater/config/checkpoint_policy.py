@@ -30,15 +30,8 @@ class PolicySettings(TypedDict, total=False):
     compression: str | None
 
 
-class _DefaultAge(timedelta):
-    """Tells the default of ``keep`` from an equal value that a user has set."""
-
-
-class _DefaultCount(int):
-    """Tells the default of ``max_kept`` from an equal value that a user has set."""
-
-
-_KEEP, _MAX_KEPT = _DefaultAge(days=7), _DefaultCount(20)
+_KEEP, _MAX_KEPT = timedelta(days=7), 20
+_DEFAULT_LIMITS = {"keep": _KEEP, "max_kept": _MAX_KEPT}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,16 +60,17 @@ class CheckpointPolicy:
     """The age at which a checkpoint gets its own copy of the state."""
     compression: str = "by-size"
     """That copy's codec: ``by-size``, ``adaptive``, ``none``, ``gzip``, ``lz4`` or ``snappy``."""
-    limits_on_requested: tuple[str, ...] = field(init=False)
+    limits_on_requested: tuple[str, ...] = field(default=(), repr=False)
     """Which of ``keep`` and ``max_kept`` were set. Only these apply to *requested* checkpoints,
-    which are manual ones, and milestones that no trigger has made.
+    which are manual ones, and milestones that no trigger has made. A limit that differs from its
+    default counts as set; name one here if it was set to its default.
     """
 
     def __post_init__(self) -> None:
         limits = tuple(
             name
-            for name in ("keep", "max_kept")
-            if not isinstance(getattr(self, name), _DefaultAge | _DefaultCount)
+            for name, default in _DEFAULT_LIMITS.items()
+            if name in self.limits_on_requested or getattr(self, name) != default
         )
         object.__setattr__(self, "limits_on_requested", limits)
         if self.trigger not in TRIGGERS:

@@ -88,13 +88,14 @@ def _as_policies(value: object, name: str) -> CheckpointPolicies:
 
 
 def _changed(policy: CheckpointPolicy, settings: Mapping[str, Any], table: str) -> CheckpointPolicy:
-    known = {each.name: each for each in fields(CheckpointPolicy) if each.init}
+    known = {each.name: each for each in fields(CheckpointPolicy)}
     try:
-        convert.check_names(settings, known, "settings")
+        convert.check_names(settings, PolicySettings.__annotations__, "settings")
         changes = {name: converted(known[name], value) for name, value in settings.items()}
         for name in changes.keys() & {"trigger", "compression"}:
             changes[name] = changes[name].lower()
-        return replace(policy, **changes)
+        limits = (*policy.limits_on_requested, *changes.keys() & {"keep", "max_kept"})
+        return replace(policy, **changes, limits_on_requested=limits)
     except ConfigError as error:
         raise ConfigError(f"[{table}] {error}") from error
 
@@ -111,8 +112,10 @@ def encode_own_policy(settings: Mapping[str, Any]) -> bytes:
 
 
 def merge_own_policy(before: bytes, own: bytes, names: Collection[str]) -> bytes:
-    """The encoded settings ``before``, with those that have ``names`` as they are in ``own``.
-    Without names, ``own`` replaces them all. Raises :class:`UndecodableRecord`.
+    """Apply a change to the encoded settings ``before``. Each setting in ``names`` gets its value
+    from ``own``, or is removed if ``own`` has none. Without names, ``own`` replaces all settings.
+
+    Raises :class:`UndecodableRecord`.
     """
     for each in (before, own) if names else (own,):
         with_own_policy(CheckpointPolicy(), each)  # raises if it is invalid

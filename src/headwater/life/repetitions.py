@@ -68,7 +68,7 @@ def _has_task(types: Types, found: Recovered, task: Any, upgrade: Upgrade | None
 
 
 def _has_labels(recovery: Recovery, found: Recovered, labels: Mapping[str, str]) -> bool:
-    """Those of the start count, and so do those that ``set_labels`` has given it since."""
+    """Whether the agent was started with these labels, or has them now."""
     start = start_of(found.agent.document)
     if start is not None and labels.items() <= start.labels.items():
         return True

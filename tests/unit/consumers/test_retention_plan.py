@@ -209,7 +209,7 @@ def test_which_checkpoints_go_first() -> None:
         "012345", "02345", "0235", "0235", "035", "35",
     ]  # fmt: skip
     old = marked("x", 9, at=NOW - 8 * 24 * HOUR, type_="milestone")
-    assert staying([old], CheckpointPolicy(keep=timedelta(days=7)), NOW) == []
+    assert staying([old], CheckpointPolicy(limits_on_requested=("keep",)), NOW) == []
 
 
 @pytest.mark.parametrize("knows_version", [True, False])
@@ -234,7 +234,7 @@ def test_milestones_of_triggers_go_before_requested_checkpoints(knows_version: b
 
 
 def test_an_automatic_checkpoint_displaces_no_requested_one():
-    policy = CheckpointPolicy(max_kept=20)
+    policy = CheckpointPolicy(limits_on_requested=("max_kept",))
     requested = [marked(f"m{n}", n, type_="manual") for n in range(policy.max_kept)]
     kept = requested
     for version in range(30, 33):
@@ -296,8 +296,10 @@ def test_a_limit_that_was_set_applies_even_if_it_equals_the_default(configured, 
 
 def test_a_copy_of_a_policy_knows_which_limits_were_set():
     assert replace(CheckpointPolicy(), enabled=False).limits_on_requested == ()
-    assert replace(CheckpointPolicy(), max_kept=20).limits_on_requested == ("max_kept",)
-    assert CheckpointPolicy(max_kept=20) != CheckpointPolicy()
+    assert replace(CheckpointPolicy(), max_kept=5).limits_on_requested == ("max_kept",)
+    limited = CheckpointPolicy(limits_on_requested=("keep",))
+    assert replace(limited, enabled=False).limits_on_requested == ("keep",)
+    assert limited != CheckpointPolicy()
 
 
 def test_requested_checkpoints_go_with_the_last_version_of_their_deleted_agent():
