@@ -1251,7 +1251,8 @@ class Client:
 
         Notes:
         - The policy is stored in the agent's log, so running services apply it and backups include
-          it. A restore keeps it, a fork does not copy it, and a deletion removes it.
+          it. A restore keeps it, even after a deletion. A fork does not copy it, and a new agent
+          with a deleted agent's id does not inherit it.
         - Concurrent calls that name different settings all count, unless the compactor is older
           than 0.13.0.
         """
