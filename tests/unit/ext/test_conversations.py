@@ -351,6 +351,14 @@ def test_a_fork_that_returns_under_its_own_id_continues_its_kept_conversation(hw
     assert store.words("b") == LONG_WORDS
 
 
+@pytest.mark.parametrize("target", ["b", "a"])
+def test_a_missing_thread_is_not_copied(hw, target):
+    saver = HeadwaterSaver(hw)
+    with pytest.raises(headwater.AgentNotFound, match="thread 'a' has no checkpoints"):
+        saver.copy_thread("a", target)
+    assert list(hw.agents()) == []
+
+
 def test_a_forked_thread_has_its_own_pages(hw):
     graph = chat(HeadwaterSaver(hw, serde=AES))
     for word in LONG_WORDS:

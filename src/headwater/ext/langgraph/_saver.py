@@ -35,7 +35,7 @@ from langgraph.checkpoint.base import (
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
-from headwater import AsyncClient, Client, ConfigError, Conflict
+from headwater import AgentNotFound, AsyncClient, Client, ConfigError, Conflict
 from headwater.errors import describe
 from headwater.ext._common import client_of
 from headwater.ext._owned import attach_to_owner, attach_to_owner_async
@@ -407,6 +407,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         """Add a thread's history and labels to another. If it is interrupted, call it again."""
         source = self._store.thread(source_thread_id)
         keys, labels = source.read(lambda history: ([*history.newest_first()], source.labels))
+        if not keys:
+            raise AgentNotFound(f"thread {source.thread_id!r} has no checkpoints to copy")
 
         def copies() -> Iterator[tuple[WholeCheckpoint, dict[str, str]]]:
             for ns, id_ in reversed(keys):
