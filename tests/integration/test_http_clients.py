@@ -35,10 +35,16 @@ parameters = {{ id = "a-{operations.split("|")[0]}", question = "QUESTION", wait
 """
     for operations in ("read|start", "send", "call", "answer", "cancel", "result|events")
 )
-EXISTING += """
-[[operations]]
-include-operation-id = "desk_start"
-checks.positive_data_acceptance.enabled = false  # another task under a used id gets 422
+FRESH_IDS = """
+import uuid
+
+import schemathesis
+
+
+@schemathesis.hook
+def before_call(context, case, kwargs):
+    if case.method.upper() == "PUT":  # another task under a used id gets 422
+        case.path_parameters["id"] = uuid.uuid4().hex
 """
 CHAT = """
 [[operations]]
@@ -91,6 +97,8 @@ def test_schemathesis_finds_no_fault(run, tmp_path, agents):
             web.all_routes("a", wait_s=0)
             [question] = web.reply("a-answer/calls/ask", "May I?")["__interrupt__"]
             text = EXISTING.replace("QUESTION", question["id"])
+            (tmp_path / "fresh_ids.py").write_text(FRESH_IDS)
+            text = 'hooks = "fresh_ids"' + text
         else:  # the longest id depends on the caller's name, which no schema can express
             text = "checks.positive_data_acceptance.enabled = false"
         served = served_to_schemathesis(web, tmp_path, "^desk_", text)
