@@ -132,8 +132,9 @@ class AgentRetention:
     ``keep``: keys of snapshots, with the reason. ``live``: keys of checkpoints. ``held``: those of
     them that have their own snapshot after ``holds`` were written. ``needs``: the offset of the
     first event that a checkpoint needs. ``stuck``: no snapshot could be written for a checkpoint.
-    ``hopeless``: keys of such checkpoints that are too old to hold back events. ``undoing``: the
-    record that shows that the agent's deletion was undone, while older checkpoints depend on it.
+    ``stuck_too_long``: keys of such checkpoints that are too old to hold back events.
+    ``undoing``: the record that shows that the agent's deletion was undone, while older checkpoints
+    depend on it.
     """
 
     keep: dict[str, str] = field(default_factory=dict)
@@ -142,7 +143,7 @@ class AgentRetention:
     holds: list[Hold] = field(default_factory=list)
     needs: int | None = None
     stuck: bool = False
-    hopeless: set[bytes] = field(default_factory=set)
+    stuck_too_long: set[bytes] = field(default_factory=set)
     undoing: Marked | None = None
 
 
@@ -244,7 +245,7 @@ def _keep_checkpoints(
             verdict.holds.append(hold)
             verdict.held.add(key)
         if key in cannot and _is_older(checkpoint, policy.keep, now_ms):
-            verdict.hopeless.add(key)
+            verdict.stuck_too_long.add(key)
         elif key in cannot:
             verdict.stuck = True
     versions = {verdict.live[key].version for key in verdict.held}
@@ -353,7 +354,7 @@ def _pin(agent: AgentRecords, chains: Sequence[StoredChain], verdict: AgentReten
             needed = [r for r in chains[place].records if r.key not in merged]
             for record in (*needed, *_path(chains, checkpoint.version), *stones):
                 verdict.keep.setdefault(record.key, "checkpoint")
-        if not _path(chains, checkpoint.version) and key not in verdict.hopeless:
+        if not _path(chains, checkpoint.version) and key not in verdict.stuck_too_long:
             _keep_events(chains, checkpoint.version, verdict)
 
 
