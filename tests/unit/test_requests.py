@@ -386,3 +386,27 @@ def test_a_call_with_the_key_of_a_send_names_that_cause(turns):
         harness.send("a", 1, key="k")
         with pytest.raises(headwater.CallFailed, match=r"If send\(\) has used the key"):
             harness.hw.call("a", 1, key="k")
+
+
+@pytest.mark.parametrize("takes", [True, False])
+@pytest.mark.parametrize("is_late", [True, False])
+def test_a_message_with_start_gives_an_agent_of_a_command_one_more_run(takes, is_late):
+    class Commanded(HostedAgent):
+        def step(self, agent):
+            with agent.change() as state:
+                state.step += 1
+                state.messages += [each.payload for each in (state.inbox.take() if takes else ())]
+            if agent.state.step == 1 and not is_late:
+                self.hw.send("a", 1, key="k", start=Commanded)
+            return headwater.DONE
+
+    with Harness(Commanded) as harness:
+        with harness.hw.agent("a") as agent, agent.change() as state:
+            state.task = "tea"
+        harness.hw._directory.set_status("a", "Commanded", RouteStatus.RUNNING, agent.epoch)
+        harness.advance("1m")
+        assert harness.state("a").step == (1 if is_late else 2)
+        for _ in range(2):
+            harness.send("a", 1, key="k", start=Commanded)
+        assert (harness.status("a"), harness.state("a").step) == ("done", 2)
+        assert harness.state("a").messages == ([1] if takes else [])

@@ -21,9 +21,6 @@ Notes:
   again with the same key. If the sender dies later, the compactor routes or reopens the agent
   within seconds. It also does so if a finished agent still has an owner a second after the send.
   Until then, the status is done or failed, and ``hw.result`` waits.
-- ``headwater start`` without ``--task`` or ``--label`` only commands a running node. Such an agent
-  stores no outcome if it returns ``DONE``, so a message that arrives in its last step waits for
-  its next start.
 - Compaction, retention and backups keep messages and keys. After a restore, ``replace`` or repair,
   unread messages stay unread and taken ones stay taken. But if a repair has lost the events that
   took messages, any that the inbox still holds are delivered again.

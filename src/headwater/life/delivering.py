@@ -29,6 +29,7 @@ from headwater.agent.inboxes import (
 from headwater.agent.owning import own, releasing
 from headwater.agent.staging import glancing
 from headwater.agent.steps import complete_step, is_asked_again, reopen_if_asked
+from headwater.config.levels import EVENTUAL
 from headwater.crash import crash_point
 from headwater.errors import (
     AgentCancelled,
@@ -49,7 +50,7 @@ from headwater.log.lives import with_runtime
 from headwater.log.records import StateChange
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.bulk import noted_agent, noted_life
+from headwater.recovery.bulk import noted_life
 from headwater.recovery.followed import FollowedAgent
 from headwater.state.belongings import has_relatives
 from headwater.state.inbox import InboxCursor, Message, StoredMessage
@@ -62,6 +63,7 @@ from headwater.state.life import (
     former_names,
     kind_name,
     outcome_of,
+    reopen,
     reopening_message,
     start_of,
     state_version_of,
@@ -247,16 +249,34 @@ class Deliveries:
                     self._reopen(watch, kind)
             elif found.head.exists and start_of(found.agent.document) is None:
                 yield from apart()
-                self._run_again_by_status(found, receipt.until)
+                self.reopen_by_status(agent_id, kind, waits=False)
 
-    def _run_again_by_status(self, found: Recovered, until: int) -> None:
-        """An agent that only a command has started stores no outcome for ``DONE``."""
-        context, agent_id = self._context(), found.agent_id
-        head, life = noted_agent(context.recovery, agent_id)
-        if life.is_finished and not life.outcome:
-            document = context.recovery.look(agent_id).agent.document
-            if reopening_message(document, context.inboxes.run_requests(agent_id, until)):
-                context.directory.set_status(agent_id, life.kind, RouteStatus.RUNNING, head.epoch)
+    def reopen_by_status(self, agent_id: str, kind: str, *, waits: bool) -> None:
+        """:meth:`reopen` for an agent that only a command has started. That stores no outcome for
+        ``DONE``, so only its status says that it has finished. Unless it ``waits``, it raises
+        :class:`AgentOwned` at once if the agent has an owner.
+        """
+        context = self._context()
+        if not self._has_finished_by_status(agent_id):
+            return
+        found = context.recovery.look(agent_id)
+        requests = context.inboxes.run_requests(agent_id, found.next_offset)
+        if not reopening_message(found.agent.document, requests):
+            return
+        who, timeout_s = same_session(found), patience_s(context.config, found)
+        session = own(context, who, "wait" if waits else "refuse", timeout_s, found.version)
+        with releasing(session):
+            message_id = reopening_message(session._document, requests)
+            if not (message_id and self._has_finished_by_status(agent_id)):
+                return  # another process came first
+            with session.change(level=EVENTUAL) as state:
+                reopen(state._recorder, message_id)
+        crash_point("reopen.before_route")
+        context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, session.epoch)
+
+    def _has_finished_by_status(self, agent_id: str) -> bool:
+        life = noted_life(self._context().recovery, agent_id)
+        return life.is_finished and not life.outcome
 
     def _start_and_store(
         self, agent_id: str, first: FirstStart, letters: Sequence[Letter], unused: Recovered | None

@@ -139,3 +139,5 @@ def _do_duties(
             complete_step(session)
     if life.kind and life.outcome and {Duty.REOPEN, Duty.REVIEW} & set(life.owed):
         lifecycle.deliveries.reopen(found.agent_id, life.kind)
+    elif life.is_finished and Duty.REOPEN in life.owed:
+        lifecycle.deliveries.reopen_by_status(found.agent_id, life.kind, waits=True)

@@ -409,6 +409,8 @@ def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -
 def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
     life = replace(life, kind=note.kind, status=note.status, reason=note.reason, epoch=note.epoch)
     life = replace(life.awake(), cause=note.cause)
+    if life.is_finished and life.asked > life.reopened:
+        life = life.owing(Duty.REOPEN)
     return life.owing(Duty.REPORT) if life.is_child and note.status == _QUARANTINED else life
 
 
@@ -520,7 +522,7 @@ def may_hide_wait(summary: bytes) -> bool:
 def after_run_request(life: LifeEntry, message_id: int) -> LifeEntry:
     """The entry after a message that asks for a run."""
     life = replace(life, asked=message_id)
-    return life.owing(Duty.REOPEN) if life.outcome else life
+    return life.owing(Duty.REOPEN) if life.outcome or life.is_finished else life
 
 
 def with_runtime(life: LifeEntry, runtime: Mapping[str, Any]) -> LifeEntry:
