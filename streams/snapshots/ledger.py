@@ -33,7 +33,6 @@ from headwater.log.deletions import (
     Deletion,
     decode_deletion,
     deletion_mark,
-    policy_at_reset,
 )
 from headwater.log.fold import (
     OUTSIDE,
@@ -67,7 +66,7 @@ from headwater.log.lives import (
     life_in,
     may_hide_wait,
 )
-from headwater.log.notes import CheckpointType, Forget, PolicyChange, read_note, read_policy
+from headwater.log.notes import CheckpointType, Forget, Note, PolicyChange, read_note, read_policy
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
 from headwater.log.snapshots import IndexEntry, Pointer, decode_entry
 from headwater.text import Content, Throttle, suggested
@@ -553,9 +552,7 @@ class Ledger:
         if large is not None and before.owned and may_hide_wait(large.summary):
             self.lives.set_wait(agent.key, None)
         if change.kind in RESETTING:
-            agent.begin_anew(offset, patch, erases=change.patch == ERASES)
-            self._pending.is_awaited = True
-            self._take_reset(agent, change)
+            self._take_reset(agent, change, patch, offset)
         elif patch:
             agent.patches.append(patch)
             # Patches after a large one go into the next increment.
@@ -568,20 +565,34 @@ class Ledger:
         if change.kind == "CHECKPOINT" and change.patch:
             self._note(agent, change)
 
-    def _take_reset(self, agent: Tracked, change: StateChange) -> None:
-        """A deletion moves the agent's own policy into its record; an undoing moves it back."""
-        own = b""
-        if change.patch != ERASES and not is_inbox(agent.key):
-            own = self.index.get(POLICY_KEY, agent.key)
-            own = policy_at_reset(agent.head, own, self._last_deletion(agent))
+    def _take_reset(self, agent: Tracked, change: StateChange, patch: bytes, offset: int) -> None:
+        agent.begin_anew(offset, patch, erases=change.patch == ERASES)
+        self._pending.is_awaited = True
+        if change.kind == "DELETE":
+            self._take_deletion(agent, change)
+
+    def _take_deletion(self, agent: Tracked, change: StateChange) -> None:
+        """Move the agent's own policy into the record of its deletion."""
+        own = self.index.get(POLICY_KEY, agent.key)
+        if change.patch == KEEPS and (earlier := self._last_deletion(agent)) is not None:
+            own = earlier.returning_policy(agent.head.version - 1, own)
         if (marked := deletion_mark(agent.head, change, own)) is not None:
             agent.mark(marked)
             if change.patch == KEEPS:
                 agent.deletion = Deletion.of(marked)
-        self._set_policy(agent, b"" if change.kind == "DELETE" else own)
+        self._set_policy(agent, b"")
+
+    def _take_undoing(self, agent: Tracked, note: Note) -> None:
+        """A deleted agent's policy returns with its checkpoints: at the one that a restore makes
+        first. The RESTORE itself does not tell, since a fork to the id writes one, too.
+        """
+        deletion = self._last_deletion(agent) if note.type == CheckpointType.AUTOMATIC else None
+        if deletion is not None and deletion.is_undone_by(note.id):
+            own = self.index.get(POLICY_KEY, agent.key)
+            self._set_policy(agent, deletion.returning_policy(agent.head.version, own))
 
     def _last_deletion(self, agent: Tracked) -> Deletion | None:
-        if agent.deletion is not None:
+        if agent.deletion is not None or is_inbox(agent.key):
             return agent.deletion
         (value,) = self.index.peek(DELETION_KEYS[DELETED], [agent.key])
         with suppress(UndecodableRecord):  # the event counts, whatever the copy in the index is
@@ -612,6 +623,7 @@ class Ledger:
             agent.mark(gone)
         elif self._noted.add(agent, change, note.id):
             agent.mark(mark(head, note.id, note.type, **noted(note), **made))
+            self._take_undoing(agent, note)
         else:
             return
         self._pending.is_awaited = True

@@ -126,6 +126,15 @@ def test_the_policy_and_the_checkpoints_return_each_time(hw):
     assert hw.checkpoint_policy("a") == CheckpointPolicy()
 
 
+def test_a_fork_to_a_deleted_id_inherits_no_policy(hw):
+    version = write(hw, "original")
+    write(hw, "a")
+    furnish(hw, "a")
+    hw.delete("a")
+    hw.fork("original", version, "a")
+    assert hw.checkpoint_policy("a") == CheckpointPolicy()
+
+
 @pytest.mark.parametrize("first", [{}, {"user": "start"}])
 @pytest.mark.parametrize("earlier", [None, {"user": "earlier"}])
 @pytest.mark.parametrize(

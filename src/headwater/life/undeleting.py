@@ -129,10 +129,8 @@ def _labels_at_deletion(recovery: Recovery, agent_id: str, kept: dict[str, str])
                 return labels
             if change.kind in OUTSIDE:
                 labels = _labels_after(event, labels)
-            elif (
-                place := (change.epoch, change.sequence)
-            ) > newest:  # else it is late, or a repeat
-                newest = place
+            elif (change.epoch, change.sequence) > newest:  # neither late nor repeated
+                newest = change.epoch, change.sequence
                 # A start or a restore may replace labels, and `keep_labels` has read them since.
                 labels = kept if change.kind in VERSIONED else labels
     return kept  # the events of the deletion are gone

@@ -79,6 +79,15 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """
         return checkpoint_id.startswith(f"{CheckpointType.AUTOMATIC.value}-{self.version}-")
 
+    def returning_policy(self, version: int, own: bytes) -> bytes:
+        """The policy of an id whose deletion is undone or repeated at ``version``: the one that
+        this deletion has kept, if there was no version since. The id's ``own`` settings win.
+        """
+        if not self.policy or version != self.version:
+            return own
+        settings = json.loads(self.policy) | json.loads(own or b"{}")
+        return json.dumps(settings, sort_keys=True).encode()
+
     def covers(self, change: StateChange) -> bool:
         """Whether an event is the deleted agent's, even if it arrived late and was refused."""
         if change.kind in OUTSIDE:
@@ -96,17 +105,6 @@ def deletion_mark(head: Head, change: StateChange, policy: bytes = b"") -> Check
     kept = {"policy": policy.decode()} if policy and change.patch == KEEPS else {}
     fields = {"metadata": pack_metadata({"epoch": head.epoch, **kept}), "deleted": True}
     return mark(head, _IDS[change.patch], CheckpointType.AUTOMATIC.value, **fields)
-
-
-def policy_at_reset(head: Head, own: bytes, earlier: Deletion | None) -> bytes:
-    """The own policy that a RESTORE continues with, or a DELETE keeps; that record has led to
-    ``head``. If it directly follows the ``earlier`` deletion, it undoes or repeats that deletion,
-    and so takes over its policy. The id's ``own`` settings were made since, and win.
-    """
-    if earlier is None or not earlier.policy or earlier.version + 1 != head.version:
-        return own
-    settings = json.loads(earlier.policy) | json.loads(own or b"{}")
-    return json.dumps(settings, sort_keys=True).encode()
 
 
 def expiry_request(head: Head) -> str:

@@ -28,10 +28,9 @@ from headwater.log.deletions import (
     ERASED,
     Deletion,
     deletion_mark,
-    policy_at_reset,
 )
 from headwater.log.fastpath import MovingHead
-from headwater.log.fold import OUTSIDE, RESETTING, Admission, Head, admit, advance, genesis
+from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance, genesis
 from headwater.log.notes import Forget, read_note, read_policy
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots import IndexEntry
@@ -199,9 +198,8 @@ class _AgentCheckpoints:
             if admit(self.head, change) is not Admission.ADMITTED:
                 return
             self.head = advance(self.head, change)
-            if change.kind in RESETTING:
-                earlier = None if (marked := self.get(DELETED)) is None else Deletion.of(marked)
-                self.policy = policy_at_reset(self.head, self.policy, earlier)
+            if change.kind == "DELETE" and (earlier := self._deletion()) is not None:
+                self.policy = earlier.returning_policy(self.head.version - 1, self.policy)
             if (deletion := deletion_mark(self.head, change, self.policy)) is not None:
                 self.checkpoints[deletion.checkpoint_id] = deletion
         if change.kind == "DELETE":
@@ -226,6 +224,11 @@ class _AgentCheckpoints:
                 created_at=change.created_at,
                 **noted(note),
             )
+            if (earlier := self._deletion()) is not None and earlier.is_undone_by(note.id):
+                self.policy = earlier.returning_policy(self.head.version, self.policy)
+
+    def _deletion(self) -> Deletion | None:
+        return None if (marked := self.get(DELETED)) is None else Deletion.of(marked)
 
 
 def _read(recovery: Recovery, agent_id: str, until: int | None) -> _AgentCheckpoints:

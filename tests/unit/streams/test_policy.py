@@ -349,8 +349,17 @@ def test_an_own_policy_returns_when_the_deletion_is_undone(patches, returned, is
         assert not rig.store.index[b"!policy\0a"]
         if is_taken_over:
             rig.ledger = rig._taken_over()
-    rig.say(a, own_policy(a, every_steps=5), a.raw("RESTORE", encode_patch([(SET, ["step"], 1)])))
+    undoing = encode_note(Note(id=f"automatic-{1 + len(patches)}-ab", type="automatic"))
+    rig.say(a, own_policy(a, every_steps=5), a.raw("CHECKPOINT", undoing))
     assert rig.store.index[b"!policy\0a"] == encode_own_policy({"every_steps": 5, **returned})
+
+
+def test_a_fork_to_a_deleted_id_inherits_no_policy():
+    rig, a = PolicyRig(CheckpointPolicy(enabled=False)), Author("a")
+    rig.say(a, a.claim(), a.say("1"), own_policy(a, max_kept=3))
+    rig.say(a, a.raw("DELETE", KEEPS), a.claim())
+    rig.say(a, a.raw("RESTORE", encode_patch([(SET, ["step"], 1)])))
+    assert not rig.store.index[b"!policy\0a"]
 
 
 def test_only_the_policy_of_an_existing_agent_hastens_a_commit():
