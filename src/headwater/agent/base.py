@@ -165,7 +165,7 @@ class SessionBase(FormerSession):
         return self._reader
 
     def set_checkpoint_policy(self, **settings: Unpack[PolicySettings]) -> None:
-        """Override the configured checkpoint policy for this agent, until it is deleted.
+        """Override the configured checkpoint policy for this agent.
 
         Changes only the settings that you name. None resets one, and an empty call resets all.
         ``enabled=False`` stops automatic checkpoints. The state and its version do not change.
