@@ -18,6 +18,7 @@ from headwater.log.inboxes import SourcePosition, inbox_id
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
+from headwater.state.life import start_of
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tests.support.stage import compacting
@@ -40,6 +41,8 @@ class Ticket(headwater.HostedAgent):
         if gate := gates.pop(agent.agent_id, None):
             gate.wait(PATIENCE)
             gate.wait(PATIENCE)
+        if agent.agent_id == "commanded":
+            return headwater.DONE
         return headwater.Done([len(m) if len(m) > 99 else m for m in agent.state.messages])
 
 
@@ -168,6 +171,19 @@ def test_the_command_line_sends_with_start(hw, config):
     assert json.loads(sent.stdout)["agent_id"] == "t8"
     assert hw.result("t8", timeout=PATIENCE) == ["a"]
     assert (hw.recover("t8").state.task, hw.labels("t8")) == ("help", {"user": "u1"})
+
+
+def test_the_compactor_reopens_an_agent_that_only_a_command_has_started(hw, config):
+    gate = gates["commanded"] = threading.Barrier(2)
+    words = ["start", "commanded", "--kind", "Ticket", "--node", config.node_id, "--yes"]
+    started = CliRunner().invoke(cli, words, env=child_environment(config, "cli"))
+    assert started.exit_code == 0, started.output
+    gate.wait(PATIENCE)
+    hw.send("commanded", "late", start=Ticket)
+    gate.wait(PATIENCE)
+    with compacting(config):
+        eventually(lambda: hw.recover("commanded").state.messages, PATIENCE, "its second run")
+    assert start_of(hw.recover("commanded").agent.document) is None
 
 
 @pytest.mark.long
