@@ -343,6 +343,17 @@ def test_an_agent_whose_deletion_has_begun_refuses_messages(hw, other, owner, is
     assert payloads(hw.inbox(owner)) == ["in time"]
 
 
+@pytest.mark.parametrize("task", [None, "another"])
+def test_an_agent_whose_deletion_has_begun_refuses_a_start(hw, other, owner, task):
+    with (
+        interrupted_deletion(hw, other, owner),
+        pytest.raises(headwater.Unavailable, match="being deleted"),
+    ):
+        other.start(owner, kind="Undeployed", task=task)
+    hw.delete(owner)
+    assert other.start(owner, kind="Undeployed", task=task)
+
+
 def test_a_message_with_start_waits_for_a_deletion_and_reaches_a_new_agent(
     hw, other, owner, monkeypatch
 ):

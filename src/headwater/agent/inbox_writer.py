@@ -59,7 +59,7 @@ from headwater.log.inboxes import (
     predates,
     seal_of,
 )
-from headwater.log.lives import Duty, ExpirySeal, LifeEntry, LifeNote
+from headwater.log.lives import ExpirySeal, LifeNote
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
@@ -126,12 +126,7 @@ def _has_ended(known: KnownLife | None) -> bool:
     if known is None:
         return False
     is_cancelled = known.life.is_cancelled and bool(known.life.outcome)
-    return is_cancelled or known.head.deleted or _owes_deletion(known.life)
-
-
-def _owes_deletion(life: LifeEntry) -> bool:
-    """An expiry does not count: the inbox's seal orders that against messages."""
-    return life.deletion in (Duty.DELETE, Duty.ERASE) and life.has_epoch(life.deletion_epoch)
+    return is_cancelled or known.head.deleted or known.life.is_being_deleted
 
 
 class _Refusal(NamedTuple):
@@ -151,7 +146,7 @@ def _refusal_by(found: Recovered, known: KnownLife | None) -> _Refusal | None:
     cursor = InboxCursor.of(runtime_of(document))
     if found.head.deleted:
         return _Refusal(AgentNotFound(f"agent {agent_id!r} was deleted"), cursor)
-    if known and _owes_deletion(known.life) and known.head.version == found.version:
+    if known and known.life.is_being_deleted and known.head.version == found.version:
         return _Refusal(AgentBeingDeleted(f"agent {agent_id!r} is being deleted"), cursor)
     if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
         return _Refusal(AgentCancelled(agent_id, cancel_reason(document) or ""), cursor)

@@ -17,7 +17,8 @@ Notes:
 - Once a deletion has begun, the compactor completes it after an error or a crash. That includes an
   ``AgentOwned`` error for a child or an attached agent. From then on, a ``send`` or ``call`` to the
   agent raises ``AgentNotFound``, and a message with ``start`` waits up to ``send_timeout`` to reach
-  a new agent. Its relatives accept messages until their own deletion.
+  a new agent. A ``start`` raises ``Unavailable``. Its relatives accept messages until their own
+  deletion.
 - To complete the deletion at once, repeat the call. It raises ``AgentNotFound`` if nothing was
   left. You only *have* to repeat the call if you were erasing an agent that was already deleted.
 - The backup copies erasures every 10 s, and a restored cluster honours every erasure that was

@@ -49,6 +49,7 @@ from headwater.errors import (
     AuthenticationFailed,
     Conflict,
     TerminalError,
+    Unavailable,
     Unprovable,
 )
 from headwater.fleet.deriving import (
@@ -74,6 +75,7 @@ from headwater.log.rules import RULES, LifeEvent, Reaction, Situation, situation
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent, noted_life
 from headwater.recovery.checkpoints import head_of
+from headwater.state.belongings import has_relatives
 from headwater.state.draft import StateView
 from headwater.state.ids import check_first_start, is_built_in
 from headwater.state.inbox import has_set_aside
@@ -161,6 +163,8 @@ class AgentLives:
             if Duty.UNDO in noted_life(context.recovery, start.parent).owed:
                 raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
             raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
+        if send is None and parent_version is None and has_relatives(agent_id, document):
+            self._check_not_being_deleted(agent_id)
         # A node writes the present name of a renamed kind into the route.
         if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
             raise AgentExists(
@@ -180,6 +184,12 @@ class AgentLives:
         elif may_resume and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
+
+    def _check_not_being_deleted(self, agent_id: str) -> None:
+        if noted_life(self._context().recovery, agent_id).is_being_deleted:
+            raise Unavailable(
+                f"agent {agent_id!r} is being deleted, and its id is not free yet; try again"
+            )
 
     def _route(self, agent_id: str) -> Route | None:
         recovery, directory = self._context().recovery, self._context().directory

@@ -283,6 +283,13 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
         """The most thorough of the deletions that it owes."""
         return next((each for each in reversed(DELETIONS) if each in self.owed), None)
 
+    @property
+    def is_being_deleted(self) -> bool:
+        """Whether a deletion or an erasure of this life has begun. An expiry does not count: the
+        inbox's seal orders that against messages.
+        """
+        return self.deletion in (Duty.DELETE, Duty.ERASE) and self.has_epoch(self.deletion_epoch)
+
     def awake(self) -> LifeEntry:
         """Without its sleep."""
         return self if self.sleep is None else replace(self, sleep=None)
