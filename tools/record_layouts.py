@@ -124,6 +124,10 @@ class RuntimeEntries(TypedDict, total=False):
     failed: about(dict[str, bool], "The children whose last report had an error.")
     retries: about(dict[str, int], "How often each child was retried.")
     topics: about(dict[str, str], "The topic of each child that does not report to `children`.")
+    requests: about(
+        dict[str, tuple[bytes, bytes, bytes]],
+        "Digests of each child's tasks, without and with their classes, and of its labels.",
+    )
     started_at: about(int, "The time of the start, in ms since 1970. Missing before 0.9.0.")
     first_task: about(
         tuple[bytes, bytes, int],
