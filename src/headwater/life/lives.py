@@ -157,12 +157,8 @@ class AgentLives:
         is_stale = created or (route and first and not route.is_of_life(first.epoch, first.kind))
         present = None if is_stale else route
         kind = present.kind if present else (first or start).kind
-        if start.parent is not None and not (created or self._is_child(start.parent, document)):
-            if parent_version is not None:  # raises if this call is the one that is late
-                parent_version(context.recovery.look(agent_id))
-            if Duty.UNDO in noted_life(context.recovery, start.parent).owed:
-                raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
-            raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
+        if start.parent is not None and not created:
+            self._check_is_child(agent_id, document, start.parent, parent_version)
         if send is None and parent_version is None and has_relatives(agent_id, document):
             self._check_not_being_deleted(agent_id)
         # A node writes the present name of a renamed kind into the route.
@@ -184,6 +180,19 @@ class AgentLives:
         elif may_resume and (present is None or _is_resumable(present, first, head)):
             context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
         return created
+
+    def _check_is_child(
+        self, agent_id: str, document: Document, parent: str, parent_version: ParentVersion | None
+    ) -> None:
+        """For a spawn that has found an agent under its id."""
+        if self._is_child(parent, document):
+            return
+        recovery = self._context().recovery
+        if parent_version is not None:  # raises if this call is the one that is late
+            parent_version(recovery.look(agent_id))
+        if Duty.UNDO in noted_life(recovery, parent).owed:
+            raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
+        raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
 
     def _check_not_being_deleted(self, agent_id: str) -> None:
         if noted_life(self._context().recovery, agent_id).is_being_deleted:
