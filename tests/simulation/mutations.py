@@ -536,8 +536,9 @@ _OF_LIVES = (
     Mutation(
         name="undone-deletion-repeats-work",
         module="headwater.life.restoring",
-        replace={"return last if last and is_same_life else target": "return target"},
+        replace={"_last_of_life(target, last).agent.document": "target.agent.document"},
         seeds=100,
+        found_by=3,
         only=("lives", "restores", "deletions"),
     ),
     Mutation(
