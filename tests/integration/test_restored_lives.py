@@ -56,7 +56,7 @@ class Family:
 @pytest.fixture(params=["format 4", pytest.param("format 3", marks=pytest.mark.long)])
 def family(hw, request, monkeypatch):
     if request.param == "format 3":
-        monkeypatch.setattr("headwater.state.life.await_report", lambda *_, **__: None)
+        monkeypatch.setattr("headwater.state.spawning.await_report", lambda *_, **__: None)
         monkeypatch.setattr("headwater.state.inbox.note_reports", lambda *_: None)
     return Family(hw, "results")
 
