@@ -95,7 +95,7 @@ def _refusal(cls: Any, dropped: set[str]) -> ChangeRejected:
         f"not declare, and adds a {name} without that data, so it might be lost. Nothing was "
         "written. Deploy a class that declares every stored field, or edit the object in place. If "
         "the two objects are unrelated, remove and add them in separate changes or turns. To drop "
-        "a field for good, rebuild its objects in a migration"
+        "a field for good, rebuild its objects with their constructor in a migration"
     )
 
 
