@@ -23,7 +23,7 @@ from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain
-from headwater.agent.returned_fields import ObservedFields, check_result
+from headwater.agent.returned_fields import ObservedFields, check_result, is_from_state
 from headwater.agent.transaction import Transaction
 from headwater.agent.unclaimed import UnclaimedSession
 from headwater.clock import wall_ms
@@ -526,9 +526,9 @@ class SharedState:
         commits, which raises :class:`Conflict` if another write comes first.
 
         Notes:
-        - The function cannot be async. If it returns a dict with new values for the fields, such as
-          ``{**data, "count": 2}``, the call raises ``ChangeRejected`` and writes nothing. To return
-          a result that could be mistaken for the fields, put it inside a tuple.
+        - The function cannot be async. If it returns a dict or object with new values for the
+          fields, such as ``{**data, "count": 2}``, the call raises ``ChangeRejected`` and writes
+          nothing. To return a result that could be mistaken for the fields, put it inside a tuple.
         - Of a field with several values, the function gets the last. The values that this object
           has not read stay.
         - What it returns or raises is based on the newest state, even if it changes nothing.
@@ -542,10 +542,12 @@ class SharedState:
                 recorder.write_back()
             before, given = len(recorder.ops), ObservedFields(state.data)
             result = _called(function, given)
+            is_new = not is_from_state(result, state.data)
             if transaction is None:  # otherwise, later edits of the same block count too
                 recorder.write_back()
             changed = {name: name in state.data for name in _changed_fields(state, before)}
-            check_result(self._agent_id, result, given, state.data, changed)
+            if is_new:
+                check_result(self._agent_id, result, given, state.data, changed)
             if self._resolution is not None:
                 for name in changed:
                     known = FieldVersion.of(_versions(state).get(name))

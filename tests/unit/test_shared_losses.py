@@ -3,8 +3,10 @@
 import asyncio
 import copy
 import math
+from dataclasses import dataclass, replace
 
 import pytest
+from pydantic import BaseModel
 
 import headwater
 from headwater import plain
@@ -124,6 +126,51 @@ RESULTS = {
 def test_a_callback_may_return_a_result(board, name):
     callback, expected = RESULTS[name]
     assert board.update(callback) == expected
+
+
+@dataclass
+class Plan:
+    is_done: bool = False
+
+
+class Board(BaseModel):
+    plan: Plan
+    later: list[Plan]
+    count: int
+
+
+@pytest.fixture
+def plans():
+    with Harness(types=[Plan]) as harness:
+        made = harness.hw.shared("plans")
+        made.write(plan=Plan(), later=[Plan(True)], count=1)
+        yield made
+
+
+@pytest.mark.parametrize(
+    ("callback", "field"),
+    [
+        (lambda data: replace(data["plan"], is_done=True), "plan"),
+        (lambda data: Board(**plain(data)).model_copy(update={"count": 2}), "count"),
+    ],
+)
+def test_a_callback_that_returns_a_new_object_is_refused(plans, callback, field):
+    with pytest.raises(ChangeRejected, match=f"in '{field}', but"):
+        plans.update(callback)
+
+
+@pytest.mark.parametrize(
+    ("callback", "expected"),
+    [
+        (lambda data: replace(data["plan"]), Plan()),
+        (lambda data: data["plan"] and data["later"][0], Plan(True)),
+        (lambda data: Plan(data["count"] > 0), Plan(True)),
+        (lambda data: Board(**plain(data)), Board(plan=Plan(), later=[Plan(True)], count=1)),
+        (lambda data: (data["plan"], data.update(plan=Plan(True)))[0], Plan()),
+    ],
+)
+def test_a_callback_may_return_an_object_as_a_result(plans, callback, expected):
+    assert plans.update(callback) == expected
 
 
 def test_a_field_that_differs_from_itself_is_not_altered(board):

@@ -8,13 +8,15 @@ popped task remain results.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import Enum
 from functools import cached_property
 from typing import Any
 
 from headwater.agent.before import before_draft
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue, describe
 from headwater.state.draft import plain
+from headwater.state.objects import family_of
 from headwater.state.patch import MISSING
 from headwater.state.values import SCALARS
 from headwater.state.views import MapView
@@ -60,23 +62,44 @@ class ObservedFields(MapView):
         return super()._plain_copy()
 
 
+def is_from_state(result: object, data: MapView) -> bool:
+    """Whether a result is a value of the state itself. Ask before the draft is written back."""
+    return isinstance(result, MapView) or any(loan.value is result for loan in data._recorder.loans)
+
+
 def check_result(
     agent_id: str, result: object, given: ObservedFields, data: MapView, edited: Collection[Any]
 ) -> None:
     """Raise :class:`ChangeRejected` if a callback's result has new values of fields. The callback
     got ``given``, and has changed the fields ``edited`` of ``data`` in place.
     """
-    if not isinstance(result, Mapping) or isinstance(result, MapView):
-        return
-    returned = _ReturnedDict(result, given, data, edited)
-    if altered := sorted(map(describe, filter(returned.alters, returned.field_names()))):
-        names = ", ".join(altered[:_MOST_NAMED])
+    altered: Iterable[Any] = ()
+    if isinstance(result, Mapping):
+        returned = _ReturnedDict(result, given, data, edited)
+        altered = filter(returned.alters, returned.field_names())
+    elif not edited:
+        altered = _altered_by_object(result, given, data)
+    if names := ", ".join(sorted(map(describe, altered))[:_MOST_NAMED]):
         raise ChangeRejected(
-            f"shared state {agent_id!r}: the function of update() returned a dict that differs "
+            f"shared state {agent_id!r}: the function of update() returned a value that differs "
             f"from the fields in {names}, but a returned value is never stored, and nothing was "
-            "written. Change the argument in place, as in data.update(...). If the dict is only a "
-            "result, return it inside a tuple"
+            "written. Change the argument in place, as in data.update(...). If the value is only "
+            "a result, return it inside a tuple"
         )
+
+
+def _altered_by_object(result: Any, given: ObservedFields, data: MapView) -> list[Any]:
+    """The fields for which a model or dataclass has new values. It stands for a field of its class
+    that the callback has looked up, or for the whole state if it has all its fields.
+    """
+    if isinstance(result, tuple | Enum) or (family := family_of(result.__class__)) is None:
+        return []
+    if alike := [name for name in given._asked if type(data.get(name)) is type(result)]:
+        return [] if any(_is_same(result, data[name]) for name in alike) else alike
+    fields = family.fields(result)
+    if not all(name in fields for name in data):
+        return []
+    return [name for name in data if not _is_same(fields[name], data[name])]
 
 
 class _ReturnedDict:
