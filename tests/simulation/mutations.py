@@ -599,9 +599,9 @@ _OF_SCALE = (
         name="run-request-not-owed",
         # The compactor does not reopen an agent whose sender died after its message.
         module="headwater.log.lives",
-        replace={"return life.owing(Duty.REOPEN) if life.outcome else life": "return life"},
+        replace={"if life.outcome or life.is_finished else life": "if False else life"},
         seeds=40,
-        found_by=3,
+        found_by=4,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(
