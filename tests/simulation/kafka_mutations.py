@@ -81,7 +81,7 @@ OF_KAFKA = (
         module="streams.snapshots.ledger",
         replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
         seeds=60,
-        found_by=6,
+        found_by=8,
         only=("duplicates", "checkpoints", "congestion"),
         focus="duplicates",
     ),

@@ -30,7 +30,7 @@ _ALL = (
             )
         },
         seeds=30,
-        found_by=8,
+        found_by=18,
         only=("many", "failovers"),
         focus="heartbeats",
     ),
@@ -57,7 +57,7 @@ _ALL = (
         module="headwater.agent.releasing",
         replace={"        self._given_up.put((agent_id, unused))\n": ""},
         seeds=400,
-        found_by=284,
+        found_by=42,
         only=("signals", "cuts", "failovers"),
     ),
     Mutation(
@@ -106,7 +106,7 @@ _ALL = (
         module="headwater.agent.effect_blocks",
         replace={"WEAK if self._idempotent and not is_first else EVENTUAL": "WEAK"},
         seeds=90,
-        found_by=5,
+        found_by=18,
         only=("effects", "kills", "crashes"),
     ),
     Mutation(
@@ -134,6 +134,7 @@ _ALL = (
             )
         },
         seeds=5,
+        found_by=2,
         only=("levels", "pauses"),
     ),
     Mutation(
@@ -142,7 +143,7 @@ _ALL = (
         module="headwater.kafka.follower",
         replace={"value := headers.get(PAST_HEADER)": "value := None"},
         seeds=60,
-        found_by=15,
+        found_by=25,
         only=("levels", "slow"),
     ),
     Mutation(
@@ -151,7 +152,7 @@ _ALL = (
         module="headwater.agent.publisher",
         replace={"if not self._flush():\n                    return done()\n": "self._flush()\n"},
         seeds=60,
-        found_by=17,
+        found_by=9,
         only=("signals",),
     ),
     Mutation(
@@ -160,7 +161,6 @@ _ALL = (
         module="headwater.agent.transaction",
         replace={"return all(member is None or member._comes_first(p)": "return all(True"},
         seeds=30,
-        found_by=8,
         only=("transactions", "unclaimed"),
     ),
     Mutation(
@@ -260,7 +260,7 @@ _ALL = (
         module="headwater.agent.session",
         replace={"report.settled) if lost else None": "report.settled) if False else None"},
         seeds=60,
-        found_by=33,
+        found_by=42,
         only=("crowds", "cuts", "failovers", "outages"),
     ),
     Mutation(
@@ -360,7 +360,7 @@ _ALL = (
         module="headwater.agent.inbox_writer",
         replace={"        return is_admitted\n": "        return True\n"},
         seeds=40,
-        found_by=3,
+        found_by=6,
         only=("messages", "slow"),
     ),
     Mutation(
@@ -416,7 +416,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
-        found_by=4,
+        found_by=8,
         only=("lives", "transactions", "crashes"),
     ),
     Mutation(
@@ -433,7 +433,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
-        found_by=35,
+        found_by=16,
         only=("lives", "erasures", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -457,7 +457,7 @@ _OF_LIVES = (
         module="headwater.node.routing",
         replace={"return is_halted and max(": "return False and max("},
         seeds=100,
-        found_by=37,
+        found_by=81,
         only=("lives", "stops", "routes", "pauses"),
     ),
     # Several callers complete it, unfenced.
@@ -473,6 +473,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
+        found_by=7,
         only=("lives", "transactions", "erasures", "pauses"),
         focus="spawn.before",
     ),
@@ -482,7 +483,7 @@ _OF_LIVES = (
         module="headwater.node.host",
         replace={"not (again or explicit)\n": "False\n"},
         seeds=100,
-        found_by=7,
+        found_by=8,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
@@ -490,7 +491,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
-        found_by=16,
+        found_by=67,
         only=("lives", "erasures", "pauses"),
         focus="report.",
     ),
@@ -503,6 +504,7 @@ _OF_LIVES = (
             )
         },
         seeds=100,
+        found_by=9,
         only=("lives", "erasures", "labels", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -512,7 +514,6 @@ _OF_LIVES = (
         module="headwater.fleet.deriving",
         replace={"self._shadowed.add(key)": "pass"},
         seeds=100,
-        found_by=9,
         only=("lives", "stops", "pauses"),
     ),
     # A backup is several moments.
@@ -521,7 +522,7 @@ _OF_LIVES = (
         module="headwater.backup.view",
         replace={"view.names, view.is_limited = within, True": "pass"},
         seeds=100,
-        found_by=4,
+        found_by=2,
         only=("lives", "transactions", "backup"),
     ),
     # A restore rewinds part of a life.
@@ -530,7 +531,6 @@ _OF_LIVES = (
         module="headwater.life.restoring",
         replace={"if not (children := children_of(document) | children_of(past)):": "if True:"},
         seeds=100,
-        found_by=2,
         only=("lives", "restores"),
     ),
     Mutation(
@@ -546,7 +546,6 @@ _OF_LIVES = (
         module="headwater.life.restoring",
         replace={"if returning.inbox is not None:": "if False:"},
         seeds=100,
-        found_by=2,
         only=("lives", "restores", "deletions"),
     ),
     Mutation(
@@ -562,7 +561,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.UNDO in life.owed and": "if False and"},
         seeds=100,
-        found_by=11,
+        found_by=2,
         only=("lives", "restores", "deletions", "attachments", "crashes"),
         focus="undelete.",
     ),
@@ -592,7 +591,6 @@ _OF_SCALE = (
         module="headwater.log.life_table",
         replace={"if inbox.version != sleep.inbox_version or self": "if self"},
         seeds=100,
-        found_by=4,
         only=("lives", "sleep", "slow"),
     ),
     Mutation(
@@ -636,7 +634,7 @@ _OF_SCALE = (
             "head.sequence:": "head.exists:",
         },
         seeds=30,
-        found_by=3,
+        found_by=2,
         only=("children", "schedules", "crashes"),
     ),
     Mutation(
