@@ -53,7 +53,7 @@ def await_wait(hw, name):
 def test_each_child_sends_its_parent_a_result_or_a_failure(hw):
     async def chat(hw):
         assert await hw.start("chat", kind=Chat, task=4, labels={"user": "u1"})
-        texts = [("s1", "tea"), ("s1", "again"), ("s2", "fail"), ("s3", "raise"), ("chat", "me")]
+        texts = [("s1", "tea"), ("s1", "tea"), ("s2", "fail"), ("s3", "raise"), ("chat", "me")]
         for name, text in texts:
             await hw.send("chat", {"id": name, "text": text}, topic="user")
         assert [each async for each in hw.agents(labels={"user": "u1"})] == ["chat"]
