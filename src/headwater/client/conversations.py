@@ -26,6 +26,7 @@ from headwater.state.conversations import (
     SESSION_PREFIX,
     conversation_labels,
     inherit_session_effects,
+    may_be_ahead,
     page_ids,
     renamed,
     replace_pages,
@@ -179,15 +180,20 @@ class ConversationCopier:
                         self.write(opened, document, is_for_fork=True)
 
     def continue_runs(
-        self, agent_id: str, new_id: str, fork: Document, copies: Sequence[ConversationCopy]
+        self, fork: Session, agent_id: str, document: Document, copies: Sequence[ConversationCopy]
     ) -> None:
-        """Let the state ``fork`` continue its origin's durable runs of the OpenAI Agents SDK."""
+        """Let the fork's first state, ``document``, continue the durable runs of the OpenAI Agents
+        SDK that its origin ``agent_id`` has begun.
+        """
         source_id = prefixed_id(SESSION_PREFIX, agent_id)
-        target_id = prefixed_id(SESSION_PREFIX, new_id)
-        for copy in copies:
-            if copy.agent_id == target_id != source_id:
-                session = copy.document or self._newest(target_id)
-                inherit_session_effects(fork, source_id, target_id, session)
+        target_id = prefixed_id(SESSION_PREFIX, fork.agent_id)
+        with _deleted_on_error(fork, erase=False):
+            for copy in copies:
+                if copy.agent_id == target_id != source_id:
+                    session = copy.document or self._newest(target_id)
+                    if copy.document is None and may_be_ahead(session, document, source_id):
+                        raise _newer_session(agent_id, target_id)
+                    inherit_session_effects(document, source_id, target_id, session)
 
     def write(self, opened: Session, document: Document, *, is_for_fork: bool = False) -> None:
         """Give a new agent a conversation. A thread stays empty until it has its own pages."""
@@ -250,6 +256,14 @@ def _without_checkpoints(opened: Session) -> None:
     """As the adapters do: checkpoints would repeat a history that is in the state."""
     with suppress(HeadwaterError):  # it only saves space
         opened.set_checkpoint_policy(enabled=False)
+
+
+def _newer_session(agent_id: str, session_id: str) -> AgentExists:
+    return AgentExists(
+        f"agent {agent_id!r} is not copied, since the session {session_id!r} may have items from "
+        "after that version, which the copy would store again. Delete that session, and fork its "
+        "origin again, at the last write that the agent had begun in that version"
+    )
 
 
 def _unknown_conversation(

@@ -92,8 +92,8 @@ class AgentHistories:
         attached = {each.agent_id: each.keep for each in copies if each.keep is not None}
 
         def write(opened: Session, document: Document) -> None:
+            copier.continue_runs(opened, agent_id, document, copies)
             copier.write_all(opened, copies)
-            copier.continue_runs(agent_id, new_id, document, copies)
             opened._put(document, attached=attached)
 
         return write

@@ -44,6 +44,7 @@ from headwater.state.conversations import (
     SDK_RESULT,
     SESSION_PREFIX,
     SESSION_WRITES,
+    SESSION_WRITES_KEPT,
     session_effects,
 )
 from headwater.state.types import NO_TYPES
@@ -82,7 +83,6 @@ _evaluate_approval = upstream(
 _FAILED, _FAILURE = "_function_tool_default_failure_handled", "openai-agents.failure"
 """Marks an output as the SDK's error message, which need not fit the tool's schema: in the tool's
 context, and in the recorded result."""
-_WRITES_KEPT = 100
 
 
 class _Seen(NamedTuple):
@@ -206,7 +206,7 @@ class HeadwaterSession:
                 return writes[token]
             result = edit(state)
             state.data.setdefault(SESSION_WRITES, {})[token] = result
-            if len(writes) >= _WRITES_KEPT:
+            if len(writes) >= SESSION_WRITES_KEPT:
                 del state.data[SESSION_WRITES][next(iter(writes))]
             return result
 

@@ -16,7 +16,7 @@ from msgspec import msgpack
 
 from headwater.state.belongings import ATTACHED, LAYOUT_KEY, THREAD_PREFIX
 from headwater.state.ids import prefixed_id
-from headwater.state.ledger import LedgerEntries
+from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.model import Document
 from headwater.state.runtime import RUNTIME
 from headwater.state.values import copy_value, shallow
@@ -29,6 +29,7 @@ FORK_COPY = "copied_for_fork"
 SESSION_WRITES = "durable_writes"
 """In ``data`` of an OpenAI Agents SDK session: the token and the result of its last durable writes.
 """
+SESSION_WRITES_KEPT = 100
 SDK_RESULT = "openai-agents.json"
 """The only key in the result of an effect of that SDK's adapter. Its value is JSON text."""
 
@@ -82,6 +83,18 @@ def session_effects(session_id: str) -> str:
     return f"session/{hashlib.sha256(json.dumps(session_id).encode()).hexdigest()[:16]}/"
 
 
+def may_be_ahead(session: Document, fork: Document, source_id: str) -> bool:
+    """Whether ``session`` may have a write from after the point that the fork's durable run has
+    reached in the session ``source_id``. The fork would store that write again.
+    """
+    begun = [each.result for each in _session_calls(fork, source_id) if "/token" in each.name]
+    tokens = _write_tokens(session)
+    if not (begun and tokens) or tokens[-1] in begun:
+        return False
+    may_have_forgotten = len(tokens) >= SESSION_WRITES_KEPT
+    return may_have_forgotten or any(each in begun for each in tokens)
+
+
 def inherit_session_effects(fork: Document, source_id: str, copy_id: str, copy: Document) -> None:
     """Let a fork replay its origin's calls to the session ``source_id`` as calls to its own copy,
     up to the token of the last write that the copy has. The token keeps that write from being
@@ -89,13 +102,22 @@ def inherit_session_effects(fork: Document, source_id: str, copy_id: str, copy: 
     """
     entries = LedgerEntries(fork["tool_contexts"])
     old, new = session_effects(source_id), session_effects(copy_id)
-    tokens = [{SDK_RESULT: json.dumps(each)} for each in copy["data"].get(SESSION_WRITES, ())]
-    calls = [each for each in entries.keyless() if each.finished and old in each.name]
+    tokens, calls = _write_tokens(copy), _session_calls(fork, source_id)
     while calls and calls[-1].result not in tokens:
         calls.pop()
     for call in calls:
         own = replace(call, key=call.key.replace(old, new), name=call.name.replace(old, new))
         entries.put(own, entries.call_of(call)._replace(inputs=None))  # the name is an input
+
+
+def _write_tokens(session: Document) -> list[dict[str, str]]:
+    """The tokens of a session's last durable writes, oldest first, as their effects' results."""
+    return [{SDK_RESULT: json.dumps(each)} for each in session["data"].get(SESSION_WRITES, ())]
+
+
+def _session_calls(document: Document, session_id: str) -> list[RecordedEffect]:
+    prefix, entries = session_effects(session_id), LedgerEntries(document["tool_contexts"])
+    return [each for each in entries.keyless() if each.finished and prefix in each.name]
 
 
 def conversation_labels(document: Document) -> dict[str, str]:

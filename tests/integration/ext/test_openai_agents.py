@@ -76,7 +76,7 @@ def test_a_bad_batch_stores_nothing_and_a_cancelled_one_is_settled(hw):
 
 
 def test_a_durable_session_repeats_a_step_and_continues_in_the_next(hw, monkeypatch):
-    monkeypatch.setattr("headwater.ext.openai_agents._WRITES_KEPT", 2)
+    monkeypatch.setattr("headwater.ext.openai_agents.SESSION_WRITES_KEPT", 2)
     session = HeadwaterSession("durable", hw, durable=True)
     for step in (0, 0, 1, 2, 2, 3):
         with hw.agent("talker") as agent:

@@ -11,7 +11,7 @@ import headwater
 from headwater import Done, HostedAgent
 from headwater.ext import openai_agents
 from headwater.ext.openai_agents import DurableModel, HeadwaterSession, durable_tool
-from headwater.state.conversations import session_effects
+from headwater.state.conversations import SESSION_WRITES_KEPT, session_effects
 from headwater.testing import Harness
 
 RUN = ["user", "function_call", "function_call_output", "assistant"]
@@ -125,3 +125,43 @@ def test_a_fork_of_a_past_version_completes_the_session_that_it_was_given(monkey
         hw.fork("a", version, "b")
         harness.call("b", program)
         assert (items(hw, "b"), shop.paid) == (RUN, ["a"])
+
+
+@pytest.mark.parametrize("moment", range(MOMENTS))
+@pytest.mark.parametrize("later_effects", [False, True])
+def test_a_session_that_is_newer_than_the_fork_repeats_no_item(monkeypatch, moment, later_effects):
+    async def program(agent):
+        await shop.run(hw, agent.agent_id)
+
+    versions = []
+    shop = Shop(monkeypatch, moment, lambda: versions.append(hw.recover("a").version))
+    with Harness() as harness:
+        hw = harness.hw
+        harness.call("a", program)
+        fork(hw, "openai-agents/a", "openai-agents/b")
+        has_every_token = later_effects or moment >= 4
+        if not has_every_token:
+            with pytest.raises(headwater.AgentExists, match="items from after that version"):
+                hw.fork("a", versions[0], "b")
+            hw.delete("openai-agents/b")
+            hw.fork("openai-agents/a", 1, "openai-agents/b")
+        hw.fork("a", versions[0], "b", later_effects=later_effects)
+        harness.call("b", program)
+        assert items(hw, "b") == RUN
+
+
+def test_a_session_that_has_forgotten_the_forks_writes_is_refused(monkeypatch):
+    async def program(agent):
+        await shop.run(hw, agent.agent_id)
+        session = HeadwaterSession("a", hw, durable=True)
+        for number in range(SESSION_WRITES_KEPT):
+            await session.add_items([{"role": "user", "content": str(number)}])
+
+    versions = []
+    shop = Shop(monkeypatch, 3, lambda: versions.append(hw.recover("a").version))
+    with Harness() as harness:
+        hw = harness.hw
+        harness.call("a", program)
+        fork(hw, "openai-agents/a", "openai-agents/b")
+        with pytest.raises(headwater.AgentExists, match="items from after that version"):
+            hw.fork("a", versions[0], "b")
