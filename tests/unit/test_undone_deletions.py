@@ -161,6 +161,21 @@ def test_labels_that_are_set_during_the_deletion_return(
     assert list(hw.agents(labels=LABELS)) == (["a"] if labels else [])
 
 
+def test_a_deletion_that_has_stalled_is_refused_and_loses_no_labels(harness, hw, monkeypatch):
+    def stall(name):
+        if name == "delete.before_record":
+            hw.set_labels("a", LABELS)
+            harness.advance("11m")
+
+    version = write(hw, "a")
+    with monkeypatch.context() as patch, pytest.raises(headwater.Unavailable, match="stalled"):
+        patch.setattr(crash, "hook", stall)
+        hw.delete("a")
+    hw.delete("a")
+    hw.restore("a", version)
+    assert hw.labels("a") == LABELS
+
+
 def test_labels_that_the_start_has_replaced_do_not_return(harness, hw):
     hw.set_labels("a", {"user": "before"})
     harness.start("a", kind=Reader, labels=LABELS)

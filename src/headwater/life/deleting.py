@@ -67,7 +67,7 @@ from headwater.life.lives import AgentLives
 from headwater.life.locating import labels_of
 from headwater.life.repair import Repairer
 from headwater.life.restoring import restore_owned
-from headwater.life.undeleting import keep_labels
+from headwater.life.undeleting import check_labels_are_recent, keep_labels
 from headwater.log.deletions import ERASES, KEEPS, WITH_OWNER, Deletion, expiry_request
 from headwater.log.fold import Head
 from headwater.log.lives import DeletionNote, Duty, ExpirySeal, LifeEntry, LifeNote
@@ -479,11 +479,14 @@ class _FamilyDeletion(ExitStack):
             record = audit_record(self._actor, "agent.erased", component, message=self._why)
             yield from auditing(self._context, record)
         with nullcontext() if has_turn else session._turn():
+            began_ms = self._context.now_ms()
             if not self._erase:
                 yield from apart()
                 keep_labels(self._context, session.agent_id, session._document, session.version)
             self._lives.report(session.agent_id, session._document, "it was deleted")
             crash_point("delete.before_record")
+            if not self._erase:
+                check_labels_are_recent(self._context, session.agent_id, began_ms)
             yield from writing_deletion(session, self._erase, with_owner=with_owner)
             yield from self._forgetting(session.agent_id)
 

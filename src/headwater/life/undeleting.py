@@ -68,6 +68,15 @@ def keep_labels(context: Context, agent_id: str, document: Document, version: in
             ) from error
 
 
+def check_labels_are_recent(context: Context, agent_id: str, began_ms: int) -> None:
+    """Just before the DELETE: raise if an undoing could miss labels set since ``began_ms``."""
+    if context.now_ms() - began_ms > _DELETING_MS // 2:
+        raise Unavailable(
+            f"agent {agent_id!r} is not deleted yet, because this process has stalled for "
+            "minutes; try again"
+        )
+
+
 def find_returning(recovery: Recovery, target: Recovered, last: Recovered | None) -> Returning:
     """For restoring ``target`` of a deleted agent, whose ``last`` state may be gone. Raises
     :class:`PointNotFound` if it had labels or unread messages that are no longer kept.
