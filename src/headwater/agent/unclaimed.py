@@ -169,7 +169,7 @@ class UnclaimedSession(WritingSession):
                 return draft(state)
         level = self._level_of(None)
         with span("change", agent_id=self.agent_id, level=level.name), self._turn():
-            draft(self._begin(None, None, is_internal=True))
+            draft(self._begin(change=None, caller=None, is_internal=True))
             begun, pending = self._begin_operation(), self._publish(block=True)
             assert pending is not None
             yield from awaiting_report(self._context, pending)

@@ -93,6 +93,23 @@ def test_of_rival_starts_one_counts_and_a_finished_agent_stays_finished(hw):
     assert (hw.result("rival", timeout=PATIENCE), hw.labels("rival")) == ({"found": "new"}, {})
 
 
+@pytest.mark.parametrize("start", [None, Echo])
+def test_of_rival_messages_with_one_key_one_counts(hw, start):
+    name = f"keyed-{start is None}"
+    if start is None:
+        hw.start(name, kind=Echo)
+
+    async def send_all(client):
+        sends = [client.send(name, n, key="k", start=start) for n in range(6)]
+        return await asyncio.gather(*sends, return_exceptions=True)
+
+    outcomes = asyncio.run(send_all(AsyncClient(hw)))
+    stored = [n for n, each in enumerate(outcomes) if not isinstance(each, headwater.KeyReused)]
+    assert len(stored) == 1
+    hw.send(name, "bye")
+    assert hw.result(name, timeout=PATIENCE) == [*stored, "bye"]
+
+
 def test_a_stopped_agent_keeps_its_messages_until_it_is_started(hw, config):
     hw.start("stopped", kind=Echo)
 

@@ -1,5 +1,6 @@
 """Older code keeps the fields that newer code has stored, or its change is refused."""
 
+import asyncio
 import copy
 import dataclasses
 from dataclasses import dataclass
@@ -111,6 +112,14 @@ def without_claim(harness, edit):
         edit(state)
 
 
+def in_task(harness, edit):
+    async def run():
+        async with headwater.AsyncClient(harness.hw).agent("a") as agent, agent.change() as state:
+            edit(state)
+
+    asyncio.run(run())
+
+
 def in_transaction(harness, edit):
     with harness.hw.transaction() as tx:
         edit(tx.change("a"))
@@ -131,7 +140,7 @@ def in_function(harness, edit):
     harness.start("a", kind=planner)
 
 
-@pytest.fixture(params=[change, without_claim, in_transaction, by_replace, in_function])
+@pytest.fixture(params=[change, without_claim, in_task, in_transaction, by_replace, in_function])
 def write(request, harness):
     """Makes an edit through each entry."""
     return lambda edit: request.param(harness, edit)
