@@ -230,7 +230,8 @@ def fork(
             repeated = repeated_effects(client, origin)
         version = repeated.version
         client._history.check_unused(_checked(new_id))
-        client._history.plan_copy(agent_id, origin.agent.document, _checked(new_id))  # may refuse
+        # Only so that the preview is refused too.
+        client._history.plan_fork(origin, _checked(new_id), later_effects=later_effects)
         what = f"create agent {new_id!r} with the state of {agent_id!r} at version {version}"
         warning = repeated.warning("--later-effects", is_used=later_effects)
         made = None

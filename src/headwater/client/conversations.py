@@ -88,6 +88,19 @@ class ConversationCopier:
         )
         return [each for each in planned if each is not None]
 
+    def continue_runs(
+        self, agent_id: str, new_id: str, fork: Document, copies: Sequence[ConversationCopy]
+    ) -> None:
+        """Let the state ``fork`` continue its origin's durable runs of the OpenAI Agents SDK."""
+        source_id = prefixed_id(SESSION_PREFIX, agent_id)
+        target_id = prefixed_id(SESSION_PREFIX, new_id)
+        for copy in copies:
+            if copy.agent_id == target_id != source_id:
+                session = copy.document or self._newest(target_id)
+                if copy.document is None and may_be_ahead(session, fork, source_id):
+                    raise _newer_session(agent_id, target_id)
+                inherit_session_effects(fork, source_id, target_id, session)
+
     def _plan_one(
         self, prefix: str, agent_id: str, document: Document, new_id: str
     ) -> ConversationCopy | None:
@@ -178,22 +191,6 @@ class ConversationCopier:
                 if document["session_id"]:
                     with self._beginning(agent_id) as opened:
                         self.write(opened, document, is_for_fork=True)
-
-    def continue_runs(
-        self, fork: Session, agent_id: str, document: Document, copies: Sequence[ConversationCopy]
-    ) -> None:
-        """Let the fork's first state, ``document``, continue the durable runs of the OpenAI Agents
-        SDK that its origin ``agent_id`` has begun.
-        """
-        source_id = prefixed_id(SESSION_PREFIX, agent_id)
-        target_id = prefixed_id(SESSION_PREFIX, fork.agent_id)
-        with _deleted_on_error(fork, erase=False):
-            for copy in copies:
-                if copy.agent_id == target_id != source_id:
-                    session = copy.document or self._newest(target_id)
-                    if copy.document is None and may_be_ahead(session, document, source_id):
-                        raise _newer_session(agent_id, target_id)
-                    inherit_session_effects(document, source_id, target_id, session)
 
     def write(self, opened: Session, document: Document, *, is_for_fork: bool = False) -> None:
         """Give a new agent a conversation. A thread stays empty until it has its own pages."""

@@ -69,30 +69,36 @@ class AgentHistories:
         check_not_own(new_id)
         trip = travel(self._recovery, agent_id, at)
         trip.check_usable()
-        document = self._forked(trip.recovered)
-        if later_effects:
-            restore_ledger(document, self._forked(self._newest(trip.recovered)))
-        note_inherited(document)
         known = self.check_unused(new_id)
-        write = self.plan_copy(agent_id, trip.recovered.agent.document, new_id)
+        write = self.plan_fork(trip.recovered, new_id, later_effects=later_effects)
         with self._beginning(new_id, session, known) as opened:
-            write(opened, document)
+            write(opened)
         return self._written(new_id)
 
-    def plan_copy(
-        self, agent_id: str, stored: Document, new_id: str
-    ) -> Callable[[Session, Document], None]:
+    def plan_fork(
+        self, origin: Recovered, new_id: str, *, later_effects: bool
+    ) -> Callable[[Session], None]:
+        """Raise unless a fork of ``origin`` can be whole. Returns the function that writes it."""
+        document = self._forked(origin)
+        if later_effects:
+            restore_ledger(document, self._forked(self._newest(origin)))
+        note_inherited(document)
+        return self._plan_copy(origin.agent_id, origin.agent.document, new_id, document)
+
+    def _plan_copy(
+        self, agent_id: str, stored: Document, new_id: str, document: Document
+    ) -> Callable[[Session], None]:
         """Raise unless a copy of an agent's state ``stored`` can be whole. Returns what writes the
-        new agent's conversations, and then its state.
+        new agent's conversations, and then its state ``document``.
         """
         copier = self._conversations
         if (conversation := copier.as_conversation(agent_id, stored, new_id)) is not None:
-            return lambda opened, _: copier.write(opened, conversation)
+            return lambda opened: copier.write(opened, conversation)
         copies = copier.plan(agent_id, stored, new_id)
+        copier.continue_runs(agent_id, new_id, document, copies)
         attached = {each.agent_id: each.keep for each in copies if each.keep is not None}
 
-        def write(opened: Session, document: Document) -> None:
-            copier.continue_runs(opened, agent_id, document, copies)
+        def write(opened: Session) -> None:
             copier.write_all(opened, copies)
             opened._put(document, attached=attached)
 
@@ -177,15 +183,16 @@ class AgentHistories:
         """Begin an agent with an exported state."""
         from headwater.upgrade.exports import read_export  # only imports need former formats
 
-        checkpoint, document = read_export(decrypt_export(keyring_of(self._recovery.config), data))
+        checkpoint, stored = read_export(decrypt_export(keyring_of(self._recovery.config), data))
         check_not_own(new_id)
-        check_structure(document, checkpoint.agent_id)
+        check_structure(stored, checkpoint.agent_id)
         known = self.check_unused(new_id)
-        write = self.plan_copy(checkpoint.agent_id, document, new_id)
+        document: Document = copy_value(stored)
         _continue_last_step(document, None)
         note_inherited(document)
+        write = self._plan_copy(checkpoint.agent_id, stored, new_id, document)
         with self._beginning(new_id, session, known) as opened:
-            write(opened, document)
+            write(opened)
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
             details = {**checkpoint.details, "imported": origin}
             opened.checkpoint(checkpoint.type, checkpoint.label, details)

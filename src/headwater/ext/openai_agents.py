@@ -45,6 +45,7 @@ from headwater.state.conversations import (
     SESSION_PREFIX,
     SESSION_WRITES,
     SESSION_WRITES_KEPT,
+    TOKEN_EFFECT,
     session_effects,
 )
 from headwater.state.types import NO_TYPES
@@ -198,7 +199,7 @@ class HeadwaterSession:
             return secrets.token_hex(8)
 
         # The write and its effect are two records: the token recognises it after a crash between.
-        token = await self._replayed(f"{call}/token", new_token)
+        token = await self._replayed(call + TOKEN_EFFECT, new_token)
 
         def edit_once(state: Any) -> Any:
             writes = plain(state.data.get(SESSION_WRITES, {}))

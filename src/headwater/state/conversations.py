@@ -30,6 +30,8 @@ SESSION_WRITES = "durable_writes"
 """In ``data`` of an OpenAI Agents SDK session: the token and the result of its last durable writes.
 """
 SESSION_WRITES_KEPT = 100
+TOKEN_EFFECT = "/token"
+"""In the name of the effect that draws the token of a durable write."""
 SDK_RESULT = "openai-agents.json"
 """The only key in the result of an effect of that SDK's adapter. Its value is JSON text."""
 
@@ -87,7 +89,7 @@ def may_be_ahead(session: Document, fork: Document, source_id: str) -> bool:
     """Whether ``session`` may have a write from after the point that the fork's durable run has
     reached in the session ``source_id``. The fork would store that write again.
     """
-    begun = [each.result for each in _session_calls(fork, source_id) if "/token" in each.name]
+    begun = [each.result for each in _session_calls(fork, source_id) if TOKEN_EFFECT in each.name]
     tokens = _write_tokens(session)
     if not (begun and tokens) or tokens[-1] in begun:
         return False
