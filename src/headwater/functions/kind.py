@@ -12,7 +12,6 @@ from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.errors import CodeMismatch, ConfigError, describe
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
-from headwater.functions.legacy import read_source
 from headwater.functions.replay import Replay, at_once
 from headwater.functions.reverting import revert_upgrade
 from headwater.functions.signatures import annotated_classes, task_annotation
@@ -120,8 +119,7 @@ def function(body: Any = None, /, **options: Any) -> Any:
     is_generator = inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)
     if is_generator or not hasattr(inspect.unwrap(body), "__code__"):
         raise ConfigError(f"expected a function without `yield`, not {describe(body)}")
-    clauses_of(file := inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces it
-    read_source(file)
+    clauses_of(inspect.unwrap(body).__code__.co_filename)  # before a deploy replaces it
     members = {name: getattr(body, name) for name in ("__module__", "__qualname__", "__doc__")}
     members |= options | {"body": staticmethod(body), "takes_task": _takes_task(body)}
     members["types"] = _AnnotatedTypes(options.get("types", ()))
