@@ -120,13 +120,13 @@ def test_a_cancelled_origin_may_have_been_restored(hw, is_older):
     assert order.calls == ["reserve", "pay", "mail", "ship"]
 
 
-def test_a_fork_of_an_earlier_version_takes_later_effects_on_request(hw):
+def test_a_fork_of_an_earlier_version_takes_later_effects_unless_it_opts_out(hw):
     order = Order(hw)
     early = order.attempt(1)
     order.attempt("pay", "keyed")
     order.cancel()
-    order.fork(early, later_effects=True).attempt("pay", "keyed")
-    order.fork(early).attempt("pay")
+    order.fork(early).attempt("pay", "keyed")
+    order.fork(early, later_effects=False).attempt("pay")
     assert order.calls == ["pay", "keyed", "pay"]
 
 

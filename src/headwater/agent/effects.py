@@ -10,8 +10,8 @@ Notes:
 - The ledger is ``state.tool_contexts["headwater.effects"]``. Changes, ``replace()``, restores and
   repairs keep it. If a repair has lost effects with a key, restoring a version that has them brings
   them back.
-- A fork or an imported checkpoint gets the ledger of the version that it copies. With
-  ``later_effects``, a fork gets the original's newest ledger. Unknown effects stay unknown.
+- A fork or an imported checkpoint gets the original's newest ledger. With ``later_effects=False``,
+  it gets the ledger of the version that it copies. Unknown effects stay unknown.
 - A fork's effects without a key behave as in the original's next attempt. If the original is done
   or has failed, they return the results of the current ``state.step``.
 - A fork makes these calls anew: effects whose key contains the agent's id, effects without a key in

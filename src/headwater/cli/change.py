@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -62,7 +61,6 @@ if TYPE_CHECKING:
     from headwater.log.checkpoints import Checkpoint, CheckpointState
     from headwater.recovery import Recovered, Recovery
     from headwater.state.compare import Difference
-    from headwater.state.model import Document
 
 
 @click.command(cls=MomentCommand)
@@ -190,6 +188,13 @@ def _preview(client: Client, agent_id: str, moment: Any) -> tuple[int, Differenc
     return target.version, compare(*documents, before=now.version, after=target.version)
 
 
+_later_effects_option = click.option(
+    "--later-effects/--no-later-effects",
+    default=True,
+    help="Use the records of the original's later effects (default), or make those calls again.",
+)
+
+
 @click.command(cls=MomentCommand)
 @agent_argument()
 @click.argument("new_id", metavar="NEW_ID")
@@ -197,7 +202,7 @@ def _preview(client: Client, agent_id: str, moment: Any) -> tuple[int, Differenc
     "--at", "moment", type=MOMENT, metavar="MOMENT", help="Copy this moment's state. Default: now."
 )
 @click.option("--session", metavar="NAME", help="Session id of the new agent's first change.")
-@click.option("--later-effects", is_flag=True, help="Do not repeat effects made since the moment.")
+@_later_effects_option
 @dry_run_option
 @yes_option
 @json_option
@@ -215,25 +220,22 @@ def fork(
 
     The state and the agent's own conversation are copied: neither agent affects the other. MOMENT
     is a version (42), a time (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or
-    snapshot. First lists the effects since that moment that the fork may repeat.
+    snapshot.
     """
-    from headwater.cli.repeated_effects import RepeatedEffects, repeated_effects
-
     with connected() as client:
         if moment is None:
             origin = client.recover(agent_id, upgrade=False)
-            repeated = RepeatedEffects(agent_id=agent_id, version=origin.version)
         else:
             origin = client.at(agent_id, moment)
-            repeated = repeated_effects(client, origin)
-        version = repeated.version
+        version = origin.version
         client._history.check_unused(_checked(new_id))
         # Only so that the preview is refused too.
         client._history.plan_fork(origin, _checked(new_id), later_effects=later_effects)
         what = f"create agent {new_id!r} with the state of {agent_id!r} at version {version}"
-        warning = repeated.warning("--later-effects", is_used=later_effects)
+        if not later_effects:
+            what += ", and let it repeat the effects since then"
         made = None
-        if confirm("\n".join([what, *warning]), yes=yes, dry_run=dry_run):
+        if confirm(what, yes=yes, dry_run=dry_run):
             made = client.fork(
                 agent_id,
                 version if moment is None else moment,
@@ -250,7 +252,6 @@ def fork(
                 "version": made.version if made else None,
                 "state_hash": made.state_hash.hex() if made else None,
                 "invalid": _failed_check(made),
-                **repeated.as_json(),
                 "dry_run": dry_run,
             }
         )
@@ -501,15 +502,14 @@ def _write_atomically(file: Path, data: bytes) -> None:
 @checkpoint.command("import")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--as", "new_id", required=True, metavar="NEW_ID", help="The new agent's id.")
+@_later_effects_option
 @dry_run_option
 @json_option
-def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
+def import_(file: Path, new_id: str, later_effects: bool, dry_run: bool, as_json: bool) -> None:
     """Create an agent from an exported checkpoint.
 
-    Verifies the file first; if it is damaged, nothing is written. Lists the effects since the
-    checkpoint that the new agent may repeat, if this cluster has the original.
+    Verifies the file first; if it is damaged, nothing is written.
     """
-    from headwater.cli.repeated_effects import RepeatedEffects, repeated_effects
     from headwater.encryption import keyring_of
     from headwater.encryption.exports import decrypt_export
     from headwater.state.model import state_hash
@@ -526,18 +526,13 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
     found, document = read_export(decrypt_export(keyring_of(config_without_kafka()), data))
     version, digest = 0, state_hash(_checked(new_id), document)
     recovered: Recovered | None = None
-    gap = "a dry run reads only the file" if dry_run else "this cluster cannot read the original"
-    repeated = RepeatedEffects(agent_id=found.agent_id, version=found.version, gap=gap)
     if not dry_run:
         with connected() as client:
-            if origin := _original(client, found, document):
-                repeated = repeated_effects(client, origin)
-            recovered = client.import_checkpoint(data, new_id)
+            recovered = client.import_checkpoint(data, new_id, later_effects=later_effects)
         version, digest = recovered.version, recovered.state_hash
     if as_json:
         imported = {"agent_id": new_id, "version": version, "state": digest.hex()}
         imported |= {"dry_run": dry_run, "invalid": _failed_check(recovered)}
-        imported |= repeated.as_json()
         emit_json({**imported, "checkpoint": _checkpoint_json(found)})
     else:
         say(
@@ -545,17 +540,6 @@ def import_(file: Path, new_id: str, dry_run: bool, as_json: bool) -> None:
             f"{found.checkpoint_id!r} of agent {found.agent_id!r}, version {found.version}"
         )
         say_invalid(recovered.invalid if recovered else None)
-    if warning := repeated.warning("`headwater fork --later-effects`"):
-        say("\n".join(warning))
-
-
-def _original(client: Client, found: Checkpoint, document: Document) -> Recovered | None:
-    """The exported state in this cluster's log, where another agent may have the same id."""
-    with suppress(HeadwaterError):
-        past = client.at(found.agent_id, found.version)
-        if past.agent.document == document:
-            return past
-    return None
 
 
 def _checked(agent_id: str) -> str:

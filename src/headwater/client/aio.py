@@ -443,7 +443,7 @@ class AsyncClient:
         new_id: IdLike,
         *,
         session: IdLike | None = None,
-        later_effects: bool = False,
+        later_effects: bool = True,
     ) -> Recovered:
         """Begin ``new_id`` with the state of ``agent_id`` at a moment; see :meth:`Client.fork`."""
         return await in_thread(
@@ -524,10 +524,21 @@ class AsyncClient:
         return await in_thread(self._client.export_checkpoint, agent_id, checkpoint_id, codec=codec)
 
     async def import_checkpoint(
-        self, data: bytes, new_id: IdLike, *, session: IdLike | None = None
+        self,
+        data: bytes,
+        new_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        later_effects: bool = True,
     ) -> Recovered:
         """Begin an agent with the state of a checkpoint's file."""
-        return await in_thread(self._client.import_checkpoint, data, new_id, session=session)
+        return await in_thread(
+            self._client.import_checkpoint,
+            data,
+            new_id,
+            session=session,
+            later_effects=later_effects,
+        )
 
     async def emergency(
         self, reason: str, *, within: DurationLike = EMERGENCY_TIMEOUT

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
+from msgspec.structs import replace
+
 from headwater.agent.context import Context
 from headwater.agent.notes import send_note
 from headwater.agent.owning import releasing
@@ -35,13 +37,16 @@ from headwater.recovery.travel import Moment, last_state, travel
 from headwater.state.ids import check_not_own
 from headwater.state.inheritance import note_inherited
 from headwater.state.journal import keep_outcome
-from headwater.state.ledger import LedgerEntries, restore_ledger
+from headwater.state.ledger import LEDGER, LedgerEntries, restore_ledger
 from headwater.state.life import cancel_reason, is_failing, outcome_of, start_of
 from headwater.state.model import Document, check_structure
-from headwater.state.values import copy_value
+from headwater.state.values import copy_value, pack
 from headwater.wire.compression import check_codec
 
 _CONVERSATION_SESSION = "copy"
+_HAS_LATER_EFFECTS = "headwater.has_later_effects"
+"""In the details of an exported checkpoint."""
+_OPT_OUT = "To let the new agent make them again, pass later_effects=False or --no-later-effects"
 
 
 class AgentHistories:
@@ -63,7 +68,7 @@ class AgentHistories:
         new_id: str,
         session: IdLike | None,
         *,
-        later_effects: bool = False,
+        later_effects: bool,
     ) -> Recovered:
         """Begin an agent with a past state of another."""
         check_not_own(new_id)
@@ -81,9 +86,15 @@ class AgentHistories:
         """Raise unless a fork of ``origin`` can be whole. Returns the function that writes it."""
         document = self._forked(origin)
         if later_effects:
-            restore_ledger(document, self._forked(self._newest(origin)))
+            self._add_later_effects(document, origin)
         note_inherited(document)
         return self._plan_copy(origin.agent_id, origin.agent.document, new_id, document)
+
+    def _add_later_effects(self, document: Document, origin: Recovered) -> None:
+        """Give the copy of a past state what its agent has made since."""
+        newest = self._newest(origin)
+        if newest.version > origin.version:
+            restore_ledger(document, self._forked(newest))
 
     def _plan_copy(
         self, agent_id: str, stored: Document, new_id: str, document: Document
@@ -135,7 +146,7 @@ class AgentHistories:
         ):
             raise PointNotFound(
                 f"agent {past.agent_id!r}: version {past.version} is that of an earlier agent with "
-                "this id, whose later effects are not known; fork its last version instead"
+                f"this id, whose later effects are not known. {_OPT_OUT}"
             )
         return last
 
@@ -176,10 +187,25 @@ class AgentHistories:
         if trip.checkpoint is None:
             raise PointNotFound(f"agent {agent_id!r}: {checkpoint_id!r} is no checkpoint")
         check_exportable(agent_id, trip.recovered.agent.document)
-        data = encode_export(trip.checkpoint, trip.recovered.agent.document, codec)
+        checkpoint = trip.checkpoint
+        if self._has_later_effects(trip.recovered):
+            details = {**checkpoint.details, _HAS_LATER_EFFECTS: True}
+            checkpoint = replace(checkpoint, metadata=pack(details))
+        data = encode_export(checkpoint, trip.recovered.agent.document, codec)
         return encrypt_export(keyring_of(self._recovery.config), data)
 
-    def import_checkpoint(self, data: bytes, new_id: str, session: IdLike | None) -> Recovered:
+    def _has_later_effects(self, past: Recovered) -> bool:
+        """Whether the ledger has changed since a past state, or cannot be compared."""
+        try:
+            newest = self._newest(past)
+        except (PointNotFound, Unprovable):
+            return True
+        before, now = (each.agent.document["tool_contexts"].get(LEDGER) for each in (past, newest))
+        return before != now
+
+    def import_checkpoint(
+        self, data: bytes, new_id: str, session: IdLike | None, *, later_effects: bool
+    ) -> Recovered:
         """Begin an agent with an exported state."""
         from headwater.upgrade.exports import read_export  # only imports need former formats
 
@@ -189,14 +215,30 @@ class AgentHistories:
         known = self.check_unused(new_id)
         document: Document = copy_value(stored)
         _continue_last_step(document, None)
+        details = checkpoint.details
+        has_later_effects = details.pop(_HAS_LATER_EFFECTS, False)
+        if later_effects and (original := self._original(checkpoint, stored)):
+            self._add_later_effects(document, original)
+        elif later_effects and has_later_effects:
+            raise PointNotFound(
+                f"agent {checkpoint.agent_id!r} had made effects after this checkpoint, and this "
+                f"cluster lacks their records. {_OPT_OUT}"
+            )
         note_inherited(document)
         write = self._plan_copy(checkpoint.agent_id, stored, new_id, document)
         with self._beginning(new_id, session, known) as opened:
             write(opened)
             origin = {"agent_id": checkpoint.agent_id, "checkpoint_id": checkpoint.checkpoint_id}
-            details = {**checkpoint.details, "imported": origin}
-            opened.checkpoint(checkpoint.type, checkpoint.label, details)
+            opened.checkpoint(checkpoint.type, checkpoint.label, {**details, "imported": origin})
         return self._written(new_id)
+
+    def _original(self, checkpoint: Checkpoint, stored: Document) -> Recovered | None:
+        """The exported state in this cluster's log, where another agent may have the same id."""
+        with suppress(AgentNotFound, PointNotFound):
+            past = travel(self._recovery, checkpoint.agent_id, checkpoint.version).recovered
+            if pack(past.agent.document) == pack(stored):
+                return past
+        return None
 
     def check_unused(self, new_id: str) -> Head:
         """The head of an id that no agent has; :class:`AgentExists` otherwise."""

@@ -1116,14 +1116,14 @@ class Client:
         new_id: IdLike,
         *,
         session: IdLike | None = None,
-        later_effects: bool = False,
+        later_effects: bool = True,
     ) -> Recovered:
         """Begin the agent ``new_id`` with the state that ``agent_id`` has or had at a moment.
 
         The state is copied, by one event: the two agents do not depend on each other. Raises
         :class:`AgentExists` where there is a ``new_id`` already, :class:`InvalidState` for a moment
-        without a state, and errors as :meth:`at`. With ``later_effects``, the fork also does not
-        repeat the effects that its origin has made since that moment.
+        without a state, and errors as :meth:`at`. The fork does not repeat the effects that its
+        origin has made since that moment, unless you pass ``later_effects=False``.
 
         Notes:
         - The copy is the fork's version 1. It keeps the original's ``session_id`` and
@@ -1311,7 +1311,12 @@ class Client:
         return self._history.export_checkpoint(check_agent_id(agent_id), checkpoint_id, codec)
 
     def import_checkpoint(
-        self, data: bytes, new_id: IdLike, *, session: IdLike | None = None
+        self,
+        data: bytes,
+        new_id: IdLike,
+        *,
+        session: IdLike | None = None,
+        later_effects: bool = True,
     ) -> Recovered:
         """Begin the agent ``new_id`` with the state of a checkpoint's file, which is verified
         before anything is written.
@@ -1323,9 +1328,13 @@ class Client:
         - A state that is larger than the file declares raises ``DecompressionBomb``.
         - The new agent gets the checkpoint too, and its conversation as with :meth:`fork`. In
           another cluster, copy that conversation first.
+        - ``later_effects`` is as for :meth:`fork`, if this cluster keeps the exported version.
+          Otherwise the call raises ``PointNotFound`` if effects lay between checkpoint and export.
         """
         self._check()
-        return self._history.import_checkpoint(data, check_agent_id(new_id), session)
+        return self._history.import_checkpoint(
+            data, check_agent_id(new_id), session, later_effects=later_effects
+        )
 
     def emergency(
         self, reason: str, *, within: DurationLike = EMERGENCY_TIMEOUT

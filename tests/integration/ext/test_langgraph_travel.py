@@ -252,7 +252,7 @@ def test_a_rewound_graph_does_not_call_its_tools_again(hw):
     run.answer("yes")
     first = run.result()
     run.restore(asked)
-    for each in (run, run.fork(asked, later_effects=True)):
+    for each in (run, run.fork(asked)):
         each.answer("yes")
         assert (each.result(), sorted(calls)) == (first, [17, 18])
         messages = hw.result(each.id)["messages"]

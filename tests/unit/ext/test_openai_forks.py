@@ -142,7 +142,7 @@ def test_a_session_that_is_newer_than_the_fork_repeats_no_item(monkeypatch, mome
         has_every_token = later_effects or moment >= 4
         if not has_every_token:
             with pytest.raises(headwater.AgentExists, match="items from after that version"):
-                hw.fork("a", versions[0], "b")
+                hw.fork("a", versions[0], "b", later_effects=False)
             assert hw._recovery.look("b").head.sequence == 0  # not even claimed
             hw.delete("openai-agents/b")
             hw.fork("openai-agents/a", 1, "openai-agents/b")
@@ -165,4 +165,4 @@ def test_a_session_that_has_forgotten_the_forks_writes_is_refused(monkeypatch):
         harness.call("a", program)
         fork(hw, "openai-agents/a", "openai-agents/b")
         with pytest.raises(headwater.AgentExists, match="items from after that version"):
-            hw.fork("a", versions[0], "b")
+            hw.fork("a", versions[0], "b", later_effects=False)

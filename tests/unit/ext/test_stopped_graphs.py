@@ -577,9 +577,10 @@ def test_the_conversation_and_a_stop_follow_a_fork_and_a_restore(host):
     harness.hw.fork(ID, harness.hw.get(ID).version, "idle")
     assert world.said("idle") == ["1 2", "paid 1", "declined", "ok"]
     harness.hw.fork(ID, asking, "fork")
+    harness.hw.fork(ID, asking, "anew", later_effects=False)
     harness.stop(ID)
     harness.hw.restore(ID, asking)
-    for name, last in (("fork", CUT), (ID, "declined")):  # a restore keeps the ledger
+    for name, last in (("anew", CUT), ("fork", "declined"), (ID, "declined")):
         assert world.said(name) == ["1 2", "paid 1"]
         harness.start(name, kind=world.kind, run=False)
         harness.stop_turn(name)
