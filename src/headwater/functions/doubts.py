@@ -43,12 +43,6 @@ class TurnDoubts:
     def _is_new(self, call: PlannedCall) -> bool:
         return not self._journal.get(ATTEMPTS.of(call.name))
 
-    def unanswered_of(self, call: PlannedCall) -> set[str]:
-        """The unused starts that a new effect may repeat with another UUID (rule 2)."""
-        if self._is_new(call) and self.may_get_uuid(call):
-            return self._replay.unused.unanswered_of(call.name)
-        return set()
-
     def rivals_of(self, call: PlannedCall) -> set[str]:
         """The unused effects from before a restore that a new one may repeat."""
         if self._is_new(call) and (not call.idempotent or self.may_get_uuid(call)):

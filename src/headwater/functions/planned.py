@@ -122,8 +122,6 @@ class PlannedCall:
     returns: Any
     types: Types
     in_saga: bool
-    may_be_model: bool
-    """For a ``ctx.run`` of a program of 0.11.0: a stop interrupts it once it has streamed."""
     attempts: int | None
     max_attempts: int | None
     is_last_attempt: bool = False

@@ -16,14 +16,11 @@ from headwater.state.journal import (
     EFFECT,
     ERRORS,
     LATER,
-    LEFT_OUT,
     MODEL,
-    PARALLEL,
     RECORDS,
     STOP,
     VALUE,
     VOID,
-    WAITED,
     CallNote,
     begun_calls,
     notes_like,
@@ -52,7 +49,7 @@ class UnusedRecords:
         self.spare: set[str] = set()
         """All calls and values in the ledger."""
         self.starts: dict[str, CallNote] = {}
-        """The idempotent effects without a result, unless an earlier run has left them out."""
+        """The idempotent effects without a result."""
         self.later: set[str] = set()
         """The calls that followed the restored version."""
         self.undoable: set[str] = set()
@@ -60,8 +57,6 @@ class UnusedRecords:
         self.reached: set[str] = set()
         self.has_caught_up = False
         """Whether the run has made a call or ended a wait, so that it has left out the rest."""
-        self._unanswered: defaultdict[str, set[str]] = defaultdict(set)
-        """By function, all starts without a result."""
         self._later_effects: defaultdict[str, set[str]] = defaultdict(set)
         """By function, those among `later`."""
         self._is_on_detour = DETOUR in journal.stored
@@ -76,9 +71,7 @@ class UnusedRecords:
         self.required = dict.fromkeys(stored.get(RECORDS, ()))
         self.required.pop(STOP, None)
         later_keys = set(stored.get(LATER, ()))
-        effects = journal.effects()
-        last_effects = self._last_effects(effects)
-        for effect in effects:
+        for effect in journal.effects():
             name, is_nested, _ = effect.name.partition("/")
             journal.last_ms = max(journal.last_ms, effect.ended_at or effect.began_at)
             self.spare.add(name)
@@ -89,7 +82,7 @@ class UnusedRecords:
             elif not entries.call_of(effect).idempotent:
                 self._load_call(effect, is_later, is_needed=True, has_intent=not is_nested)
             elif not is_nested:
-                is_needed = name in last_effects or self.is_found_by_order(name)
+                is_needed = self._note(name).kind == EFFECT or self.is_found_by_order(name)
                 self._load_call(effect, is_later, is_needed=is_needed, has_intent=False)
         for name, attempts in begun_calls(stored).items():
             if journal.call(name) is None:
@@ -101,29 +94,13 @@ class UnusedRecords:
     def _note(self, name: str) -> CallNote:
         return self.notes.get(name, _WITHOUT_NOTE)
 
+    def is_effect(self, name: str) -> bool:
+        """Whether a name is that of a ``ctx.run`` or an undo that has begun."""
+        return name in self.calls and self._note(name).kind == EFFECT
+
     def is_found_by_order(self, name: str) -> bool:
         """Whether it is a model's call whose reply the next one would get, if it were left out."""
         return self._note(name).kind == MODEL and self._note(name).key is None
-
-    def _last_effects(self, effects: list[RecordedEffect]) -> set[str]:
-        """The finished effects that no other record vouches for. A rerun cannot pass a wait or a
-        later effect without coming to it, so it does nothing new in place of an earlier effect.
-        """
-        journal = self._journal
-        [waited_at] = journal.get(WAITED, [0])
-        names = [
-            each.name
-            for each in effects
-            if each.finished and each.began_at >= waited_at and self._is_effect(each.name)
-        ]
-        records = journal.stored.get(RECORDS, {}).values()
-        if any(type(each) is dict and "until" in each for each in records):
-            # Only a clean-up makes calls after a wait that is not over.
-            names = [each for each in names if self._note(each).began_in == CLEAN_UP]
-        return set(names if journal.get(PARALLEL) else names[-1:])
-
-    def _is_effect(self, name: str) -> bool:
-        return not name.startswith(VALUE) and "/" not in name and self._note(name).kind == EFFECT
 
     def _load_call(
         self, effect: RecordedEffect, is_later: bool, *, is_needed: bool, has_intent: bool
@@ -151,20 +128,19 @@ class UnusedRecords:
             self._later_effects[function_in(name)].add(name)
 
     def _load_start(self, name: str, is_later: bool) -> None:
-        journal, note = self._journal, self._note(name)
+        note = self._note(name)
         self.calls.add(name)
         if is_later:
             self._load_later(name)
         if note.began_in == CLEAN_UP and self._mode is Mode.RUNNING:
             return  # a retry or a fork has returned to the turn
         if not is_later:
-            self._unanswered[function_in(name)].add(name)
-            if began := journal.get(BOOKS.of(name)):
-                self.required[name], note = None, note._replace(began_at=began[0])
+            self.required[name] = None
+            if began := self._journal.get(BOOKS.of(name)):
+                note = note._replace(began_at=began[0])
         elif self._is_on_detour or self._mode is not Mode.RUNNING:
             return
-        if name not in journal.get(LEFT_OUT, []):
-            self.starts[name] = note
+        self.starts[name] = note
 
     # During the run.
 
@@ -174,12 +150,8 @@ class UnusedRecords:
         self.required.pop(name, None)
         self.starts.pop(name, None)
         groups = self.before_calls, self.undone, self.spare, self.later, self.undoable
-        for each in (*groups, self.unanswered_of(name), self.later_of(name)):
+        for each in (*groups, self.later_of(name)):
             each.discard(name)
-
-    def unanswered_of(self, name: str) -> set[str]:
-        """The starts without a result that have this call's function."""
-        return self._unanswered[function_in(name)]
 
     def later_of(self, name: str) -> set[str]:
         """The `later` effects that have this call's function."""
@@ -194,12 +166,6 @@ class UnusedRecords:
         times = [each.began_at for each in self.required.values() if each]
         return sum(each < time_ms for each in (*times, *self.open_starts().values()))
 
-    def open_refunds(self) -> set[str]:
-        """The `starts` in clean-up code. Such a refund may have been made, so the work must not
-        continue without it.
-        """
-        return {name for name, note in self.starts.items() if note.began_in}
-
     @property
     def is_behind(self) -> bool:
         """Whether an earlier run may have been past this line."""
@@ -212,19 +178,9 @@ class UnusedRecords:
         is_retry = in_main and self._mode is Mode.RUNNING and ERRORS in self._journal.stored
         return not self.has_caught_up and any((self.is_behind, self.spare, is_retry))
 
-    def leave_out_starts(self) -> None:
-        """The run begins something newer than the unused starts. A clean-up has to name them."""
-        if self.starts and self._mode is Mode.RUNNING:
-            journal = self._journal
-            journal.put(LEFT_OUT, [*journal.get(LEFT_OUT, []), *self.starts], is_urgent=False)
-            self.starts.clear()
-
     def pass_wait(self) -> None:
         """A wait has ended. After a restore, it may have ended differently than before."""
         journal, self.has_caught_up = self._journal, True
-        if journal.last_ms:
-            journal.last_ms += 1  # the clock may not have moved since the last effect began
-            journal.put(WAITED, [journal.last_ms], is_urgent=False)
         if LATER in journal.stored and not self._is_on_detour:
             self._is_on_detour = True
             self.before_calls -= self.later

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from contextvars import copy_context
 from dataclasses import replace
 from enum import Enum, auto
@@ -35,6 +35,7 @@ from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.ledger_notes import StepCall
 from headwater.state.life import cancel_reason, is_cleaning, parent_of
 from headwater.state.runtime import FAILING, runtime_of
+from headwater.text import suggested
 from headwater.threads import current_caller, in_thread
 
 T = TypeVar("T")
@@ -238,22 +239,30 @@ class Replay:
                 names += ", ..."
             if function_in(what) in map(function_in, (*skipped, *self.unused.spare)):
                 names += " (only the arguments differ, or the function's object or module)"
-            self.diverge(site, f"it came to {what}, and skipped the recorded {names}")
+            how = f"it came to {what}, and skipped the recorded {names}"
+            self.diverge(site, how, effects=[*filter(self.unused.is_effect, skipped)])
 
-    def diverge(self, site: CallSite, how: str) -> NoReturn:
-        """Have the agent paused."""
+    def diverge(self, site: CallSite, how: str, *, effects: Sequence[str] = ()) -> NoReturn:
+        """Have the agent paused. ``effects`` are the recorded ones that are in the way."""
         text = (
-            f"the function has diverged at {site.where}: {how}. Roll back the deploy, and use "
-            "ctx.since() or key=. Without a deploy, it depends on a value that is not recorded, "
-            "such as the time or the order of a set"
+            f"the function has diverged at {site.where}: {how}. After a deploy, roll it back, or "
+            "keep the old code under `if not ctx.since(NAME)`. Otherwise it depends on a value "
+            "that is not recorded: use ctx.now(), ctx.uuid(), ctx.read() and sorted()"
         )
+        if effects:
+            withdraw = suggested("effects withdraw", self.session.agent_id, self.journal.key(effects[0]))
+            text += f". If that effect was not made, or you have undone it, run {withdraw}"
         if LATER in self.journal.stored or self.journal.was_freed:
             text += (
                 ". This turn was restored, and a clean-up may have undone its work since. If so, "
                 "stop its turn and resume it, cancel the agent, or restore a version from between "
                 "two turns"
             )
-        self.stop(CodeMismatch(text))
+        self.pause(text)
+
+    def pause(self, text: str) -> NoReturn:
+        """Have the agent paused. The text says what the user has to change."""
+        self.stop(CodeMismatch(f"{text}. Then run {suggested('resume', self.session.agent_id)}"))
 
     def handles_cancelled(self) -> bool:
         """Whether the running code is in a clause that `Cancelled` has led to."""

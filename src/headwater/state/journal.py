@@ -24,7 +24,8 @@ JOURNAL = "headwater.function"
 # The entries that end with their turn.
 
 RECORDS = "records"
-"""By name, what a rerun must come to: waits, children, and True for a call that has an undo."""
+"""By name, what a rerun must come to: waits and children. Up to 0.12.0, a call that has an undo
+was added with True."""
 NOTES = "notes"
 """By name, each `Note`. Changed code may leave one unused."""
 WAITS_AT = "waits_at"
@@ -124,10 +125,6 @@ DOUBTED = Note[list[int] | bool]("doubted ")
 MAY_UNDO = Note[bool]("may undo ")
 """For an inherited undo call: False once it is an unknown effect, and True once that was withdrawn.
 A fork removes it."""
-WAITED = Note[list[int]]("waited at")
-"""A time between the starts of the effects before and after the last wait that is over."""
-LEFT_OUT = Note[list[str]]("left out")
-"""The starts that a run had not used when it came to a new wait, or began a new effect."""
 VOID = Note[list[str]]("void replies")
 """The `LATER` calls that were unused when the restored turn passed a wait or got `Cancelled`."""
 _OLD_STARTS = "uuids of ", "under way ", UNDO_BEGUN

@@ -4,8 +4,7 @@ next step reruns the turn as a clean-up, which ends as ``return AGAIN`` does.
 Notes:
 - A stop interrupts a ``ctx.read`` or ``ctx.model``: at once in an async function, and at its next
   ``ctx.stream`` in a plain one. A call in clean-up code always finishes.
-- An idempotent ``ctx.run`` without a check is interrupted once it has streamed, if it gets the
-  conversation or only the user's text. Any other ``ctx.run`` gets its outcome first.
+- A ``ctx.run`` gets its outcome first.
 - Of a framework's recorded calls inside a read or an idempotent call, the running ones finish and
   no other begins.
 - A stop ends a retry's back-off and a wait for a ``Limit``. An agent that is paused, or waits for
@@ -29,14 +28,13 @@ from headwater.agent.effect_blocks import _enclosing, running_call
 from headwater.agent.tickets import Ticket
 from headwater.agent.waits import StopPoints
 from headwater.functions.actions import CallKind, Mode
-from headwater.functions.journal import STREAM
 from headwater.functions.planned import MOST_IN_SAGA, PlannedCall
 from headwater.functions.replay import Halt, Replay, Suspension
 from headwater.log.waits import is_input
 from headwater.node.step_drivers import call_in
 from headwater.state.draft import StateView
-from headwater.state.inbox import Message, StoredMessage, unread_stops
-from headwater.state.journal import ATTEMPTS, JOURNAL, OPENING, RECORDS, STOP, VALUE
+from headwater.state.inbox import StoredMessage, unread_stops
+from headwater.state.journal import ATTEMPTS, BOOKS, JOURNAL, OPENING, RECORDS, STOP, VALUE
 from headwater.state.replies import SHIFT
 from headwater.state.runtime import runtime_of
 from headwater.state.stopping import input_of, named_input, stops_turn
@@ -56,7 +54,6 @@ class TurnStop(StopPoints):
         self._streaming: set[str] = set()
         """The keys of the effects that have streamed."""
         self.interrupted: set[str] = set()
-        self.user_text = ""
 
     # The messages.
 
@@ -96,13 +93,8 @@ class TurnStop(StopPoints):
             is_chat = not calls or (calls == earlier and all(map(self._may_repeat, calls)))
             journal.put(OPENING, stem if is_chat else "", is_urgent=False)
 
-    def note_received(self, message: Message | None) -> None:
-        """For each result of ``ctx.receive``."""
-        if message is not None and isinstance(message.payload, str):
-            self.user_text = message.payload
-
     def _may_repeat(self, name: str) -> bool:
-        is_idempotent = _is_idempotent(name) and self._journal.record(name) is None
+        is_idempotent = _is_idempotent(name) and not self._journal.get(BOOKS.of(name))
         return bool(is_idempotent) and not self._journal.effects_in(name)
 
     def take_late(self) -> None:
@@ -126,7 +118,7 @@ class TurnStop(StopPoints):
         """Add the stop, and the calls that were interrupted, to the next change."""
         journal = self._journal
         for call in map(self._calls.__getitem__, self.interrupted):
-            is_named = call.in_saga and not self.is_read(call)  # since its undo is not registered
+            is_named = call.in_saga and call.kind is not CallKind.READ  # its undo is not registered
             journal.put(ATTEMPTS.of(call.name), MOST_IN_SAGA + 1 if is_named else 0)
         if self._replay.mode is not Mode.RUNNING:  # it has repeated a model, or a framework's run
             return
@@ -140,18 +132,11 @@ class TurnStop(StopPoints):
 
     # The calls that are under way.
 
-    def is_read(self, call: PlannedCall) -> bool:
-        """Whether a stop treats a call as one. That of a program of 0.11.0 must have streamed."""
-        if not call.may_be_model:
-            return call.kind is CallKind.READ
-        key = self._journal.key(call.name)
-        return key in self._streaming or key in self._control.document["data"].get(STREAM, ())
-
     def drops(self, call: PlannedCall) -> bool:
         """Whether a clean-up does without an idempotent effect that has begun: a framework's run,
         or after a stop a model's call.
         """
-        is_interrupted = bool(self._journal.stopped_at) and self.is_read(call)
+        is_interrupted = bool(self._journal.stopped_at) and call.kind is CallKind.READ
         return is_interrupted or bool(self._journal.effects_in(call.name))
 
     def _awaits_effects(self) -> bool:
@@ -207,7 +192,7 @@ class TurnStop(StopPoints):
     def _may_interrupt(self, name: str) -> bool:
         if self._replay.mode is Mode.ENDING:  # a saga's call may need its undo, even if it streams
             return False
-        return self.is_read(self._calls[name]) and not self._awaits_effects()
+        return self._calls[name].kind is CallKind.READ and not self._awaits_effects()
 
     @contextmanager
     def cancellable(self, call: PlannedCall) -> Iterator[None]:

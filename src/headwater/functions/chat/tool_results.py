@@ -93,7 +93,7 @@ class StopReport:
         message = {"role": "user", "content": text}
         for call in self._planned:
             plan, is_cut_off = call.plan, not self._journal.finished_call(call.plan.name)
-            if is_cut_off and (plan.note.kind == MODEL or plan.may_be_model):
+            if is_cut_off and plan.note.kind == MODEL:
                 given = [*plan.bound.args, *plan.bound.keywords.values()]
                 if any(_is_or_has(each, text, message) for each in given):
                     return [message]
@@ -107,7 +107,7 @@ class StopReport:
             is_new = call.follows is self._last()
             if call.plan.is_undo and (is_new or record.began_at >= self._journal.stopped_at):
                 undos.append(call.name)
-            elif is_new and self._may_pay(call.plan):
+            elif is_new and call.plan.kind is not CallKind.READ:
                 made.append(call.name)
         unsettled = [each.name for each in self._planned if self._is_unsettled(each.plan)]
         parts = zip(STOP_REPORT_PARTS, (made, undos, unsettled), strict=True)
@@ -120,9 +120,6 @@ class StopReport:
         effects = [] if self._journal.finished_call(name) else self._journal.effects_in(name)
         names = (e.name.split("/")[1] for e in effects if not entries.call_of(e).idempotent)
         return [each.rpartition("call_tool:")[2] for each in names]  # Pydantic AI's prefix
-
-    def _may_pay(self, call: PlannedCall) -> bool:
-        return call.kind is not CallKind.READ and not self._stop.is_read(call)
 
     def _is_unsettled(self, call: PlannedCall) -> bool:
         has_begun = self._journal.get(ATTEMPTS.of(call.name)) and not self._journal.call(call.name)
