@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from types import CodeType, FrameType, FunctionType
@@ -13,7 +13,7 @@ from urllib.parse import quote
 
 from headwater.agent.call_inputs import captured_by, digest_of
 from headwater.functions.sites import users_frames
-from headwater.state.defaults import is_default
+from headwater.state.defaults import is_default, is_stamp
 from headwater.state.ids import as_id
 from headwater.state.journal import MODEL, UNDO, CallNote
 from headwater.state.objects import family_of
@@ -70,19 +70,26 @@ def _class_name(owner: object) -> str:
     return (owner if isinstance(owner, type) else type(owner)).__name__
 
 
-def identify(
-    call: partial[Any], frame: FrameType, kind: str, key: str | None, *, in_main: bool
-) -> CallNote:
-    """The note of a call that the code of ``frame`` asks for."""
+def inputs_of(call: partial[Any], frame: FrameType, *, in_main: bool) -> list[Any]:
+    """The values that identify a call that the code of ``frame`` asks for."""
     function: Any = call.func
-    names, data = _owner_of(function), _arguments_of(call)
+    inputs = _arguments_of(call)
     if _is_lambda(call):
-        code = function.__code__
-        names = sorted({*code.co_freevars, *_names_in(code)})
-        data += sorted(set(_texts_in(code))), *_captured(function, frame)
+        inputs += sorted(set(_texts_in(function.__code__))), *_captured(function, frame)
     elif isinstance(function, FunctionType) and not in_main:  # tasks may change their order
-        data += _captured(function, frame)
-    arguments, essence = ("", "") if kind == MODEL else _digests(data)
+        inputs += _captured(function, frame)
+    return inputs
+
+
+def identify(
+    call: partial[Any], inputs: list[Any], kind: str, key: str | None, *, in_main: bool
+) -> CallNote:
+    """The note of a call with these `inputs_of`."""
+    function: Any = call.func
+    names = _owner_of(function)
+    if _is_lambda(call):
+        names = sorted({*function.__code__.co_freevars, *_names_in(function.__code__)})
+    arguments, essence = ("", "") if kind == MODEL else digests_of(inputs)
     module = str(getattr(function, "__module__", ""))
     return CallNote(kind, key, module, digest_of(*names), arguments, essence, in_main)
 
@@ -100,7 +107,7 @@ def _owner_of(function: Any) -> list[str]:
 
 def is_like(one: object, other: object) -> bool:
     """Whether the objects of two methods have the same data, as two clients of one service do."""
-    return one is other or _digests(_public(one))[1] == _digests(_public(other))[1]
+    return one is other or digests_of(_public(one))[1] == digests_of(_public(other))[1]
 
 
 def _public(owner: object) -> list[Any]:
@@ -134,25 +141,31 @@ def _captured(function: FunctionType, frame: FrameType) -> list[Any]:
     return values + list(function.__defaults__ or ()) if "<" in function.__qualname__ else []
 
 
-def _digests(data: list[Any]) -> tuple[str, str]:
+def digests_of(data: list[Any]) -> tuple[str, str]:
+    """The exact digest of some values, and that of their `essence_of`."""
     exact = digest_of(*data)
     with suppress(Exception):  # a value may contain itself, and `==` is the application's code
-        if (essence := _essence(data)) != data:
+        if (essence := essence_of(data)) != data:
             return exact, digest_of(*essence)
     return exact, exact
 
 
-def _essence(value: Any) -> Any:
-    """A value without its classes' modules, private attributes, and fields with their default."""
+def essence_of(value: Any, is_left_out: Callable[[type, str, Any], bool] = is_stamp) -> Any:
+    """A value without its classes' modules, private attributes, fields with their default, and
+    the fields that ``is_left_out`` selects.
+    """
     cls: Any = type(value)
     if cls in _PLAIN:
         return value
     if (family := family_of(cls)) is not None:
         fields = {}
         for name, item in family.fields(value).items():
-            if not (name.startswith("_") or is_default(cls, name, item)):
-                fields[name] = _essence(item)
+            is_unset = name.startswith("_") or is_default(cls, name, item)
+            if not (is_unset or is_left_out(cls, name, item)):
+                fields[name] = essence_of(item, is_left_out)
         return cls.__name__, fields
     if isinstance(value, dict):
-        return {key: _essence(item) for key, item in value.items()}
-    return cls(map(_essence, value)) if cls in (list, tuple) else value
+        return {key: essence_of(item, is_left_out) for key, item in value.items()}
+    if cls in (list, tuple):
+        return cls([essence_of(each, is_left_out) for each in value])
+    return value

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+from datetime import date
 from functools import lru_cache
 from typing import Any
+from uuid import UUID
 
 import msgspec
 
@@ -12,6 +14,7 @@ from headwater.state.objects import MODELS, family_of
 
 _NO_DEFAULT = object()
 _CONTAINERS = list, dict, set, tuple, frozenset
+_DRAWN = str, bytes, int, float, UUID, date
 
 
 def is_default(cls: type, name: str, value: Any) -> bool:
@@ -20,15 +23,39 @@ def is_default(cls: type, name: str, value: Any) -> bool:
     return type(value) is type(default) and bool(value == default)
 
 
+def is_generated(cls: type, name: str, value: Any) -> bool:
+    """Whether a field's ``default_factory`` may have drawn this value, as for an id or a time."""
+    return name in _generated_in(cls) and isinstance(value, _DRAWN)
+
+
+def is_stamp(cls: type, name: str, value: Any) -> bool:
+    """Whether Pydantic AI may have generated this part of a message, as it does for its time."""
+    return cls.__module__.startswith("pydantic_ai.") and is_generated(cls, name, value)
+
+
+def _fields_of(cls: Any) -> dict[str, Any]:
+    if family_of(cls) is MODELS:
+        return dict(cls.model_fields)
+    if issubclass(cls, msgspec.Struct):
+        return {each.name: each for each in msgspec.structs.fields(cls)}
+    if dataclasses.is_dataclass(cls):
+        return {each.name: each for each in dataclasses.fields(cls)}
+    return {}
+
+
 @lru_cache(1024)
 def _defaults_of(cls: Any) -> dict[str, Any]:
-    if family_of(cls) is MODELS:
-        return {name: _default_of(field) for name, field in cls.model_fields.items()}
-    if issubclass(cls, msgspec.Struct):
-        return {each.name: _default_of(each) for each in msgspec.structs.fields(cls)}
-    if dataclasses.is_dataclass(cls):
-        return {each.name: _default_of(each) for each in dataclasses.fields(cls)}
-    return dict(getattr(cls, "_field_defaults", {}))
+    defaults = {name: _default_of(field) for name, field in _fields_of(cls).items()}
+    return defaults or dict(getattr(cls, "_field_defaults", {}))
+
+
+@lru_cache(1024)
+def _generated_in(cls: Any) -> frozenset[str]:
+    """A class as the factory, such as ``Decimal``, always gives the same value."""
+    factories = {name: field.default_factory for name, field in _fields_of(cls).items()}
+    return frozenset(
+        name for name, each in factories.items() if callable(each) and not isinstance(each, type)
+    )
 
 
 def _default_of(field: Any) -> Any:
