@@ -17,11 +17,15 @@ from headwater.config.levels import EVENTUAL, Level
 from headwater.state.draft import StateView
 from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.types import Types
+from headwater.text import clean_text
+
+_LONGEST_OBJECTION = 1000
 
 
 class TurnBlock(EffectBlock):
     """The edit ``before`` shares the change before the call, and ``after`` the change that records
-    the outcome. ``stamp`` gives the call's start and its end.
+    the outcome. ``stamp`` gives the call's start and its end. If ``objection`` returns a text for
+    the stored result, the record has that text instead.
     """
 
     def __init__(
@@ -33,9 +37,10 @@ class TurnBlock(EffectBlock):
         before: LedgerEdit | None,
         after: LedgerEdit,
         stamp: Callable[[], int],
+        objection: Callable[[Any], str],
     ) -> None:
         super().__init__(session._ledger_writer(), types, bool, name, None, idempotent)
-        self._explicit, self._stamp = True, stamp
+        self._explicit, self._stamp, self._objection = True, stamp, objection
         self._edit, self._with_outcome = before, after
 
     @contextmanager
@@ -70,6 +75,8 @@ class TurnBlock(EffectBlock):
     def _with_result(self, made: RecordedEffect, result: Any) -> tuple[RecordedEffect, int]:
         found = super()._with_result(replace(made, ended_at=self._stamp()), result)
         self._error = None  # the turn reports it when it reads the result, as a replay does
+        if reason := self._objection(found[0].result):
+            return replace(found[0], result=None, lost=clean_text(reason, _LONGEST_OBJECTION)), 0
         return found
 
     def _must_call(self, call: partial[Any]) -> bool:

@@ -48,6 +48,10 @@ class TurnCopies:
         """:attr:`messages` if the function has read them, and otherwise none."""
         return vars(self).get("messages", ())
 
+    def in_use(self) -> dict[str, Any]:
+        """By name, those of :attr:`messages` and :attr:`data` that the function has read or set."""
+        return {name: vars(self)[name] for name in ("messages", "data") if name in vars(self)}
+
     @cached_property
     def data(self) -> Any:
         """The copy of ``state.data``."""

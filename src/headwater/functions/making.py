@@ -12,13 +12,15 @@ from headwater.agent.effect_blocks import running_call
 from headwater.agent.turn_effects import AsyncTurnEffect, TurnBlock, TurnEffect
 from headwater.client import Client
 from headwater.errors import ConfigError, EffectUnknown, Unavailable
+from headwater.functions.changed_inputs import InputWatch
 from headwater.functions.chat.drafts import TurnDrafts
 from headwater.functions.chat.stopping import TurnStop
+from headwater.functions.copies import TurnCopies
 from headwater.functions.doubts import TurnDoubts
 from headwater.functions.outputs import OutputWriter, produce
 from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
-from headwater.functions.results import as_refusal, call_plain, stored_form
+from headwater.functions.results import as_refusal, call_plain, objection_to, stored_form
 from headwater.functions.sites import started_in
 from headwater.state.draft import StateView
 from headwater.state.journal import ATTEMPTS, DOUBTED
@@ -30,11 +32,24 @@ class CallMaker:
     """For one run. Each action leaves a record, from which `next_action` decides again."""
 
     def __init__(
-        self, replay: Replay, doubts: TurnDoubts, stop: TurnStop, drafts: TurnDrafts, client: Client
+        self,
+        replay: Replay,
+        doubts: TurnDoubts,
+        stop: TurnStop,
+        drafts: TurnDrafts,
+        copies: TurnCopies,
+        client: Client,
     ) -> None:
         self._replay, self._journal = replay, replay.journal
         self._doubts, self._stop, self._drafts = doubts, stop, drafts
-        self._outputs = OutputWriter(replay, client)
+        self._copies, self._outputs = copies, OutputWriter(replay, client)
+        self._watches: dict[str, InputWatch] = {}
+        """Of the running calls."""
+
+    def note_use(self, name: str) -> None:
+        """Before any code reads or sets ``ctx.data`` or ``ctx.messages``."""
+        if (watch := self._watches.get(running_call.get())) is not None:
+            watch.note_use(name)
 
     async def make(self, call: PlannedCall) -> None:
         """Store what must precede a call, make it, and record its result."""
@@ -58,7 +73,9 @@ class CallMaker:
         self._doubts.note_start(call)
         is_urgent = journal.is_urgent or not call.idempotent
         before, after = (journal.write, self._drafts.write) if is_urgent else (None, self._write)
-        block = call.name, call.idempotent, call.types, before, after, replay.stamp
+        self._watches[call.name] = watch = InputWatch(call, replay, self._copies)
+        objection = partial(objection_to, call, watch)
+        block = call.name, call.idempotent, call.types, before, after, replay.stamp, objection
         effect = (AsyncTurnEffect if replay.is_async else TurnEffect)(replay.session, *block)
         # A crash must not lose a result on which this call relies, so a read flushes too.
         try:
@@ -74,6 +91,8 @@ class CallMaker:
             if [each.key for each in error.effects] != [journal.key(call.name)]:
                 raise
             return  # a restore has led to a turn whose records are gone, so it is unknown now
+        finally:
+            del self._watches[call.name]
         # A lost result is no progress, or its call would be repeated without end.
         if (made := journal.call(call.name)) is None or made.lost is None:
             replay.note_progress()

@@ -97,7 +97,7 @@ class CallNames:
             noted = self._notes[name]
             for heading in _headings(function, noted):
                 self._free[heading].pop(name, None)
-            mine = noted._replace(kind=mine.kind, key=noted.key or mine.key)
+            mine = self._updated(name, mine)
         else:
             digest = cache(partial(digest_for_name, call, self._body, mine))
             name = self._by_name(stem, digest, mine) or self._new_name(stem, digest, mine)
@@ -106,6 +106,14 @@ class CallNames:
         self._last_place = max(self._last_place, self._places.get(name, math.inf))
         self._journal.put_call_note(name, mine)
         return name
+
+    def _updated(self, name: str, mine: CallNote) -> CallNote:
+        """A record that may be another call's does not get this call's key."""
+        noted = self._notes[name]
+        if name not in self._replay.unused.calls:
+            noted = noted._replace(fingerprint=mine.fingerprint)
+        fits = noted.fingerprint in ("", mine.fingerprint)
+        return noted._replace(kind=mine.kind, key=noted.key or (mine.key if fits else None))
 
     def _by_key(self, function: str, call: partial[Any], mine: CallNote, site: CallSite) -> str:
         for name in self._with_key[function, mine.key] if mine.key else ():
@@ -116,13 +124,18 @@ class CallNames:
         return ""
 
     def _by_note(self, function: str, call: partial[Any], mine: CallNote) -> str:
-        """The oldest record with equal arguments; for a model, the oldest of its function."""
+        """The oldest record with equal arguments; for a model, the oldest of its function. A call that
+        a deploy has given a key prefers a record with its fingerprint.
+        """
 
         def is_own(name: str) -> bool:
             return self._is_same(name, mine) and self._may_take(name, call, mine)
 
         exact, essence, by_order = _headings(function, mine)
         headings = [by_order] if mine.kind == MODEL else [exact, essence]
+        for name in (each for heading in headings if mine.key for each in self._free[heading]):
+            if self._notes[name].fingerprint == mine.fingerprint != "" and is_own(name):
+                return name
         oldest = (next(filter(is_own, self._free[each]), "") for each in headings)
         return min(filter(None, oldest), key=self._places.__getitem__, default="")
 

@@ -116,6 +116,10 @@ class PlannedCall:
     note: CallNote
     """What identifies it in this run. Its stored note may differ, if it has a key."""
     bound: partial[Any]
+    inputs: list[Any]
+    """See `inputs_of`."""
+    is_model: bool
+    """Also in a parallel task, where its note is that of a read."""
     idempotent: bool
     raises: tuple[type[Exception], ...]
     check: Callable[..., Any] | None

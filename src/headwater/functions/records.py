@@ -18,6 +18,7 @@ from headwater.state.journal import (
     LATER,
     MODEL,
     RECORDS,
+    SHOWN,
     STOP,
     VALUE,
     VOID,
@@ -54,6 +55,8 @@ class UnusedRecords:
         """The calls that followed the restored version."""
         self.undoable: set[str] = set()
         """The effects that a clean-up may skip, but then has to name."""
+        self.shown: set[str] = set()
+        """The places of the values that others have seen."""
         self.reached: set[str] = set()
         self.has_caught_up = False
         """Whether the run has made a call or ended a wait, so that it has left out the rest."""
@@ -70,6 +73,7 @@ class UnusedRecords:
         self.notes = {name: journal.call_note(name) for name in notes_like(stored, CALL)}
         self.required = dict.fromkeys(stored.get(RECORDS, ()))
         self.required.pop(STOP, None)
+        self.shown = set(notes_like(stored, SHOWN))
         later_keys = set(stored.get(LATER, ()))
         for effect in journal.effects():
             name, is_nested, _ = effect.name.partition("/")
@@ -169,7 +173,8 @@ class UnusedRecords:
     @property
     def is_behind(self) -> bool:
         """Whether an earlier run may have been past this line."""
-        return any((self.required, self.before_calls, self.undone, self.starts))
+        may_show = bool(self.shown) and not self.has_caught_up
+        return any((self.required, self.before_calls, self.undone, self.starts, may_show))
 
     def is_repeating(self, *, in_main: bool) -> bool:
         """`is_behind` for a log. The reads that a rerun may leave out count too. So does the call

@@ -107,6 +107,8 @@ class Replay:
         """`TurnLimits.admit`, once a task has used a limit."""
         self.catching_up = 0
         """The number of tasks in `_catch_up_past_limits`. Meanwhile, no block queues."""
+        self.resumptions = 0
+        """How often a task has continued after an operation. It may then change any value."""
         self.is_dry_run = False
         self._slot, self._epoch = slot, session.epoch
 
@@ -250,7 +252,9 @@ class Replay:
             "that is not recorded: use ctx.now(), ctx.uuid(), ctx.read() and sorted()"
         )
         if effects:
-            withdraw = suggested("effects withdraw", self.session.agent_id, self.journal.key(effects[0]))
+            withdraw = suggested(
+                "effects withdraw", self.session.agent_id, self.journal.key(effects[0])
+            )
             text += f". If that effect was not made, or you have undone it, run {withdraw}"
         if LATER in self.journal.stored or self.journal.was_freed:
             text += (
@@ -319,6 +323,7 @@ class Replay:
                 self.check()
                 self.journal.put(note, order := list(self.branches.next_order()))
             await self.branches.in_order((order[0], order[1]), missing)
+            self.resumptions += 1
         self.check()
 
     def _note_of(self, name: str, how: _Order) -> _Order:

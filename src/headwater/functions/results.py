@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from contextlib import nullcontext, suppress
 from typing import Any
 
 from headwater.agent.call_errors import causes_of
-from headwater.agent.call_inputs import without_inputs
 from headwater.agent.effect_blocks import running_call, stored_result
 from headwater.agent.turn_effects import TurnBlock
 from headwater.errors import (
@@ -20,16 +18,20 @@ from headwater.errors import (
     Fenced,
     SessionClosed,
 )
+from headwater.functions.changed_inputs import InputWatch
 from headwater.functions.identity import name_of
 from headwater.functions.planned import PlannedCall
 from headwater.functions.refusals import dump_refusal
+from headwater.state.journal import is_refusal
+from headwater.state.previews import preview
 from headwater.state.types import Types
-from headwater.text import Content, counted, error_text
-
-log = logging.getLogger("headwater.effects")
+from headwater.text import counted, error_text
 
 ABOUT_THE_STEP = ChangesDropped, CodeMismatch, EffectUnknown, Fenced, SessionClosed
 """These errors are never those of a call, even if its own code raises them."""
+CHANGED, UNDO_REFUSED = "has changed", "was refused"
+"""Begin the reasons that a record has in place of a result with which no turn may continue."""
+_LONGEST_RESULT = 800
 
 
 def call_plain(call: PlannedCall, effect: TurnBlock | None, *, may_await: bool = False) -> Any:
@@ -51,6 +53,15 @@ def call_plain(call: PlannedCall, effect: TurnBlock | None, *, may_await: bool =
         running_call.reset(token)
 
 
+def objection_to(call: PlannedCall, watch: InputWatch, stored: Any) -> str:
+    """Why the turn must not continue with this result; empty if it may."""
+    if call.is_undo and is_refusal(stored):
+        return f"{UNDO_REFUSED}: {stored['text']}"
+    if changed := watch.changed():
+        return f"{CHANGED} {changed}, and returned {preview(stored, _LONGEST_RESULT, None)}"
+    return ""
+
+
 def stored_form(call: PlannedCall, result: Any) -> Any:
     """Of the result that a check has found."""
     with suppress(TypeError):
@@ -69,13 +80,6 @@ def as_refusal(call: PlannedCall, error: Exception) -> dict[str, Any]:
         raise error
     if not is_declared:
         return _exhausted(call, error)
-    if call.is_undo:
-        log.warning(
-            "%s was refused at %s: %s",
-            without_inputs(call.name),
-            call.site.where,
-            Content(error_text(error)),
-        )
     return dump_refusal(call, error)
 
 

@@ -28,7 +28,7 @@ from headwater.log.steps import FAILURE_HEADER, STEP_HEADER, decode_failure, dec
 from headwater.log.waits import QUESTION, open_question, shown_topics, wait_site
 from headwater.state.describe import describe
 from headwater.state.inbox import InboxCursor, StoredMessage
-from headwater.state.journal import ERRORS, JOURNAL, is_refusal, journal_of
+from headwater.state.journal import ERRORS, JOURNAL, KEPT, is_refusal, journal_of
 from headwater.state.ledger import LEDGER, NOTE, LedgerEntries, RecordedEffect
 from headwater.state.life import CANCELLED, outcome_of, start_of, wait_of
 from headwater.state.model import Document
@@ -142,6 +142,7 @@ class Timeline:
         runtime = runtime_of(document)
         self._next = dict(runtime.get(NEXT, ()))
         self._errors = [*map(tuple, journal_of(document).get(ERRORS, ()))]
+        self._kept = list(journal_of(document).get(KEPT, ()))
         self._is_cancelled = CANCELLED in runtime
         self._outbox = set(spawns_of(document))
         self._is_started = start_of(document) is not None
@@ -268,6 +269,7 @@ class Timeline:
             self._take_effects(change, ops)
             self._take_errors(change, document)
             self._explain_refusals(document)
+            self._take_kept(change, document)
         if has_runtime:
             self._take_runtime(change, document)
 
@@ -339,6 +341,12 @@ class Timeline:
                 activity = self._add("effect", change, text, at=began_at)
             activity.outcome, activity.result = "failed", error
             activity._close(ended_at)
+
+    def _take_kept(self, change: StateChange, document: Document) -> None:
+        """The calls that a function's sagas have not undone."""
+        known, self._kept = self._kept, list(journal_of(document).get(KEPT, ()))
+        for text in self._kept[1:] if self._kept != known else ():
+            self._add("kept", change, str(text))
 
     def _explain_refusals(self, document: Document) -> None:
         """The ledger gets the error of a class's call only when the step makes another call."""

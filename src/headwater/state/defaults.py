@@ -29,8 +29,9 @@ def is_generated(cls: type, name: str, value: Any) -> bool:
 
 
 def is_stamp(cls: type, name: str, value: Any) -> bool:
-    """Whether Pydantic AI may have generated this part of a message, as it does for its time."""
-    return cls.__module__.startswith("pydantic_ai.") and is_generated(cls, name, value)
+    """Whether it is the time that Pydantic AI gives each message and part."""
+    is_message = cls.__module__ == "pydantic_ai.messages"
+    return is_message and isinstance(value, date) and is_generated(cls, name, value)
 
 
 def _fields_of(cls: Any) -> dict[str, Any]:

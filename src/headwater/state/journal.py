@@ -43,6 +43,8 @@ CLOSED = "closed"
 """The ids of the last questions, to which a late answer is refused."""
 UNDONE = "undone"
 """The last turn that made an undo call. It is kept."""
+KEPT = "kept"
+"""For the timeline: the last turn whose sagas kept calls unexpectedly, and a text on each saga."""
 LATER = "later"
 """The keys of the calls that followed the restored version. A restore writes it, and it ends with
 the last turn that has such a call."""
@@ -100,6 +102,8 @@ class CallNote(NamedTuple):
     """The time in ms at which an idempotent effect began."""
     began_in: str = ""
     """`HANDLER` if that was in clean-up code, and `CLEAN_UP` after a cancellation or a stop."""
+    fingerprint: str = ""
+    """A digest of what its identity leaves out. Releases up to 0.12.0 noted none."""
 
 
 EFFECT, READ, MODEL = "effect", "read", "model"
@@ -176,6 +180,10 @@ LEFTOVERS_CANCELLED = Note[float]("leftovers cancelled after")
 DATA_BEFORE = Note[list[Any]]("data before ")
 """A published key's value at the turn's start, if it had one. An upgrade of the state converts it.
 """
+SHOWN = Note[str]("shown ")
+"""The digest of a published value or a reply that a change has stored."""
+QUESTION_OF = Note[str]("question of ")
+"""A question's name, by its digest without the fields that a ``default_factory`` fills."""
 BEFORE_UPGRADE = "before upgrade"
 """The version in the log that preceded the last upgrade of the state, which writes this note."""
 APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"

@@ -20,7 +20,7 @@ from headwater.functions.copies import TurnCopies
 from headwater.functions.identity import name_of
 from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
-from headwater.functions.sagas import SagaScope, current_saga
+from headwater.functions.saga_scope import SagaScope, current_saga
 from headwater.state import chat_messages as sdk
 from headwater.state.inbox import Message
 from headwater.state.journal import ATTEMPTS, MODEL, is_refusal

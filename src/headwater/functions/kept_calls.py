@@ -1,0 +1,89 @@
+"""What a turn's failure means for the sagas that have ended: which of them it undoes, where that
+cannot be told, and which calls stay without an undo.
+"""
+
+from __future__ import annotations
+
+from headwater.functions.planned import PlannedCall
+from headwater.functions.saga_scope import SagaScope, current_saga, outwards
+from headwater.functions.sites import CallSite, has_exited_outside
+from headwater.state.life import Failed
+
+
+class KeptCalls:
+    """For one run."""
+
+    def __init__(self) -> None:
+        self._failures: list[tuple[Failed, SagaScope]] = []
+        """Each `Failed`, with each open block around its construction."""
+        self._last: list[SagaScope] = []
+        """The blocks that have completed for good since the function's last operation."""
+        self._effects: dict[SagaScope, list[PlannedCall]] = {}
+        """The finished effects of each block that no ``undo`` line has followed."""
+
+    # During the run.
+
+    def note_failure(self, failure: Failed) -> None:
+        """For each new `Failed`."""
+        self._failures += ((failure, e) for e in outwards(current_saga.get()) if e.is_open)
+
+    def note_completed(self, scope: SagaScope) -> None:
+        """For a block that no open one surrounds."""
+        self._last.append(scope)
+
+    def note_operation(self) -> None:
+        """The function continues, so no ``return`` from a block has led directly to its end."""
+        self._last.clear()
+
+    def note_effect(self, scope: SagaScope, call: PlannedCall) -> None:
+        """An effect in a block has its result."""
+        self._effects.setdefault(scope, []).append(call)
+
+    def note_undo(self, scope: SagaScope, site: CallSite) -> None:
+        """An ``undo`` line follows its task's effects. In the task that has entered the block, it
+        also follows those of the tasks that were awaited.
+        """
+        is_owner = site.branch == scope.site.branch
+        for each, calls in self._effects.items():
+            if scope.contains(each) or each.contains(scope):
+                is_all = is_owner and scope.contains(each)
+                calls[:] = [e for e in calls if not (is_all or e.site.branch == site.branch)]
+        self._effects = {each: calls for each, calls in self._effects.items() if calls}
+
+    # At the end of the turn.
+
+    def failed_by(self, outcome: object) -> list[SagaScope]:
+        """The completed blocks that the turn's outcome undoes."""
+        return [each for made, each in self._failures if made is outcome and each.may_return]
+
+    def with_other_failure(self) -> list[str]:
+        """Where the blocks begin that keep their calls, although they may have returned a
+        `Failed`. Those of ``ctx.gather`` are only results.
+        """
+        made = [each for made, each in self._failures if type(made) is Failed]
+        return _places([each for each in made if _may_have_returned(each)])
+
+    def directly_before_end(self) -> list[str]:
+        """The same for the blocks whose ``return`` may have led to the turn's end."""
+        return _places([each for each in self._last if _may_have_returned(each)])
+
+    def remarks(self, *, has_failed: bool) -> list[str]:
+        """For the agent's error and timeline: the calls that a user may expect to be undone."""
+        made = [each for made, each in self._failures if type(made) is Failed and has_failed]
+        remarks = [
+            f"despite its Failed, the saga at {each} keeps its calls" for each in _places(made)
+        ]
+        for scope, calls in self._effects.items():
+            if scope.is_aborted():
+                names = ", ".join(sorted(each.name for each in calls))
+                remarks.append(f"the saga at {scope.site.where} has no undo for {names}")
+        return remarks
+
+
+def _may_have_returned(scope: SagaScope) -> bool:
+    return scope.may_return and not has_exited_outside(scope.frame, scope.line)
+
+
+def _places(scopes: list[SagaScope]) -> list[str]:
+    """Of the blocks that have undo calls, and keep their calls."""
+    return sorted({each.site.where for each in scopes if each.undos and not each.is_aborted()})
