@@ -28,7 +28,9 @@ from headwater.state.journal import (
     NOTES,
     RECORDS,
     REPORTS,
+    SHOWN,
     data_at_start,
+    published_as,
     published_keys,
 )
 from headwater.state.life import FRESH, start_of
@@ -139,6 +141,7 @@ class Migrations:
             return self._apply_steps(state, version)
         upgraded = self._apply_steps(deepcopy(state), version)
         _note_data_at_start(upgraded, self._data_at_start(state, version))
+        _forget_converted(upgraded, state)
         return upgraded
 
     def _data_at_start(self, state: AgentState, version: int) -> dict[Any, Any]:
@@ -269,6 +272,16 @@ def _note_data_at_start(state: AgentState, data: dict[Any, Any]) -> None:
         before, now = ([each[key]] if key in each else [] for each in (data, state.data))
         if isinstance(key, str) and not _same(before, now):
             notes[DATA_BEFORE + key] = before
+
+
+def _forget_converted(state: AgentState, old: AgentState) -> None:
+    """A rerun may publish other values for the keys that the upgrade has converted."""
+    notes = _notes_of(state)
+    for key, before in published_keys(_notes_of(old)).items():
+        now = [notes.get(DATA_BEFORE + key), state.data.get(key)]
+        if not _same(now, [before, old.data.get(key)]):
+            for name in [each for each in notes if each.startswith(SHOWN + published_as(key))]:
+                del notes[name]
 
 
 def _state(result: object) -> AgentState:

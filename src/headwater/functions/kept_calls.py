@@ -4,6 +4,9 @@ cannot be told, and which calls stay without an undo.
 
 from __future__ import annotations
 
+import sys
+from traceback import walk_stack
+
 from headwater.functions.planned import PlannedCall
 from headwater.functions.saga_scope import SagaScope, current_saga, outwards
 from headwater.functions.sites import CallSite, has_exited_outside
@@ -26,6 +29,9 @@ class KeptCalls:
     def note_failure(self, failure: Failed) -> None:
         """For each new `Failed`."""
         self._failures += ((failure, e) for e in outwards(current_saga.get()) if e.is_open)
+        if self._last:  # a frame that still runs has not returned from its block
+            running = {frame for frame, _ in walk_stack(sys._getframe())}
+            self._last = [each for each in self._last if each.blocks[-1].frame not in running]
 
     def note_completed(self, scope: SagaScope) -> None:
         """For a block that no open one surrounds."""
@@ -54,7 +60,9 @@ class KeptCalls:
 
     def failed_by(self, outcome: object) -> list[SagaScope]:
         """The completed blocks that the turn's outcome undoes."""
-        return [each for made, each in self._failures if made is outcome and each.may_return]
+        return [
+            each for made, each in self._failures if made is outcome and each.blocks[0].may_return
+        ]
 
     def with_other_failure(self) -> list[str]:
         """Where the blocks begin that keep their calls, although they may have returned a
@@ -81,7 +89,8 @@ class KeptCalls:
 
 
 def _may_have_returned(scope: SagaScope) -> bool:
-    return scope.may_return and not has_exited_outside(scope.frame, scope.line)
+    frame, line, may_return = scope.blocks[-1]
+    return may_return and not has_exited_outside(frame, line)
 
 
 def _places(scopes: list[SagaScope]) -> list[str]:

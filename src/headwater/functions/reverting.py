@@ -15,7 +15,7 @@ from headwater.config.levels import EVENTUAL
 from headwater.errors import HeadwaterError
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.recovery.travel import travel
-from headwater.state.journal import BEFORE_UPGRADE, DATA_BEFORE, JOURNAL, NOTES, journal_of
+from headwater.state.journal import BEFORE_UPGRADE, DATA_BEFORE, JOURNAL, NOTES, SHOWN, journal_of
 from headwater.state.ledger import LEDGER
 from headwater.state.model import AgentState, Document
 from headwater.state.runtime import RUNTIME
@@ -26,7 +26,7 @@ from headwater.text import Content
 log = logging.getLogger("headwater.migrations")
 
 _KEPT = {"data": (QUESTIONS, STREAM), "tool_contexts": (JOURNAL, LEDGER, RUNTIME)}
-_REVERTED_NOTES = DATA_BEFORE, BEFORE_UPGRADE
+_REVERTED_NOTES = DATA_BEFORE, SHOWN, BEFORE_UPGRADE
 
 
 def revert_upgrade(session: Session) -> None:

@@ -5,13 +5,31 @@ from __future__ import annotations
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
+from typing import NamedTuple
 
 from headwater.functions.planned import PlannedCall
 from headwater.functions.saga_names import SagaNames
-from headwater.functions.sites import CallSite
+from headwater.functions.sites import CallSite, may_return
 
 Undos = dict[int, PlannedCall]
 """By the order of their registration."""
+
+
+class WithBlock(NamedTuple):
+    """A ``with`` statement, and whether it has a ``return`` or ``yield``."""
+
+    frame: FrameType
+    line: int
+    may_return: bool
+
+
+def blocks_at(frame: FrameType) -> list[WithBlock]:
+    """The statement that a frame is at. In a ``contextmanager``, those that enter it follow."""
+    line, caller = frame.f_lineno, frame.f_back
+    block = WithBlock(frame, line, may_return(frame.f_code.co_filename, line))
+    if caller and caller.f_back and caller.f_globals.get("__name__") == "contextlib":
+        return [block, *blocks_at(caller.f_back)]
+    return [block]
 
 
 @dataclass(slots=True, eq=False)
@@ -25,11 +43,7 @@ class SagaScope:
     is_inherited: bool
     """In a fork: whether the original has entered it too."""
     site: CallSite
-    frame: FrameType
-    line: int
-    """Of its ``with`` statement, which ``frame`` runs."""
-    may_return: bool
-    """Whether that statement has a ``return`` or ``yield``."""
+    blocks: list[WithBlock]
     undos: Undos = field(default_factory=dict)
     is_open: bool = True
     has_failed: bool = False

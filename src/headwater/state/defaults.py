@@ -25,13 +25,15 @@ def is_default(cls: type, name: str, value: Any) -> bool:
 
 def is_generated(cls: type, name: str, value: Any) -> bool:
     """Whether a field's ``default_factory`` may have drawn this value, as for an id or a time."""
-    return name in _generated_in(cls) and isinstance(value, _DRAWN)
+    return (name in _generated_in(cls) and isinstance(value, _DRAWN)) or is_stamp(cls, name, value)
 
 
 def is_stamp(cls: type, name: str, value: Any) -> bool:
-    """Whether it is the time that Pydantic AI gives each message and part."""
-    is_message = cls.__module__ == "pydantic_ai.messages"
-    return is_message and isinstance(value, date) and is_generated(cls, name, value)
+    """Whether it is the id that LangChain gives a new message, or the time that Pydantic AI does."""
+    if cls.__module__.startswith("langchain_core.messages."):
+        return name == "id" and isinstance(value, str) and value.startswith("lc_")
+    is_time = cls.__module__ == "pydantic_ai.messages" and isinstance(value, date)
+    return is_time and name in _generated_in(cls)
 
 
 def _fields_of(cls: Any) -> dict[str, Any]:

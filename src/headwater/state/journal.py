@@ -181,7 +181,8 @@ DATA_BEFORE = Note[list[Any]]("data before ")
 """A published key's value at the turn's start, if it had one. An upgrade of the state converts it.
 """
 SHOWN = Note[str]("shown ")
-"""The digest of a published value or a reply that a change has stored."""
+"""The digest of a published value or a reply that a change has stored. An upgrade of the state
+removes those of the keys that it converts."""
 QUESTION_OF = Note[str]("question of ")
 """A question's name, by its digest without the fields that a ``default_factory`` fills."""
 BEFORE_UPGRADE = "before upgrade"
@@ -288,6 +289,11 @@ def identifying_notes(journal: Mapping[str, Any]) -> dict[str, Any]:
 def published_keys(notes: Mapping[str, Any]) -> dict[str, list[Any]]:
     """The `DATA_BEFORE` notes, by their keys in ``state.data``."""
     return notes_like({NOTES: notes}, DATA_BEFORE)
+
+
+def published_as(key: str) -> str:
+    """With a count, the name of a published value's `SHOWN` note."""
+    return f"ctx.publish({key}=)"
 
 
 def data_at_start(data: Mapping[Any, Any], notes: Mapping[str, Any]) -> dict[Any, Any]:

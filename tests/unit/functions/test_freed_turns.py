@@ -150,7 +150,7 @@ def test_a_child_that_gets_the_key_is_decided_too(function, confirms):
 
 def test_a_chat_whose_messages_have_uuids_needs_no_decision(function):
     async def work(ctx):
-        await ctx.run(len, [{"id": str(ctx.uuid()), "role": "user"}], idempotent=True)
+        await ctx.model(len, [{"id": str(ctx.uuid()), "role": "user"}])
 
     with Harness(chat := chat_of(function, work)) as h:
         run_and_restore(h, chat, "go")

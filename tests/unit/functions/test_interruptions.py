@@ -535,15 +535,20 @@ async def returns_early(ctx, shop, is_done):
         (returns_early, True),
     ],
 )
-def test_only_a_helper_that_has_returned_a_failure_undoes_its_saga(function, shop, helper, returns):
+def test_a_failure_pauses_if_a_helper_may_have_returned_from_its_saga(
+    function, shop, helper, returns
+):
     @function
     async def trip(ctx, task):
         await helper(ctx, shop, returns)
         return headwater.Failed("no trip")
 
-    with Harness(trip) as h:
+    with Harness(trip, retry=True) as h:
         h.start("t", kind=trip)
-    assert shop.log == ["book a", *["refund a"] * (returns and helper is not returns_early)]
+        h.advance("1m")
+        has_returned_below = helper is returns_none_or_a_receipt and not returns
+        assert h.status("t") == ("failed" if has_returned_below else "paused")
+    assert shop.log == ["book a"]
 
 
 def test_a_cancellation_does_not_interrupt_a_handler_that_also_catches_it(function, shop):

@@ -60,7 +60,7 @@ def test_a_call_that_a_deploy_adds_to_an_ended_block_waits_for_a_permit():
                 if is_new:
                     return ctx.run(minutes_since, began)
             ctx.publish(stage="paid")
-            return ctx.run(int, "a bug", idempotent=True)
+            return ctx.read(int, "a bug")
 
         return pay
 

@@ -43,7 +43,6 @@ def test_a_read_is_repeated_after_an_error_and_then_recorded(function, method):
     ("method", "questions", "answers"),
     [
         ("read", ["rice", "tea"], ["rice 2", "tea 1"]),
-        ("model", ["rice", "tea"], ["tea 1", "rice 2"]),
         ("model", ["a new prompt", "another"], ["tea 1", "rice 2"]),
     ],
 )
@@ -67,7 +66,7 @@ def test_each_function_of_a_model_has_its_own_order():
         assert h.result("o") == {"TEA": "upper", "tea": "lower"}
 
 
-def test_a_model_never_encodes_its_arguments(function):
+def test_a_model_encodes_only_the_ends_of_a_conversation(function):
     accessed = []
 
     @dataclass
@@ -80,13 +79,13 @@ def test_a_model_never_encodes_its_arguments(function):
             return super().__getattribute__(name)
 
     async def work(ctx):
-        reply = await ctx.model(len, [Prompt("tea")])
+        reply = await ctx.model(len, ["first", Prompt("tea"), "last"])
         await ctx.sleep("1h")
         return reply
 
     with running(work, function) as h:
         h.advance("2h")
-        assert (h.result("o"), accessed) == (1, [])
+        assert (h.result("o"), accessed) == (3, [])
 
 
 def test_a_model_in_another_task_is_identified_by_its_arguments():

@@ -17,7 +17,7 @@ def version(function, shop, item="a", prompt="p", key=None, added=None, pay="boo
     @function
     async def order(ctx, task):
         if prompt:
-            await ctx.run(str.upper, prompt, idempotent=True)
+            await ctx.read(str.upper, prompt)
         if added == "bare" or (added and ctx.since("audit")):
             await ctx.run(shop.book, "audit")
         if pay:
@@ -408,13 +408,13 @@ def test_a_saga_whose_undo_has_begun_skips_a_call_that_a_deploy_adds(function, s
     ("function", "is_in_task"),
     [(as_plain, False), (headwater.function, False), (headwater.function, True)],
 )
-def test_a_deploy_may_remove_an_idempotent_call_that_got_no_undo(function, shop, is_in_task):
+def test_a_deploy_may_remove_a_read_in_a_saga(function, shop, is_in_task):
     is_deployed = False
 
     @function
     async def trip(ctx, task):
         async def offer():
-            if not is_deployed and await ctx.run(str, "", idempotent=True):
+            if not is_deployed and await ctx.read(str, ""):
                 saga.undo(shop.refund, "a")
 
         async with ctx.saga() as saga:

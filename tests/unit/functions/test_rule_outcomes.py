@@ -122,7 +122,8 @@ def test_a_saga_repeats_an_effect_without_an_undo_for_a_day_while_its_undos_go_a
         with pytest.raises(headwater.AgentCancelled) as ended:
             h.result("o")
     has_given_up = outage == "25h"
-    assert ("mail" in str(ended.value), "mail" in bank.books) == (has_given_up, not has_given_up)
+    assert ("not known whether mail" if has_given_up else "no undo for mail") in str(ended.value)
+    assert ("mail" in bank.books) is not has_given_up
 
 
 def test_a_task_that_its_group_cancels_gets_the_outcome_of_its_effect():

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 import headwater
-from tests.unit.functions.books import Bank, deploy, directly, in_task, order_of, running
+from tests.unit.functions.books import Bank, deploy, directly, in_task, running
 
 
 def steps_of(bank, *names):
@@ -47,15 +47,9 @@ def steps_of(bank, *names):
         ("read, ship", "ship"),
         ("read, ship", "ship, read 2"),
         ("read, pay, wait", "pay, wait, ship"),
-        ("charge, wait", "wait, ship"),
-        ("tasks, charge, wait", "tasks, wait, ship"),
-        ("idempotent framework, wait", "wait, ship"),
-        ("charge, mail, ship", "mail, ship"),
-        ("charge, ship", "charge, mail"),
-        ("uuid, ship", "uuid, mail"),
     ],
 )
-def test_a_rerun_may_reorder_its_records_and_leave_some_out(old, new):
+def test_a_rerun_may_reorder_its_records_and_leave_out_reads(old, new):
     bank = Bank(down=["ship"])
     with running(steps_of(bank, *old.split(", "))) as h:
         assert deploy(h, steps_of(bank, *new.split(", ")), bank) == "done"
@@ -77,6 +71,12 @@ def test_a_rerun_may_reorder_its_records_and_leave_some_out(old, new):
         ("charge, mail, ship", "charge 2, mail, ship"),
         ("tasks, charge, mail, ship", "tasks, mail, ship"),
         ("paying framework, wait", "wait, ship"),
+        ("charge, wait", "wait, ship"),
+        ("tasks, charge, wait", "tasks, wait, ship"),
+        ("idempotent framework, wait", "wait, ship"),
+        ("charge, mail, ship", "mail, ship"),
+        ("charge, ship", "charge, mail"),
+        ("uuid, ship", "uuid, mail"),
     ],
 )
 def test_an_unused_record_pauses_the_agent_before_anything_new(old, new):
@@ -85,7 +85,7 @@ def test_an_unused_record_pauses_the_agent_before_anything_new(old, new):
         before = [*bank.requests]
         assert deploy(h, steps_of(bank, *new.split(", ")), bank) == "paused"
         assert bank.requests == before
-        assert (deploy(h, work, bank), bank.requests.count("charge")) == ("done", 1)
+        assert (deploy(h, work, bank), bank.requests.count("charge")) == ("done", "uuid" not in old)
 
 
 @pytest.mark.parametrize("idempotent", [False, True])
@@ -121,37 +121,40 @@ def test_a_mended_bug_does_not_ship_a_refunded_order(place, idempotent):
         assert (deploy(h, release("address"), bank), bank.books) == ("paused", ["charge", "refund"])
 
 
-@pytest.mark.parametrize("method", ["run", "read"])
-def test_a_call_with_an_undo_cannot_be_left_out(method):
-    def release(charges):
+@pytest.mark.parametrize("key", [None, "mail"])
+@pytest.mark.parametrize("in_saga", [False, True])
+def test_an_effect_without_a_result_gets_only_its_first_arguments(function, in_saga, key):
+    async def work(ctx):
+        async with ctx.saga() if in_saga else nullcontext():
+            await ctx.run(bank.mail, references[-1], idempotent=True, key=key)
+
+    bank, references = Bank(silent=["mail"]), ["old"]
+    with running(work, function) as h:
+        references.append("new")
+        assert deploy(h, work, bank, function) == "paused"
+        assert "headwater effects withdraw o" in h.hw.locate("o").reason
+        references.pop()
+        assert deploy(h, work, bank, function) == "done"
+    assert bank.entries == [("mail", "old")]
+
+
+@pytest.mark.parametrize("outage", [{}, {"silent": ["mail"]}])
+def test_since_removes_an_effect_and_continues_a_paused_agent(function, outage):
+    def release(keeps_mail):
         async def work(ctx):
-            async with ctx.saga() as saga:
-                if charges:
-                    options = {"idempotent": True} if method == "run" else {}
-                    saga.undo(bank.refund, await getattr(ctx, method)(bank.charge, **options))
-                await ctx.sleep("1h")
-                await ctx.run(bank.ship)
+            if keeps_mail(ctx):
+                await ctx.run(bank.mail, idempotent=True)
+            await ctx.sleep("1h")
 
         return work
 
-    bank = Bank()
-    with running(release(True)) as h:
-        assert (deploy(h, release(False), bank), bank.books) == ("paused", ["charge"])
-
-
-@pytest.mark.parametrize(("in_saga", "status"), [(False, "done"), (True, "paused")])
-def test_an_effect_without_a_result_may_be_left_out_only_outside_a_saga(function, in_saga, status):
-    def release(key):
-        async def work(ctx):
-            async with ctx.saga() if in_saga else nullcontext():
-                await ctx.run(bank.mail, key, idempotent=True)
-
-        return work
-
-    bank = Bank(down=["mail"])
-    with running(release("old"), function) as h:
-        assert deploy(h, release("new"), bank, function) == status
-    assert bank.entries == ([] if in_saga else [("mail", "new")])
+    bank = Bank(**outage)
+    with running(release(lambda _: True), function) as h:
+        assert deploy(h, release(lambda _: False), bank, function) == "paused"
+        assert deploy(h, release(lambda ctx: not ctx.since("no mail")), bank, function) == "done"
+        h.start("new", kind="order")
+        h.send("new", "go", topic="user")
+    assert bank.requests.count("mail") == 1 + bool(outage)
 
 
 @pytest.mark.parametrize("keys", [(None, None), ("pay", "pay"), ("pay", "renamed"), (None, "pay")])
@@ -194,20 +197,6 @@ def test_since_is_false_in_a_turn_that_has_begun_a_payment_below_it(function, ou
     with running(release(False), function) as h:
         assert deploy(h, release(True), bank, function) == "done"
     assert bank.entries == [("mail", 1), ("charge", provider), ("ship", 1)]
-
-
-def test_since_is_true_once_a_newer_record_than_an_unused_start_is_used():
-    async def last(ctx):
-        await ctx.run(bank.charge)
-        is_new = ctx.since("new")
-        await ctx.read(bank.quote)
-        return is_new
-
-    bank = Bank(down=["mail", "quote"])
-    with running(steps_of(bank, "mail")) as h:
-        h.deploy(order_of(steps_of(bank, "pay", "read")))
-        h.advance("1m")
-        assert (deploy(h, last, bank), h.result("o")) == ("done", True)
 
 
 def test_a_mended_bug_does_not_ship_an_order_whose_refund_has_lost_its_reply():
@@ -287,4 +276,4 @@ def test_the_error_for_other_arguments_names_no_record_of_a_later_task():
 
     with running(work) as h:
         assert deploy(h, lambda ctx: work(ctx, 2), bank) == "paused"
-        assert "only the arguments differ between charge#a and" in h.hw.locate("o").reason
+        assert "charge#a has begun with other arguments" in h.hw.locate("o").reason

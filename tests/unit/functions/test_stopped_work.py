@@ -81,7 +81,7 @@ def test_a_turn_that_appends_at_its_end_keeps_its_message_and_names_its_payment(
         text = ctx.receive("user").payload
         history = [*ctx.messages, {"role": "user", "content": "***" if is_redacted else text}]
         ctx.run(shop.book, text)
-        ctx.messages = [*history, ctx.run(model, ctx, history, idempotent=True)]
+        ctx.messages = [*history, ctx.model(model, ctx, history)]
 
     with Harness(chat) as h:
         h.start("c", kind=chat)
@@ -232,7 +232,10 @@ def test_the_conversation_names_a_payment_with_its_own_key(shop, case):
     @headwater.function
     def chat(ctx):
         ctx.messages.append({"role": "user", "content": ctx.receive().payload})
-        ctx.run(pay, ctx.stream, "go" if case == "model" else "order-7", idempotent=True)
+        if case == "model":
+            ctx.model(pay, ctx.stream, "go")
+        else:
+            ctx.run(pay, ctx.stream, "go", idempotent=True)
         ctx.sleep("1d")
 
     shop.is_down.add("book down")

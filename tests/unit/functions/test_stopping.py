@@ -544,7 +544,7 @@ def test_the_model_of_a_queued_message_in_a_loop_is_stopped():
     @headwater.function
     def chat(ctx):
         while True:
-            ctx.run(model, ctx, text := ctx.receive().payload, idempotent=True)
+            ctx.model(model, ctx, text := ctx.receive().payload)
             ctx.messages.append(text)
 
     with Harness(chat) as h:

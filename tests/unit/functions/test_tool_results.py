@@ -10,6 +10,7 @@ from langchain_core.tools import tool
 
 import headwater
 from headwater.testing import Harness
+from tests.unit.functions.books import running
 
 PAID, UNKNOWN = "had returned: paid", "may have taken effect"
 ROOM = {"item": "room"}
@@ -117,3 +118,24 @@ def test_each_tool_call_of_langchain_gets_one_result(is_invoked):
     assert [each.tool_call_id for each in answers] == list("abcd")
     assert f"{PAID} b." in answers[1].content
     assert UNKNOWN in answers[2].content
+
+
+@pytest.mark.parametrize(("key", "has_result"), [("call-1", True), ("other", False), (None, False)])
+def test_a_stop_gives_a_tool_call_the_result_of_the_call_with_its_id(key, has_result):
+    def pay(item):
+        return "receipt-9"
+
+    async def work(ctx):
+        request = {"name": "pay", "arguments": json.dumps({"item": "room"})}
+        calls = [{"id": each, "function": request} for each in ("call-0", "call-1")]
+        ctx.messages.append({"role": "assistant", "tool_calls": calls})
+        await ctx.run(pay, item="room", key=key)
+        await ctx.ask("approval")
+
+    with running(work) as h:
+        h.stop_turn("o")
+        messages = h.state("o").messages
+    first, second = (each["content"] for each in messages if each["role"] == "tool")
+    assert "may have taken effect" in first
+    assert ("receipt-9" if has_result else "may have taken effect") in second
+    assert has_result or "pay" in messages[-1]["content"]

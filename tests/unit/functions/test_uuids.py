@@ -79,7 +79,7 @@ def test_tasks_that_begin_in_another_order_repeat_no_call(is_restored):
             h.hw.restore("o", 1)
             h.start("o", kind=order)
         h.advance("1m")
-        assert ("Before a restore" if is_restored else "another ctx.uuid()") in str(h.errors[-1])
+        assert ("Before a restore" if is_restored else "arguments differ") in str(h.errors[-1])
         assert bank.amounts == [1, 2]
 
 
