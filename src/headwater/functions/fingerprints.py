@@ -7,7 +7,8 @@ prompts and tokens do, so only a second call that fits the first one's record pr
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -48,47 +49,47 @@ class Fingerprint(NamedTuple):
 
 def fingerprint_of(call: partial[Any], kind: str) -> Fingerprint:
     """Of a list among the arguments, only the first and the last item count."""
+    with suppress(AttributeError, TypeError, ValueError):  # as from a half-built object
+        return _fingerprint_of(call, kind)
+    return Fingerprint("", "", [])
+
+
+def _fingerprint_of(call: partial[Any], kind: str) -> Fingerprint:
     function: Any = call.func
-    objects: list[object] = []
-    given = [_outline(each, objects, _DEEPEST) for each in (*call.args, *call.keywords.values())]
-    values = given if kind == MODEL else []
+    leaves = [*_leaves_of(dict(enumerate(call.args)) | call.keywords, _DEEPEST)]
+    values = leaves if kind == MODEL else []
+    objects = [*filter(_has_attributes, leaves)]
     if not isinstance(function, FunctionType):
         objects += filter(_has_attributes, [getattr(function, "__self__", function)])
     elif "<" in function.__qualname__:
         objects += (each for _, each in captured_by(function) if _has_attributes(each))
         if function.__name__ == "<lambda>":
-            values += sorted(
-                repr(e) for e in function.__code__.co_consts if type(e) in (int, float)
-            )
-    attributes = [*filter(None, map(_attributes_of, objects))]
+            values += sorted(e for e in function.__code__.co_consts if type(e) in (int, float))
+    attributes = [value for each in objects for value in _attributes_of(each)]
     return Fingerprint(_digest(values), _digest(attributes), objects)
 
 
-def _digest(parts: list[Any]) -> str:
-    return digest_of(*parts) if parts else ""
+def _digest(values: list[object]) -> str:
+    texts = [str(each) for each in values if isinstance(each, _SCALARS)]
+    return digest_of("\0".join(texts)) if texts else ""
 
 
-def _outline(value: Any, objects: list[object], depth: int) -> Any:
-    """A value with shortened lists, and without generated fields. It adds to ``objects``."""
-    if value is None or isinstance(value, _SCALARS):
-        return value
-    if not depth:
-        return None
-    if isinstance(value, list | tuple):
-        return [_outline(each, objects, depth - 1) for each in _ends_of(value)]
-    if isinstance(value, dict):
-        return {key: _outline(item, objects, depth - 1) for key, item in value.items()}
-    if not _has_attributes(value):
-        return value
-    objects.append(value)
+def _leaves_of(value: Any, depth: int) -> Iterator[object]:
+    """The values and objects at the ends of its lists, in its dicts, and in its fields."""
     cls: Any = type(value)
-    fields = family.fields(value) if (family := family_of(cls)) else {}
-    nested = {name: each for name, each in fields.items() if isinstance(each, list | tuple | dict)}
-    return _outline(nested, objects, depth)
-
-
-def _ends_of(items: Sequence[Any]) -> Sequence[Any]:
-    return (items[0], items[-1]) if len(items) > 1 else items
+    if isinstance(value, list | tuple):
+        items = [value[0], value[-1]] if value else []
+    elif isinstance(value, dict):
+        items = [*value.values()]
+    else:
+        yield value
+        fields = family.fields(value).values() if (family := family_of(cls)) else ()
+        items = [each for each in fields if not isinstance(each, _SCALARS)]
+    for each in items if depth else ():
+        if isinstance(each, _SCALARS):
+            yield each
+        else:
+            yield from _leaves_of(each, depth - 1)
 
 
 def _has_attributes(value: object) -> bool:
@@ -97,15 +98,12 @@ def _has_attributes(value: object) -> bool:
     return object.__getstate__(value) is not None
 
 
-def _attributes_of(value: object) -> dict[str, Any]:
+def _attributes_of(value: object) -> list[object]:
+    """The public ones, unless they are generated."""
     state: Any = object.__getstate__(value)  # a pair if it has slots
-    found = {**(state[0] or {}), **state[1]} if type(state) is tuple else state
-    return {
-        name: each
-        for name, each in found.items()
-        if isinstance(each, _SCALARS)
-        and not (str(name).startswith("_") or is_generated(type(value), name, each))
-    }
+    found = {**(state[0] or {}), **state[1]} if type(state) is tuple else dict(state)
+    public = sorted(name for name in found if not name.startswith("_"))
+    return [found[name] for name in public if not is_generated(type(value), name, found[name])]
 
 
 class _Misfit(NamedTuple):

@@ -148,8 +148,9 @@ def test_clients_and_private_fields_may_change(function):
             await call(client.get)
         await ctx.sleep("1h")
 
-    client, sdk = Client(), openai.OpenAI(api_key="key")
-    assert (ends_as(work, function)[0], client.requests) == ("done", 6)
+    client = Client()
+    with openai.OpenAI(api_key="key") as sdk:
+        assert (ends_as(work, function)[0], client.requests) == ("done", 6)
 
 
 def test_other_tasks_may_change_what_a_call_was_given():
