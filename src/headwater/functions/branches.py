@@ -16,6 +16,7 @@ from heapq import heappop, heappush
 from typing import Any, TypeVar
 
 from headwater.agent.tickets import Ticket
+from headwater.functions.profiling import unwatched
 from headwater.functions.sites import clean_up_tasks_of
 
 T = TypeVar("T")
@@ -79,7 +80,9 @@ class Branches:
         self.is_parallel, self._is_async = False, is_async
         self.running: set[asyncio.Task[Any]] = set()
         self._busy: dict[object, BusyTask] = {}
-        self.patience_s = patience_s
+        self._patience_s = patience_s
+        self.excused_until_s = 0.0
+        """Until this time, no task is late for its records."""
         self._results: list[tuple[DeliveryOrder, int, asyncio.Future[None], Callable[[], int]]] = []
         self._last: DeliveryOrder = (0, 0)
         self._count = 0
@@ -97,7 +100,7 @@ class Branches:
     async def complete(self, work: Coroutine[Any, Any, T]) -> T:
         """Await a call. A failed sibling does not interrupt it."""
         if not self._is_async:
-            return await work
+            return await unwatched(work)
         self.running.add(task := asyncio.create_task(work))
         task.add_done_callback(self.running.discard)
         return await uninterrupted(task)
@@ -217,12 +220,13 @@ class Branches:
 
     async def _await_others(self, missing: Callable[[], int]) -> None:
         """A task may wait for something else before its call, such as a permit."""
-        before, polls, deadline_s = 0, 0, 0.0
+        before, polls, since_s = 0, 0, 0.0
         while left := missing():
             if left != before:
-                before, polls, deadline_s = left, 0, time.monotonic() + self.patience_s
+                before, polls, since_s = left, 0, time.monotonic()
             others = asyncio.all_tasks() - self._idle - {asyncio.current_task()}
-            if polls >= _FEWEST_POLLS and (not others or time.monotonic() > deadline_s):
+            is_late = time.monotonic() > max(since_s, self.excused_until_s) + self._patience_s
+            if polls >= _FEWEST_POLLS and (not others or is_late):
                 return
             await asyncio.sleep(_POLL_S)
             await pass_ticks()

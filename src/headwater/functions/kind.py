@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any, ClassVar, overload
+from typing import Any, ClassVar, NoReturn, overload
 
 from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.errors import CodeMismatch, ConfigError, describe
+from headwater.functions.clocks import clock_watch
+from headwater.functions.own_code import OwnCode
+from headwater.functions.timers import refuse_timers
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
 from headwater.functions.replay import Replay, at_once
 from headwater.functions.reverting import revert_upgrade
@@ -19,7 +23,7 @@ from headwater.functions.sites import clauses_of
 from headwater.functions.turn import FunctionTurn
 from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.state.life import Done, Failed
-from headwater.threads import in_thread
+from headwater.threads import current_caller, in_thread
 
 _OPTIONS = frozenset(HostedAgent.__annotations__) - {"hw", "continues_after_clean_up"}
 
@@ -58,9 +62,26 @@ class _FunctionAgent(ReplayedAgent):
         replay.is_dry_run = self.is_dry_run
         turn = FunctionTurn(replay, inspect.unwrap(body).__code__, self.hw)
         context = (AsyncFunctionContext if is_async else FunctionContext)(turn)
-        if self.takes_task:
-            return await turn.step(lambda: body(context, turn.copies.task(task_annotation(body))))
-        return await turn.step(partial(body, context))
+
+        def arguments() -> tuple[Any, ...]:
+            task = (turn.copies.task(task_annotation(body)),) if self.takes_task else ()
+            return context, *task
+
+        if not (is_async or self.refuses_clock):
+            return await turn.step(lambda: body(*arguments()))
+        code = OwnCode(body, context, partial(_refuse, replay))
+        if self.refuses_clock:
+            code.watch = clock_watch(code)
+        if is_async:
+            refuse_timers(asyncio.get_running_loop())
+        call = code.call_async if is_async else code.call
+        return await turn.step(lambda: call(*arguments()))
+
+
+def _refuse(replay: Replay, text: str) -> NoReturn:
+    if current_caller() is not replay.main:  # the function may wait for this task without end
+        replay.branches.is_parallel = True
+    replay.pause(text)
 
 
 class _PlainFunction(_FunctionAgent):
@@ -103,8 +124,10 @@ def function(body: Any = None, /, **options: Any) -> Any:
     converted to its annotated class; if it does not fit, the step raises :class:`ConfigError`.
 
     Notes:
-    - Once the function has ended, its turn waits at most ``effects_wait`` for a task that still
-      sleeps. A rerun takes no permit of a ``Limit`` for its recorded calls.
+    - Once the function has ended, its turn waits at most ``effects_wait`` for a task that is
+      blocked. A rerun takes no permit of a ``Limit`` for its recorded calls.
+    - Outside its calls, a timer of asyncio pauses the agent. So do the clock and chance, in a
+      ``Harness`` and under ``headwater up``. Installed libraries may use both for themselves.
     - A fork in the middle of a turn makes its own further calls, and gathers the original's
       children. A fork of a function that has returned finishes with the same outcome, unless you
       start it with another task.

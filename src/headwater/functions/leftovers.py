@@ -8,39 +8,31 @@ import time
 from headwater.functions.limits import TurnLimits
 from headwater.functions.replay import Replay
 from headwater.functions.sites import Clause, awaits_in
-from headwater.state.journal import LEFTOVERS_CANCELLED
 
-_SAMPLE_S = 0.05
-
-
-def expect_leftovers(replay: Replay) -> None:
-    """A replay comes to the records of their clean-ups only after it has cancelled them again.
-    Until then, other tasks must not report these records as skipped.
-    """
-    if seconds := replay.journal.get(LEFTOVERS_CANCELLED):
-        replay.branches.patience_s += 2 * max(seconds, 1.0)
+_SAMPLE_S, _GRACE_S = 0.05, 1.0
 
 
 async def await_leftovers(replay: Replay, limits: TurnLimits, *, after_refusal: bool) -> bool:
     """Wait until one of them ends or comes to a record. Returns False if the turn needs none.
 
     After ``effects_wait`` without that, all are cancelled at once, so that a replay does the same.
+    They may wait for an event that never comes, or only for a thread, as a tracing decorator does.
     The time of their calls, and of their waits for other agents' permits, does not count.
     """
     tasks = [each for each in replay.tasks if not each.done()]
-    if not (after_refusal or limits.queued()):  # a progress ticker must not delay each turn
+    if not (after_refusal or limits.queued()):  # a queue's idle worker must not delay each turn
         tasks = [each for each in tasks if awaits_in(each, Clause.TRY_WITH_FINALLY)]
     if not tasks:
         return False
     idle_s, unreached = 0.0, len(replay.unused.required)
     while idle_s <= replay.writer.wait_s:
+        # A replay comes to the records of their clean-ups only after it has cancelled them again.
+        replay.branches.excused_until_s = time.monotonic() + _GRACE_S
         ended, _ = await asyncio.wait(tasks, timeout=_SAMPLE_S)
         if ended or replay.halt is not None or len(replay.unused.required) < unreached:
             return True
         if not (replay.branches.running or limits.waits_for_others()):
             idle_s += _SAMPLE_S
-    if replay.journal.get(LEFTOVERS_CANCELLED) is None:
-        replay.journal.put(LEFTOVERS_CANCELLED, time.monotonic() - replay.began_s)
     for task in tasks:
         if not awaits_in(task, Clause.FINALLY):
             task.cancel()

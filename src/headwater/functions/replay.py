@@ -102,7 +102,7 @@ class Replay:
         self.context = copy_context()
         self.main = current_caller()
         """The function's own task or thread, which runs in ``context``."""
-        self.records, self.began_s = 0, time.monotonic()
+        self.records = 0
         self.admit_queued: Callable[[], Awaitable[bool]] | None = None
         """`TurnLimits.admit`, once a task has used a limit."""
         self.catching_up = 0

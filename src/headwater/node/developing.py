@@ -53,6 +53,7 @@ class DevelopmentNode:
         self._node, self._host = node, node.host
         self._unserved: set[str] = set()
         node.host.on_claim, node.host.on_step = self._claimed, self._stepped
+        node.host.refuses_clock = True
 
     def _claimed(self, slot: AgentSlot, session: Session) -> None:
         name, cause = slot.agent_id, slot.pause_cause

@@ -71,6 +71,9 @@ class StepTimeout(SessionClosed):
 class AgentHost:
     """The agents of this process. Thread-safe."""
 
+    refuses_clock = False
+    """For its functions. Only a Harness and `headwater up` set it."""
+
     def __init__(
         self,
         client: Client,
@@ -381,7 +384,7 @@ class AgentHost:
     def _make(self, kind: AgentKind, slot: ref[AgentSlot]) -> HostedAgent:
         agent = kind.cls()
         if isinstance(agent, ReplayedAgent):
-            agent.slot = slot
+            agent.slot, agent.refuses_clock = slot, self.refuses_clock
         if not hasattr(type(agent), "hw"):
             vars(agent).setdefault("hw", self.client)
         return agent

@@ -183,6 +183,8 @@ class ReplayedAgent(HostedAgent, TakesStops):
     slot: ref[Any] | None = None
     is_dry_run = False
     """Whether its step raises `DryRunEnded` at the first operation without a record."""
+    refuses_clock = False
+    """Whether the clock and chance pause it. To see them, its steps run under a profiler."""
 
 
 class DryRunEnded(Exception):

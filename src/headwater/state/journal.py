@@ -172,8 +172,6 @@ CANCELLED, BARRED, GRANTED, LEFT = (
 sibling's failure, with a limit's permit, or after its saga's undo calls."""
 BRANCH_OF = Note[list[int]]("branch of ")
 """The number under which a task draws its values. It is kept."""
-LEFTOVERS_CANCELLED = Note[float]("leftovers cancelled after")
-"""The seconds from a run's start to the first cancellation of the tasks that outlived it."""
 
 # The notes on the rest of the state.
 

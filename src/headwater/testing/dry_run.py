@@ -155,6 +155,7 @@ def _rerun(agent: Agent, kind: AgentKind, classes: list[type[HostedAgent]], conf
         session = own(context, same_session(context.recovery.look(agent_id)), "wait", 0.0)
         function = kind.cls()
         vars(function).update(hw=_as_plain_client(fleet.node.client), is_dry_run=True)
+        vars(function).update(refuses_clock=True)
         handle = AsyncSession(session) if kind.is_async else session
         run = AgentRun(session, lambda: function, handle, kind.cycle(session, ""))
         with fleet.turn():

@@ -40,6 +40,8 @@ class MemoryNode(AgentHost):
     takes a step even on a state that is too new, so that the test gets the error.
     """
 
+    refuses_clock = True
+
     def __init__(
         self,
         process: MemoryProcess,
