@@ -4,20 +4,15 @@ import asyncio
 from contextvars import Context
 
 
-async def forever():
-    await asyncio.Event().wait()
-
-
 async def held_up(seconds):
     """Wait for something that the turn does not record, as for a thread or a library's I/O."""
     if not seconds:
         await asyncio.sleep(0)
         return
-    timer = call_later(seconds, (is_over := asyncio.Event()).set)
-    try:
-        await is_over.wait()
-    finally:
-        timer.cancel()
+    is_over = asyncio.get_running_loop().create_future()
+    timer = call_later(seconds, lambda: is_over.done() or is_over.set_result(None))
+    is_over.add_done_callback(lambda _: timer.cancel())
+    await is_over
 
 
 def call_later(seconds, callback):

@@ -53,7 +53,9 @@ def clock_watch(code: OwnCode) -> CallWatch:
 
 def _check(code: OwnCode, frame: FrameType, called: Any) -> None:
     reader, problem = frame, _problem_of(called, frame)
-    while reader.f_back and (package_of(reader) in _DRAWING_PACKAGES or reader.f_code is _LOOP_TIME):
+    while reader.f_back and (
+        package_of(reader) in _DRAWING_PACKAGES or reader.f_code is _LOOP_TIME
+    ):
         problem = problem and (_CHANCE if package_of(reader) == "uuid" else problem)
         reader = reader.f_back
     if problem and code.has_frame(reader) and OwnCode.running() is code:
@@ -72,7 +74,7 @@ def _problem_of(called: Any, frame: FrameType) -> str | None:
 
 
 def _fills_struct(frame: FrameType) -> bool:
-    """msgspec calls a ``default_factory`` from C, so that its caller seems to call it directly."""
+    """Msgspec calls a ``default_factory`` from C, so that its caller seems to call it directly."""
     factories = set(_factories_of(msgspec.Struct))
     return any(
         (name, callee.f_code) in factories
@@ -81,7 +83,7 @@ def _fills_struct(frame: FrameType) -> bool:
     )
 
 
-def _factories_of(base: type) -> Iterator[tuple[str, CodeType]]:
+def _factories_of(base: Any) -> Iterator[tuple[str, CodeType]]:
     for struct in base.__subclasses__():
         for default in getattr(struct, "__struct_defaults__", ()):
             if code := getattr(getattr(default, "factory", None), "__code__", None):

@@ -13,13 +13,13 @@ from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.errors import CodeMismatch, ConfigError, describe
 from headwater.functions.clocks import clock_watch
-from headwater.functions.own_code import OwnCode
-from headwater.functions.timers import refuse_timers
 from headwater.functions.context import AsyncFunctionContext, FunctionContext
+from headwater.functions.own_code import OwnCode
 from headwater.functions.replay import Replay, at_once
 from headwater.functions.reverting import revert_upgrade
 from headwater.functions.signatures import annotated_classes, task_annotation
 from headwater.functions.sites import clauses_of
+from headwater.functions.timers import refuse_timers
 from headwater.functions.turn import FunctionTurn
 from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.state.life import Done, Failed

@@ -7,7 +7,6 @@ or the interpreter calls back, such as a field's ``default_factory``, a log filt
 from __future__ import annotations
 
 import asyncio
-import gc
 import inspect
 import sys
 from collections.abc import Callable, Iterator
@@ -37,6 +36,7 @@ class OwnCode:
         self._body, self._context, self.refuse = body, context, refuse
         inner = inspect.unwrap(body)
         self._code, self._package = inner.__code__, str(inner.__module__).partition(".")[0]
+        self._file: str = self._code.co_filename
         self._task_lines: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         """For each task that this code has started, the line that did so."""
         self.watch: CallWatch | None = None
@@ -110,9 +110,9 @@ class OwnCode:
     def _is_users(self, code: CodeType, names: dict[str, Any]) -> bool:
         file, module = code.co_filename, str(names.get("__name__"))
         if file.startswith("<"):  # generated, like a dataclass's __init__, unless by `python -c`
-            return file == self._code.co_filename and code.co_name != "__init__"
+            return file == self._file and code.co_name != "__init__"
         if (package := module.partition(".")[0]) == "headwater":
-            return file == self._code.co_filename
+            return file == self._file
         return package == self._package or not _is_installed(file, module)
 
 
@@ -164,7 +164,9 @@ def _interrupts(frame: FrameType) -> bool:
     code = frame.f_code
     if code.co_name == "__del__" or isinstance(sys.exception(), GeneratorExit):
         return True
-    if any(getattr(each, "__code__", None) is code for each in gc.callbacks):
-        return True
     arguments = map(frame.f_locals.get, code.co_varnames[: code.co_argcount])
-    return any(e is frame.f_back or (issubclass(type(e), ref) and e() is None) for e in arguments)
+    return any(each is frame.f_back or _is_dead_reference(each) for each in arguments)
+
+
+def _is_dead_reference(value: Any) -> bool:
+    return issubclass(type(value), ref) and value() is None

@@ -32,7 +32,8 @@ class CallWatch:
 
     def begin(self) -> None:
         """Before Python 3.12, cProfile has the hook. A profiler that cannot be restored stays."""
-        self._former = former = sys.getprofile()
+        former: Any = sys.getprofile()
+        self._former = former
         if former is None or callable(former) or hasattr(former, "enable"):
             sys.setprofile(self._see)
 

@@ -9,6 +9,7 @@ import headwater
 from headwater import AgentNotFound, Cancelled, RetryAfter
 from headwater.functions.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_saga_accounts import decide
 from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
@@ -333,7 +334,7 @@ def test_a_replayed_refusal_waits_for_a_slow_task_to_come_to_its_booking(shop):
     @headwater.function
     async def trip(ctx):
         async def book():
-            await asyncio.sleep(delays_s.pop())
+            await held_up(delays_s.pop())
             await on_the_next_line(ctx, saga, *without_replies(shop))
 
         async def refused():
@@ -435,7 +436,7 @@ def test_a_replay_that_ends_before_a_task_does_not_undo_its_completed_saga(shop)
         async def book(delay_s):
             async with ctx.saga() as saga:
                 await shop.reserve(ctx, saga, "a")
-                await asyncio.sleep(delay_s)
+                await held_up(delay_s)
 
         tasks.append(asyncio.create_task(book(60 if tasks else 0)))
         await ctx.sleep("1h")
@@ -486,7 +487,7 @@ def test_a_sleeping_task_runs_its_finally_block_before_the_turn_ends(shop, pause
         async def hold():
             await ctx.run(shop.book, "a", check=shop.find_booking)
             try:
-                await asyncio.sleep(pause_s)
+                await held_up(pause_s)
                 await ctx.run(shop.book, "b", check=shop.find_booking)
             finally:
                 await ctx.run(shop.refund, "a", check=shop.find_refund)

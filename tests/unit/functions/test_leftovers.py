@@ -8,6 +8,7 @@ import pytest
 import headwater
 from headwater import Limit
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.delays import call_later, held_up
 from tests.support.suppliers import SoldOut
 
 
@@ -23,13 +24,13 @@ def beside_a_refusal(shop, *tasks):
 @pytest.mark.parametrize(("call_s", "wait"), [(0, "10s"), (0.4, "200ms")])
 def test_a_task_finishes_after_short_sleeps_however_slow_its_calls_are(shop, call_s, wait):
     async def book(item):
-        await asyncio.sleep(call_s)
+        await held_up(call_s)
         shop.book(item)
 
     async def book_all(ctx):
         for each in "abc":
             await ctx.run(book, each)
-            await asyncio.sleep(0.02)
+            await held_up(0.02)
 
     with Harness(trip := beside_a_refusal(shop, book_all), effects_wait=wait) as h:
         h.start("t", kind=trip)
@@ -41,7 +42,7 @@ def test_a_task_that_sleeps_with_the_only_permit_lets_the_turn_end(shop):
     async def hold(ctx):
         async with Limit("shop", concurrency=1), ctx.saga() as saga:
             await shop.reserve(ctx, saga, "a")
-            await asyncio.sleep(600)
+            await held_up(600)
 
     def scenario(h):
         shop.log.clear()
@@ -64,19 +65,15 @@ def test_a_refund_after_the_cancellation_of_tasks_is_retried(shop, refunds_in, s
             if refunds_in == "saga":
                 saga.undo(shop.refund, "a", check=shop.find_refund)
             try:
-                await asyncio.sleep(600)
+                await held_up(600)
             finally:
                 if refunds_in == "finally":
                     await ctx.run(shop.refund, "a", check=shop.find_refund)
 
     @headwater.function(deadline="20s")
     async def trip(ctx):
-        try:
-            refused = ctx.run(shop.book, "sold out", raises=SoldOut)
-            await asyncio.gather(hold(ctx), hold(ctx), refused)
-        except SoldOut:
-            await asyncio.sleep(0.3)
-            raise
+        refused = ctx.run(shop.book, "sold out", raises=SoldOut)
+        await asyncio.gather(hold(ctx), hold(ctx), refused)
 
     with Harness(trip, effects_wait="200ms") as h:
         shop.is_down.add("refund a")
@@ -96,7 +93,7 @@ def test_tasks_wait_without_a_time_limit_for_another_agents_permit(shop):
 
     async def book_twice(ctx):
         async with Limit("outer", concurrency=1):
-            asyncio.get_running_loop().call_later(0.6, others.close)
+            call_later(0.6, others.close)
             await asyncio.gather(book(ctx), book(ctx))
 
     with Harness(trip := beside_a_refusal(shop, book_twice), effects_wait="200ms") as h:
@@ -108,7 +105,7 @@ def test_tasks_wait_without_a_time_limit_for_another_agents_permit(shop):
 def test_a_turn_without_a_refusal_does_not_wait_for_a_ticker(shop):
     async def tick(ctx):
         ctx.publish(stage="booking")
-        await asyncio.sleep(600)
+        await held_up(600)
 
     @headwater.function(deadline="20s")
     async def trip(ctx):
@@ -130,7 +127,7 @@ def test_a_failed_saga_undoes_an_inner_one_before_the_next_wait(shop, is_queued)
         async def book_both():
             async with ctx.saga() as saga:
                 await shop.reserve(ctx, saga, "a")
-                await asyncio.sleep(0 if is_queued else 600)
+                await held_up(0 if is_queued else 600)
                 async with taken:
                     await shop.reserve(ctx, saga, "b")
 
@@ -152,7 +149,7 @@ def test_a_task_registers_its_undo_after_its_sagas_block_has_ended(shop, fails):
     async def trip(ctx):
         async def book(saga):
             await ctx.run(shop.book, "a")
-            await asyncio.sleep(0.1)
+            await held_up(0.1)
             saga.undo(shop.refund, "a")
             await ctx.run(shop.book, "b")
             saga.undo(shop.refund, "b")

@@ -6,6 +6,7 @@ import pytest
 import headwater
 from headwater import Limit
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.delays import call_later, held_up
 from tests.support.suppliers import SoldOut
 
 LIMIT = Limit("bank", rate="1/min")
@@ -76,7 +77,7 @@ def test_a_saga_is_undone_if_its_turn_ends_while_its_task_sleeps(shop):
         async def book_both():
             async with ctx.saga() as saga:
                 await shop.reserve(ctx, saga, "a")
-                await asyncio.sleep(60)
+                await held_up(60)
                 await shop.reserve(ctx, saga, "b")
 
         refused = ctx.run(shop.book, "sold out", raises=SoldOut, check=shop.find_booking)
@@ -143,7 +144,7 @@ def test_a_replay_that_waits_long_for_a_permit_has_not_diverged(shop):
         async def search():
             while shop.is_down:
                 await ctx.read(asyncio.sleep, 0.001)
-            asyncio.get_running_loop().call_later(0.3, others.close)
+            call_later(0.3, others.close)
             await ctx.run(shop.book, "b")
 
         await asyncio.gather(pay(), search())
@@ -210,7 +211,7 @@ def test_a_task_that_waits_for_a_permit_runs_its_finally_block_before_the_turn_e
     async def trip(ctx):
         async def hold():
             await ctx.run(shop.book, "seat")
-            asyncio.get_running_loop().call_later(0.2, others.close)
+            call_later(0.2, others.close)
             try:
                 async with lock:
                     await ctx.run(shop.book, "meal")
@@ -317,14 +318,14 @@ def test_a_restored_task_comes_to_its_records_while_a_new_call_has_the_permit(sh
     @headwater.function
     async def trip(ctx):
         async def book(items, *, is_slow):
-            await asyncio.sleep(0.01 * is_slow)
+            await held_up(0.01 * is_slow)
             for item in items:
                 async with lock:
                     await ctx.run(shop.book, item)
 
         async def later(item):
             if not is_restored:
-                await asyncio.sleep(600)
+                await held_up(600)
             await book([item], is_slow=False)
 
         tasks = [asyncio.create_task(later(str(each))) for each in range(newcomers)]

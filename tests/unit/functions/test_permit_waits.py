@@ -10,6 +10,7 @@ from headwater import Limit
 from headwater.agent.tickets import Ticket
 from headwater.functions import branches
 from headwater.testing import Harness
+from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut
 
 
@@ -19,7 +20,7 @@ def test_overdue_calls_do_not_block_a_task_that_leaves_its_saga_with_the_only_pe
 
     async def charge(item):
         attempts.append(item)
-        await asyncio.sleep(0.05)
+        await held_up(0.05)
         raise ConnectionError
 
     @headwater.function(deadline="20s")
@@ -35,7 +36,7 @@ def test_overdue_calls_do_not_block_a_task_that_leaves_its_saga_with_the_only_pe
         async def stay():
             async with limit, ctx.saga():
                 try:
-                    await asyncio.sleep(0 if is_overdue else 600)
+                    await held_up(0 if is_overdue else 600)
                     await ctx.run(charge, "room")
                 except headwater.Cancelled:
                     await ctx.read(str, "this takes the permit")
@@ -60,7 +61,7 @@ def test_a_call_with_a_shared_key_is_made_by_the_task_with_the_only_permit(shop)
 
         async def book(*items):
             async with limit:
-                await asyncio.sleep(0.01)
+                await held_up(0.01)
                 for item in items:
                     await ctx.run(shop.book, item, key=item, idempotent=True)
 
@@ -82,7 +83,7 @@ def test_an_owed_undo_is_made_by_the_task_with_the_only_permit(shop):
 
         async def book(item, after_s):
             async with limit:
-                await asyncio.sleep(after_s)
+                await held_up(after_s)
                 await ctx.run(shop.book, item)
 
         with suppress(LookupError):
@@ -169,7 +170,7 @@ def test_a_replay_leaves_a_saga_within_a_limit_at_the_same_point(shop, item, is_
 
 def test_a_saga_within_a_limit_waits_for_the_booking_of_an_earlier_task(shop):
     async def book_slowly(item):
-        await asyncio.sleep(0.1)
+        await held_up(0.1)
         return shop.book(item)
 
     @headwater.function

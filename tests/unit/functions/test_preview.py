@@ -1,7 +1,7 @@
 """What people see of a turn's messages before the turn ends."""
 
 from contextlib import suppress
-from uuid import uuid4
+from itertools import count
 
 import pytest
 from langchain_core.messages import AIMessage, HumanMessage
@@ -80,11 +80,13 @@ def test_it_is_stored_only_with_a_wait_and_needs_no_record(encoded):
 
 
 def test_a_wait_in_a_long_turn_encodes_little_more_than_what_is_new(encoded):
+    counter = (f"{each:032}" for each in count())
+
     @headwater.function
     def loop(ctx):
         for first in range(0, 500, 100):
             ctx.messages[:1] = [{"prompt": first}]
-            ctx.messages += ([number, uuid4().hex] for number in range(first, first + 100))
+            ctx.messages += ([number, next(counter)] for number in range(first, first + 100))
             ctx.ask("approval", first)
 
     with Harness(loop) as harness:

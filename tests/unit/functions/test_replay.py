@@ -10,6 +10,7 @@ import pytest
 import headwater
 from headwater import AGAIN, ChangeRejected, CodeMismatch, ConfigError, HostedAgent, Wait
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut, as_plain
 
 
@@ -56,7 +57,7 @@ def test_a_deploy_continues_or_pauses_until_its_rollback(function, shop, change,
 def test_a_divergence_names_file_line_and_the_skipped_call(shop):
     @headwater.function
     def order(ctx):
-        ctx.run(shop.book, time.time_ns())
+        ctx.run(shop.book, len(shop.log))
         ctx.sleep("1h")
 
     with Harness(order) as h:
@@ -164,7 +165,7 @@ def test_a_deadline_makes_no_call_in_finally(shop):
 
 def test_parallel_tasks_are_replayed_in_the_order_in_which_their_calls_ended(shop):
     async def quote(number):
-        await asyncio.sleep(0.002 * (3 - number))
+        await held_up(0.002 * (3 - number))
 
     @headwater.function
     async def fan(ctx):
@@ -192,7 +193,7 @@ def test_a_new_call_waits_for_a_slow_sibling_to_come_to_its_record(shop):
     @headwater.function
     async def fan(ctx):
         async def slow():
-            await asyncio.sleep(0.15 if shop.log else 0)
+            await held_up(0.15 if shop.log else 0)
             await ctx.run(shop.book, "a")
 
         await asyncio.gather(slow(), ctx.run(shop.book, "b", idempotent=True))
@@ -432,7 +433,7 @@ def test_a_deploy_cannot_change_a_booking_whose_undo_line_waits_for_a_sibling(sh
     flight = "early"
 
     async def book_slowly(item):
-        await asyncio.sleep(0.05)
+        await held_up(0.05)
         return shop.book(item)
 
     @headwater.function
@@ -471,7 +472,7 @@ def test_a_completed_saga_stays_if_a_deploy_lets_another_begin_first(shop, is_sl
 
         async def stay():
             if is_deployed and is_slow:
-                await asyncio.sleep(0.05)
+                await held_up(0.05)
             async with ctx.saga() as outer, ctx.saga() if is_nested else nullcontext(outer) as saga:
                 await shop.reserve(ctx, saga, "room")
             has_room.set()

@@ -12,6 +12,7 @@ import pytest
 
 import headwater
 from headwater.testing import Harness
+from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.books import Bank, deploy, running
 
@@ -259,7 +260,7 @@ def test_parallel_tasks_in_another_order_keep_their_receipts(pay, varies):
     names = ["bakery", "dairy", "mill"]
 
     async def settle(ctx, name):
-        await asyncio.sleep(0.005 * names.index(name))
+        await held_up(0.005 * names.index(name))
         return name, await pay(ctx, bank, name)
 
     async def pay_all(ctx):

@@ -7,6 +7,7 @@ import headwater
 from headwater import AgentCancelled, AgentFailed, Cancelled, Failed, RetryAfter
 from headwater.state.life import outcome_of
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut
 from tests.unit.functions.test_saga_accounts import decide
 
@@ -268,7 +269,7 @@ async def in_group(works):
 @pytest.mark.parametrize("together", [in_group, lambda works: asyncio.gather(*works)])
 def test_a_refusal_undoes_the_siblings_that_were_still_running(shop, together):
     async def book(item):
-        await asyncio.sleep(0 if item == "sold out" else 0.002)
+        await held_up(0 if item == "sold out" else 0.002)
         return shop.book(item)
 
     @headwater.function
@@ -690,8 +691,8 @@ def test_a_new_call_and_a_siblings_recorded_undo_do_not_wait_for_each_other(shop
                         await shop.reserve(ctx, saga, item)
 
         async def queued():
-            while "refund a" not in shop.log:  # noqa: ASYNC110 - as if for a permit
-                await asyncio.sleep(0.001)
+            while "refund a" not in shop.log:
+                await held_up(0.001)
             await ctx.run(shop.book, "b", idempotent=True)
 
         await asyncio.gather(failing(), queued())

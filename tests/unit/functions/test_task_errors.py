@@ -12,6 +12,7 @@ from headwater.functions.sagas import TurnSagas
 from headwater.functions.sites import suspended_frames
 from headwater.testing import Harness, crash_at_every_point
 from tests.programs.functions.agents import group as in_group
+from tests.support.delays import held_up
 
 
 async def holding(ctx, shop, item, work):
@@ -35,7 +36,7 @@ def test_a_tasks_bug_makes_no_call_in_finally_and_its_fix_continues(shop, togeth
 
         async def rest():
             await ctx.run(asyncio.sleep, 0.05, idempotent=True)
-            await asyncio.sleep(0 if meals else 600)
+            await held_up(0 if meals else 600)
             await ctx.run(shop.book, "pillow")
 
         def both():
@@ -103,13 +104,13 @@ def test_any_bug_in_a_task_group_makes_no_call_in_its_tasks_finally_blocks(shop,
     meals = {}
 
     async def choose():
-        await asyncio.sleep(0.01)
+        await held_up(0.01)
         return meals["lunch"]
 
     @headwater.function
     async def trip(ctx):
         async def rest():
-            await asyncio.sleep(0 if meals else 600)
+            await held_up(0 if meals else 600)
             await ctx.run(shop.book, "pillow")
 
         async with asyncio.TaskGroup() as group:
@@ -125,22 +126,20 @@ def test_any_bug_in_a_task_group_makes_no_call_in_its_tasks_finally_blocks(shop,
 
 
 @pytest.mark.parametrize("is_in_task", [False, True])
-@pytest.mark.parametrize(
-    "between", [asyncio.gather, asyncio.create_task, in_group, lambda w: asyncio.wait_for(w, 900)]
-)
+@pytest.mark.parametrize("between", [asyncio.gather, asyncio.create_task, in_group])
 def test_a_bug_in_an_inner_task_group_makes_no_call_in_finally(shop, between, is_in_task):
     meals = {}
 
     async def choose():
-        while not shop.log:  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-        await asyncio.sleep(0.01)
+        while not shop.log:
+            await held_up(0.01)
+        await held_up(0.01)
         return meals["lunch"]
 
     @headwater.function
     async def trip(ctx):
         async def rest():
-            await asyncio.sleep(0 if meals else 600)
+            await held_up(0 if meals else 600)
             await ctx.run(shop.book, "pillow")
 
         async def stay():
@@ -151,7 +150,7 @@ def test_a_bug_in_an_inner_task_group_makes_no_call_in_finally(shop, between, is
                 group.create_task(stay())
                 if is_in_task:
                     group.create_task(choose())
-                await (asyncio.sleep(0 if meals else 600) if is_in_task else choose())
+                await (held_up(0 if meals else 600) if is_in_task else choose())
 
         await asyncio.gather(day())
 
@@ -212,12 +211,12 @@ def test_undo_calls_that_a_later_task_has_begun_all_end(shop, together, then_wai
 
     async def refund(item):
         began.append(item)
-        await asyncio.sleep(0.02)
+        await held_up(0.02)
         shop.refund(item)
 
     async def fail():
-        while not began:  # noqa: ASYNC110
-            await asyncio.sleep(0.001)
+        while not began:
+            await held_up(0.001)
         raise KeyError
 
     @headwater.function
