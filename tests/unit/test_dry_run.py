@@ -133,7 +133,7 @@ CHANGES = [
     ("pay wait", "refund pay wait", "", "diverged"),
     ("pay wait", "pay wait refund bug", "", "passed"),
     ("read pay wait", "pay wait", "", "passed"),
-    ("book pay wait", "pay wait", "", "passed"),
+    ("book pay wait", "pay wait", "", "diverged"),
     ("pay wait", "wait", "", "diverged"),
     ("pay wait", "pay", "", "diverged"),
     ("model pay wait", "pay wait", "", "diverged"),
@@ -146,7 +146,7 @@ CHANGES = [
     # In the middle of a call.
     ("pay read", "pay read", "look", "passed"),
     ("pay read", "read", "look", "diverged"),
-    ("pay book wait", "pay refund wait", "book", "passed"),
+    ("pay book wait", "pay refund wait", "book", "diverged"),
     ("with-id", "with-id", "book", "passed"),
     ("with-id", "other-id", "book", "diverged"),
     ("book checked", "book checked", "pay", "passed"),
