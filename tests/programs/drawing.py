@@ -10,11 +10,13 @@ from tests.programs.language import (
     QUERY,
     Act,
     Await,
+    Belated,
     Case,
     Child,
     Consult,
     Error,
     Fail,
+    Look,
     NextStep,
     Parallel,
     Part,
@@ -140,15 +142,17 @@ def _simpler(value):
             yield value[:at] + value[at + 1 :]
             if isinstance(each, Together):
                 yield value[:at] + each.payments + value[at + 1 :]
-            if isinstance(each, Saga | Try):
+            is_needed = isinstance(each, Saga) and any(type(s) is Belated for s in each.body)
+            if isinstance(each, Saga | Try | Belated) and not is_needed:
                 yield value[:at] + each.body + value[at + 1 :]
         for at, each in enumerate(value):
             yield from ((*value[:at], simpler, *value[at + 1 :]) for simpler in _simpler(each))
     elif isinstance(value, Part):
         for field in reversed(fields(value)):
             now = getattr(value, field.name)
-            is_needed = field.name == "is_async" and any(parts_of(value, Parallel))
-            is_needed |= field.name == "how" and isinstance(value, Await) and not value.days
+            is_needed = field.name == "is_async" and any(parts_of(value, Parallel | Look))
+            is_needed |= field.name == "how" and isinstance(value, Await) and value.is_answered
+            is_needed |= field.name == "publishes" and value.source == "counter"
             if field.default is not MISSING and now != field.default and not is_needed:
                 yield replace(value, **{field.name: field.default})
             yield from (replace(value, **{field.name: each}) for each in _simpler(now))

@@ -164,6 +164,17 @@ class Case(Part):
 CHECKED, UNCHECKED = "checked", "unchecked"
 """With `check=`, and without. An idempotent payment has a `ctx.uuid()`. A query asks a model."""
 
+VARYING = {
+    "uuid4": "str(uuid.uuid4())",
+    "time": "time.time()",
+    "random": "random.random()",
+    "counter": "next(shop.functions.counter)",
+}
+"""Expressions whose value differs in each run. Using one is a mistake."""
+TIMER = "timer"
+TARGETS = ("argument", "data", "messages")
+"""What a call may change by mistake."""
+
 
 @part
 class Function(Part):
@@ -195,6 +206,7 @@ class Call(Part):
     """It gets the model's last answer. In a saga, a call of the kind `undo` refunds a payment.
     `change` is what the deploy does to it, and `ticks` how long it takes; with 0 it is not async.
     The changes "idempotent" and "key" add that option, and are not drawn.
+    By mistake, its idempotency key `varies` as one of `VARYING`, or it `alters` one of `TARGETS`.
     """
 
     name: str
@@ -204,6 +216,8 @@ class Call(Part):
     has_key: bool = False
     change: str = ""
     ticks: int = 1
+    varies: str = ""
+    alters: str = ""
 
     def exists(self, *, is_new):
         return self.change not in (("remove",) if is_new else ("insert", "since"))
@@ -233,6 +247,22 @@ class Reordered(Part):
 @part
 class Saga(Part):
     body: tuple
+
+
+@part
+class Belated(Part):
+    """A mistake in a saga: the `undo` lines of these statements follow the last of them."""
+
+    body: tuple
+
+
+@part
+class Look(Part):
+    """A mistake: it reads one of `VARYING`, or races a call against a `TIMER` of asyncio."""
+
+    name: str
+    source: str
+    publishes: bool = False
 
 
 @part
@@ -270,6 +300,12 @@ class Await(Part):
     days: float = 1
     question: str = ""
     """With a question, an "ask" is written with literal arguments. It is not drawn."""
+    topic: str = ""
+    """A name that questions share. By mistake, the operator answers by it, and repeats answers."""
+
+    @property
+    def is_answered(self):
+        return bool(self.topic or not self.days)
 
 
 @part

@@ -16,6 +16,7 @@ LONGEST_BACK_OFF_S = 8
 
 class HarnessStage(ExitStack):
     day_s, call_s = 86_400, 0.001
+    sees_clock = True
 
     def __init__(self, case):
         super().__init__()

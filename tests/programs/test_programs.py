@@ -8,7 +8,7 @@ import pytest
 from tests.programs import language
 from tests.programs.__main__ import report
 from tests.programs.drawing import draw, shrink
-from tests.programs.functions.drawing import OUTAGE, draw_function
+from tests.programs.functions.drawing import OUTAGE, draw_correct, draw_function
 from tests.programs.language import Call, Case, Error, Function, Parallel, Pay, Program, Saga, Try
 from tests.programs.mutations import OF_FUNCTIONS, OF_PROGRAMS
 from tests.programs.on_harness import run
@@ -51,7 +51,7 @@ def test_a_function_keeps_its_accounts(first):
     ],
 )
 def test_a_function_that_was_once_wrong_keeps_its_accounts(seed):
-    case = draw_function(seed, "inline")
+    case = draw_correct(seed, "inline")
     errors = tuple(each for each in case.errors if each.times < OUTAGE)
     case = replace(case, program=replace(case.program, permits=0), errors=errors)
     assert run(case)[0] is None, report(case)

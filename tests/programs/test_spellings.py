@@ -5,7 +5,7 @@ from functools import cache
 
 import pytest
 
-from tests.programs.functions.drawing import draw_function
+from tests.programs.functions.drawing import draw_correct
 from tests.programs.functions.examples import EXAMPLES
 from tests.programs.functions.spellings import SPELLINGS, spelled
 from tests.programs.language import Call, Parallel, parts_of
@@ -46,7 +46,7 @@ def defined_books(case):
 @pytest.mark.parametrize("spelling", SPELLINGS)
 def test_drawn_cases_leave_the_books_of_their_inline_spelling(spelling):
     for seed in SEEDS:
-        case = draw_function(seed, spelling)
+        case = draw_correct(seed, spelling)
         if (calm := comparable(case)) != case:
             books_of(case)
         assert defined_books(calm) == defined_books(spelled(calm, "inline")), f"Seed {seed}: {calm}"
@@ -61,8 +61,8 @@ def test_an_example_leaves_its_books(name, spelling):
 
 
 def test_a_seed_has_the_same_program_in_each_spelling():
-    cases = [draw_function(seed) for seed in SEEDS]
+    cases = [draw_correct(seed) for seed in SEEDS]
     assert {each.program.spelling for each in cases} == set(SPELLINGS)
     assert [spelled(each, "inline") for each in cases] == [
-        draw_function(seed, "inline") for seed in SEEDS
+        draw_correct(seed, "inline") for seed in SEEDS
     ]

@@ -25,6 +25,8 @@ class FunctionNodeJudge(FunctionJudge, NodeJudge):
 
 
 class FunctionStage(NodeStage):
+    sees_clock = False
+
     def __init__(self, world, case):
         super().__init__(world, case)
         self.restart, self._acts, self._has_acts = world.drain_all, [], threading.Event()

@@ -2,13 +2,17 @@
 
 import asyncio
 import linecache
+import random
 import re
+import time
+import uuid
 from collections import Counter
 from contextlib import asynccontextmanager, contextmanager
 from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cache, partial
+from itertools import count
 from types import SimpleNamespace
 
 import headwater
@@ -29,6 +33,8 @@ from tests.programs.language import (
     Try,
     parts_of,
 )
+
+ALTERED = "altered"
 
 
 class Rejected(Exception):
@@ -77,6 +83,14 @@ class FunctionAccount(Account):
     """Whether such a turn was restored again. Its new UUID then meets a start with the old one."""
     allowed: set = field(default_factory=set)
     """The keys of the calls that a person has allowed after a restore or a fork."""
+    has_erred: bool = False
+    """Whether it has come to a mistake for which it may stop."""
+    seen: dict = field(default_factory=dict)
+    """By site, what the first run saw at a mistake."""
+    names: set = field(default_factory=set)
+    """Each site, with the names under which its call was made."""
+    questions: list = field(default_factory=list)
+    """The sites at which the operator has answered by a shared name, since the last restore."""
 
     @property
     def has_diverged(self):
@@ -104,6 +118,7 @@ class FunctionAccount(Account):
             changed_turns={*self.changed_turns}, redone={*self.redone}, allowed={*self.allowed},
             passed={*self.passed}, rewound={*self.rewound}, refunds={*self.refunds},
             errors_at=self.errors_at.copy(), is_copy=True, may_have_redrawn=self.may_have_redrawn,
+            has_erred=self.has_erred, names={*self.names},
         )  # fmt: skip
 
 
@@ -123,7 +138,7 @@ async def group(*branches):
 
 IMPORTS = (
     Refused, Rejected, group, asyncio.gather, asyncio.create_task, asynccontextmanager,
-    contextmanager, copy, partial, SimpleNamespace,
+    contextmanager, copy, partial, SimpleNamespace, asyncio, random, time, uuid,
 )  # fmt: skip
 GLOBALS = {each.__name__: each for each in IMPORTS} | {
     name: getattr(headwater, name) for name in ("AGAIN", "Cancelled", "Failed", "Limit")
@@ -139,7 +154,7 @@ class Functions:
         changed = [*parts_of(root, Reordered), *(c for c in parts_of(root, Call) if c.change)]
         self.changed = changed[0] if changed else None
         self.kinds = {each: self._host(each, n) for n, each in enumerate(parts_of(root, Function))}
-        self.kind = self.kinds.get
+        self.kind, self.counter = self.kinds.get, count()
 
     def _host(self, function, number):
         @cache
@@ -212,7 +227,8 @@ class Shop:
         if account.release == "deployed" and self.is_current:
             account.release = "new"
             self._expect_deploy(is_waiting=bool(wait) and self.site(wait) not in account.earlier)
-        self.passed = set()
+        self.passed, self.ctx = set(), ctx
+        self.shown = dict(self.agent.state.data)
         self.is_new = account.release == "new"
         self.check = self.find_async if account.program.is_async else self.find
 
@@ -302,6 +318,9 @@ class Shop:
         ):
             raise ConnectionError(f"{site} is void, since it is a late call of epoch {self.epoch}")
         self.require(not account.has_diverged, f"has diverged, and still calls {site}")
+        if call.alters and name == call.name:
+            reference = self._alter(call, reference)
+        account.names.add((site, running_call.get(None)))
         request = Request(site, how, call.refusals, plan=plan, reference=reference)
         is_allowed = f"{running_call.get(None)}@{self.turn}" in account.allowed
         if name != call.name:
@@ -328,6 +347,18 @@ class Shop:
             raise
         finally:
             self.functions.on_moment()
+
+    def _alter(self, call, argument):
+        """Returns the idempotency key, which the argument holds."""
+        self.errs()
+        if call.alters == "data":
+            self.ctx.data[self.site(call.name)] = True
+        else:
+            (argument if call.alters == "argument" else self.ctx.messages).append(ALTERED)
+        return argument[0]
+
+    async def slow_quote(self):
+        await asyncio.sleep(0.02)
 
     def _ask_model(self, name, request):
         self.bank.may_fail(name, is_after=False)
@@ -367,6 +398,25 @@ class Shop:
         )
         self.require(result in known, f"got {result} for {self.site(name)}, not {known}")
         return result
+
+    def errs(self):
+        self.account.has_erred = True
+
+    def alterations(self, name, argument):
+        return ALTERED in (*argument, *self.ctx.messages) or self.site(name) in self.ctx.data
+
+    def saw(self, name, value):
+        if self.is_current:
+            first = self.account.seen.setdefault(self.site(name), value)
+            self.require(value == first, f"saw {first} at {name}, and {value} in a rerun")
+
+    def saw_clock(self, name, value):
+        if self.functions.stage.sees_clock:
+            self.saw(name, value)
+
+    def published(self, name, value):
+        shown = self.shown.get(self.site(name), value)
+        self.require(value == shown, f"has published {shown} at {name}, and continues with {value}")
 
     def waited(self, name, answer, days):
         wait = self.parts[name]

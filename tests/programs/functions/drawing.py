@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from tests.programs.drawing import Author
+from tests.programs.functions.mistakes import mistaken
 from tests.programs.functions.spellings import SPELLINGS, spelled
 from tests.programs.language import (
     CHECKED,
@@ -45,13 +46,22 @@ BARRED = {
 
 
 def draw_function(seed, spelling=None):
+    return _with_mistake(draw_correct(seed, spelling), seed)
+
+
+def draw_correct(seed, spelling=None):
     case = FunctionAuthor(random.Random(f"function {seed}")).case()
     return spelled(case, spelling or spelling_of(seed))
 
 
 def draw_crowd(seed, spelling=None):
     case = CrowdAuthor(random.Random(f"crowd {seed}")).case()
-    return spelled(case, spelling or spelling_of(seed))
+    return _with_mistake(spelled(case, spelling or spelling_of(seed)), seed)
+
+
+def _with_mistake(case, seed):
+    """Mistakes have their own random stream, so they change nothing else in a seed's case."""
+    return mistaken(case, random.Random(f"mistake {seed}"))
 
 
 def spelling_of(seed):

@@ -9,10 +9,13 @@ import headwater
 from headwater.fleet.records import RouteStatus
 from headwater.log.waits import wait_site
 from headwater.state.life import is_cleaning, outcome_of
-from tests.programs.functions.agents import FunctionAccount, Functions, wait_of
+from tests.programs.functions.agents import ALTERED, FunctionAccount, Functions, wait_of
 from tests.programs.functions.model import check_course, require
 from tests.programs.judging import Judge
 from tests.programs.language import IDEMPOTENT, Await, Call, Fail, Saga, parts_of
+
+STOPS = headwater.CodeMismatch, headwater.ConfigError
+"""The errors by which a function stops at a mistake."""
 
 
 class FunctionJudge(Judge):
@@ -22,6 +25,8 @@ class FunctionJudge(Judge):
         return Functions(function, self.bank, self.stage, self._strike), FunctionAccount(function)
 
     def expects(self, error):
+        if isinstance(error, STOPS) and self.bank.accounts["trip"].has_erred:
+            return True
         if isinstance(error, headwater.CodeMismatch):
             return "diverged at " in str(error) and any(
                 a.may_pause or a.may_lack_records for a in self.bank.accounts.values()
@@ -84,6 +89,7 @@ class FunctionJudge(Judge):
             account.redone.update(range(turn, self._state(name).step))
             account.rewound = {each.request.site for each in account.answers}
             account.waits.clear()
+            account.questions.clear()
         return version
 
     # Bringing all agents to their end.
@@ -107,6 +113,8 @@ class FunctionJudge(Judge):
             return status != "failed" and super()._attend(name, status)
         if self.hw.locate(name).status is not RouteStatus.PAUSED:
             return True  # a node also pauses an agent while it stops it for an unknown effect
+        if account.has_erred and not (account.may_pause and account.release == "new"):
+            return self._abandon(name, "is paused for its mistake")
         if account.may_lack_records and not (account.may_pause and account.release == "new"):
             return self._abandon(name, "is paused after its restore")
         if account.redone and account.is_cancelled and account.release == "new":
@@ -161,13 +169,26 @@ class FunctionJudge(Judge):
         for name in waiting:
             state = self._state(name)
             wait = self.agents.parts.get(wait_of(state))
+            site = wait and f"{state.step}/{wait.name}"
+            if isinstance(wait, Await) and wait.topic and self._answer_by_name(name, wait, site):
+                return
             if isinstance(wait, Await) and not wait.days:
-                site = f"{state.step}/{wait.name}"
                 topic = state.data["interrupts"][0]["id"] if wait.how == "ask" else site
                 self.hw.send(name, site, topic=topic, key=f"answer {next(self.numbers)}")
                 return
             days += [wait.days] if wait and wait.days else []
         self.stage.pass_time(min(days, default=0) * self.stage.day_s)
+
+    def _answer_by_name(self, name, wait, site):
+        """Once at each question. The answer is always the one that the first question was due."""
+        questions = self.bank.accounts[name].questions
+        if site in questions:
+            return False
+        questions.append(site)
+        if len(questions) > 1 or not wait.days:
+            self.story.append(f"{name} asks at {site}, and gets the answer to {questions[0]}")
+            self.hw.send(name, questions[0], topic=wait.topic, key=f"answer {next(self.numbers)}")
+        return True
 
     def _check_end(self, name, status):
         account = self.bank.accounts[name]
@@ -177,6 +198,7 @@ class FunctionJudge(Judge):
             return  # a copy that never ran has no clean-up
         if status == "done":
             maker, turns = self.hw.result(name, timeout=60)
+            turns = [each for each in turns if each != ALTERED]
             require(turns == [*range(function.turns)], f"{maker} reports the turns {turns}")
         if status == "cancelled":
             is_asked = (account.parent or account).is_cancelled
@@ -187,9 +209,22 @@ class FunctionJudge(Judge):
         is_exhausted = gather and (has_bug or account.errors >= function.max_attempts)
         may_be_cut = status == "cancelled" or (status == "failed" and is_exhausted)
         ahead = self._ahead(name, account) if status == "cancelled" else set()
-        check_course(name, account, status, may_be_cut=may_be_cut, ahead=ahead)
+        check_course(
+            name,
+            account,
+            status,
+            may_be_cut=may_be_cut,
+            ahead=ahead,
+            named=self._named(name, account),
+        )
         for child, outcome in account.reports.items():
             self._check_report(account, child, outcome)
+
+    def _named(self, name, account):
+        """The sites for which the agent's error says that a saga has no undo."""
+        error = outcome_of(self.hw.recover(name).agent.document)[1] or ""
+        listed = error.partition("has no undo for")[2]
+        return {site for site, call in account.names if call and call in listed}
 
     def _ahead(self, name, account):
         """A clean-up cannot come to the calls behind a restored wait, or to idempotent calls

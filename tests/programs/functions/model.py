@@ -11,9 +11,11 @@ from tests.programs.language import (
     IDEMPOTENT,
     QUERY,
     Await,
+    Belated,
     Call,
     Fail,
     Gather,
+    Look,
     Notice,
     Parallel,
     Reordered,
@@ -27,13 +29,13 @@ RETURNED, ABORTED, BUG = "returned", "aborted by a sibling", "bug"
 CLEAN_UP_ATTEMPTS = 5
 
 
-def check_course(name, account, status, *, may_be_cut, ahead):
+def check_course(name, account, status, *, may_be_cut, ahead, named):
     """Raises unless some course leads to these books and this status. It need not come to
-    the sites `ahead`.
+    the sites `ahead`. A saga may keep the sites `named` if their `undo` line comes late.
     """
     untried, best = [[]], (-1, "")
     while untried:
-        course = Course(account, untried, may_be_cut, ahead)
+        course = Course(account, untried, may_be_cut, ahead, named)
         try:
             return course.check(status)
         except WrongAccounts as error:
@@ -64,7 +66,7 @@ class Task:
 class Course:
     """Each statement returns the set of exceptions that leave it."""
 
-    def __init__(self, account, untried, may_be_cut, ahead):
+    def __init__(self, account, untried, may_be_cut, ahead, named):
         self.account, self.untried, self.may_be_cut = account, untried, may_be_cut
         self.choices, self.chosen = untried.pop(), 0
         self.order = {
@@ -73,7 +75,7 @@ class Course:
             if a.receipt and a.request.how != QUERY
         }
         self.before, self.waits, self.inserted = {}, set(), set()
-        self.is_deployed, self.ahead = account.release != "old", ahead
+        self.is_deployed, self.ahead, self.named = account.release != "old", ahead, named
 
     def either(self):
         if self.chosen == len(self.choices):
@@ -118,6 +120,8 @@ class Course:
                 self.waits |= set() if task.is_cut else {site}
                 require(self.is_cut(task) or site in self.account.passed, f"{site} returns")
                 return {CANCELLED} if task.is_cut else set()
+            case Look():
+                return set()
             case Work():
                 return (
                     {BUG} if self.account.errors and self.is_cut(task) and self.either() else set()
@@ -129,6 +133,7 @@ class Course:
             Call: self.call,
             Reordered: self.reordered,
             Saga: self.saga,
+            Belated: self.belated,
             Try: self.attempt,
             Notice: self.notice,
             Parallel: self.parallel,
@@ -226,6 +231,17 @@ class Course:
             task.past = task.past | self.undo(booked, task)
         elif (refunds := self.undo(booked, task)) and REJECTED in raised:
             task.owed = task.owed | refunds
+        return raised
+
+    def belated(self, belated, task):
+        saga, booked = task.saga, []
+        task.saga = booked
+        raised = self.block(belated.body, task)
+        task.saga = saga
+        if raised:
+            require(self.named.issuperset(booked), f"it keeps {booked}, and does not say so")
+        else:
+            saga.extend(booked)
         return raised
 
     def undo(self, booked, task):

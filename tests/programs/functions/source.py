@@ -7,12 +7,16 @@ from tests.programs.language import (
     CHECKED,
     IDEMPOTENT,
     QUERY,
+    TIMER,
     UNCHECKED,
+    VARYING,
     Await,
+    Belated,
     Call,
     Fail,
     Function,
     Gather,
+    Look,
     Notice,
     Parallel,
     Reordered,
@@ -69,6 +73,8 @@ class InlineWriter:
     """What precedes the function in its module, as one list of lines for each definition."""
     numbers: count = field(default_factory=count)
     """For the names of the functions around sagas, which no deploy changes."""
+    late_undos: list | None = None
+    """Collects the `undo` lines within a `Belated`."""
 
     plan = "plan"
     """The variable with the model's last answer."""
@@ -141,6 +147,11 @@ class InlineWriter:
                 yield from self.calls(list(parts_of(statement, Call)), saga)
             case Saga(body):
                 yield from self.saga(body, saga)
+            case Belated(body):
+                writer = replace(self, late_undos=[])
+                yield from ["receipts = {}", *writer.block(body, saga), *writer.late_undos]
+            case Look():
+                yield from self.look(statement)
             case Try():
                 yield from self.attempt(statement, saga)
             case Notice():
@@ -180,6 +191,18 @@ class InlineWriter:
         yield from self.calls([notice.call], saga)
         yield from suite("if failure is not None:", ["return failure"])
 
+    def look(self, look):
+        yield "shop.errs()"
+        if look.source == TIMER:
+            yield "quote = create_task(ctx.read(shop.slow_quote))"
+            yield f"shop.saw({look.name!r}, len((await asyncio.wait([quote], timeout=0.001))[0]))"
+            yield "await quote"
+        elif look.publishes:
+            yield f"ctx.publish(**{{shop.site({look.name!r}): (seen := {VARYING[look.source]})}})"
+            yield f"shop.published({look.name!r}, seen)"
+        else:
+            yield f"shop.saw_clock({look.name!r}, {VARYING[look.source]})"
+
     def wait(self, wait):
         """The comment tells the judge where an agent waits."""
         name, timeout = wait.name, f"{wait.days} * DAY" if wait.days else None
@@ -190,7 +213,8 @@ class InlineWriter:
             yield f"got = await ctx.gather(ids, {options})  # {name}"
             yield f"shop.gathered({name!r}, ids, got)"
             return
-        given = timeout if wait.how == "sleep" else f"shop.site({name!r}), timeout={timeout}"
+        topic = repr(wait.topic) if wait.topic else f"shop.site({name!r})"
+        given = timeout if wait.how == "sleep" else f"{topic}, timeout={timeout}"
         if wait.question:
             given = f"{name!r}, {wait.question!r}, timeout={timeout or repr('300d')}"
         yield "began = ctx.now()"
@@ -200,7 +224,9 @@ class InlineWriter:
     def calls(self, calls, saga):
         """Recorded values are identified by their order, so the deploy leaves them in place."""
         for each in calls:
-            yield f"{each.name} = {'ctx.uuid()' if each.how == IDEMPOTENT else None}"
+            key = VARYING.get(each.varies, "ctx.uuid()" if each.how == IDEMPOTENT else None)
+            yield from ["shop.errs()"] * bool(each.varies)
+            yield f"{each.name} = [{key}]" if each.alters else f"{each.name} = {key}"
         if len(calls) > 1 or calls[0].change:
             yield "ctx.random()"  # raises in a `finally` through which a wait unwinds
             yield "shop.comes_to_change()"
@@ -214,17 +240,25 @@ class InlineWriter:
         name, change = call.name, call.change * self.is_new
         is_async = self.function.is_async and call.ticks > 0
         arguments = f"{self.plan}, {name}" + ", 'more'" * (change == "arguments")
+        arguments += f", {name}" * bool(call.varies or call.alters)  # a closure captures the first
         lines, given, check = self.operands(Invocation(name, call.how, arguments, is_async, change))
         how = IDEMPOTENT if change == "idempotent" else call.how
         options = _options(how, check, name if call.has_key or change == "key" else None)
         expression = f"ctx.{self.function.method_for(call)}({given}, raises=Refused{options})"
         yield from self.limited(self.run(name, lines, expression))
         yield f"{self.plan} = " * call.feeds + f"shop.got({name!r}, got)"
+        if call.alters:
+            yield f"shop.saw({name!r}, shop.alterations({name!r}, {name}))"
         if saga and call.how != QUERY:
             refund = Invocation(f"refund_{name}", call.undo, "got", is_async)
             lines, given, check = self.operands(refund)
             options = _options(call.undo, check, name if call.has_key else None)
-            yield from self.undo(name, [*lines, f"saga{saga}.undo({given}{options})"], saga)
+            lines = self.undo(name, [*lines, f"saga{saga}.undo({given}{options})"], saga)
+            if self.late_undos is None:
+                yield from lines
+            else:
+                yield f"receipts[{name!r}] = got"
+                self.late_undos.extend([f"got = receipts[{name!r}]", *lines])
 
 
 def _options(how, check, key):
