@@ -231,7 +231,7 @@ class Call(Part):
     def diverges(self):
         """Whether the deploy pauses a waiting turn that has passed it, in a saga or outside."""
         return {
-            "remove": self.how not in (IDEMPOTENT, QUERY),
+            "remove": self.how != QUERY,
             "arguments": not self.has_key,
         }.get(self.change, self.change in ("insert", "rename"))
 

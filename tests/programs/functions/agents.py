@@ -29,7 +29,6 @@ from tests.programs.language import (
     Gather,
     Parallel,
     Reordered,
-    Saga,
     Try,
     parts_of,
 )
@@ -194,13 +193,6 @@ class Functions:
             agent.effect.withdraw(effect.key)
 
 
-def _has_undo(call, body):
-    """A call in a `finally` clause has no `undo` line."""
-    clean_ups = tuple(each.handler for each in parts_of(body, Try) if each.catches == "finally")
-    is_in_saga = call in parts_of(tuple(parts_of(body, Saga)), Call)
-    return is_in_saga and call not in parts_of(clean_ups, Call)
-
-
 def _look_up(agent, account, site):
     account.lookups[site] = max(agent.epoch, account.lookups.get(site, 0))
     if made := account.posting(site):  # a crash may have lost the version at which it was made
@@ -247,23 +239,15 @@ class Shop:
             # After a sibling's refusal, the function comes to its wait without this task.
             is_beside = self._is_in_branch(changed) and not all(a.receipt for a in account.answers)
             is_lost = account.is_cancelled and account.errors_at[self.site(changed.name)]
-            if (is_beside or is_lost) and changed.how in (IDEMPOTENT, QUERY):
+            if (is_beside or is_lost) and changed.how == QUERY:
                 is_exact, account.may_replan = False, changed.feeds
             account.must_pause = is_exact and bool(
                 account.last(self.site(changed.name))
                 or (changed.change == "insert" and not self._is_in_branch(changed))
             )
-        elif changed.how == IDEMPOTENT and changed.change in ("remove", "arguments"):
-            # Without a recorded wait after it, it may be the newest effect, or lack its result.
-            precedes_wait = is_exact and not self._is_in_branch(changed)
-            loses_undo = changed.change == "remove" and _has_undo(changed, account.program.body)
-            account.may_pause = loses_undo or not precedes_wait
-            is_made = bool(account.posting(self.site(changed.name)))
-            has_result = is_made and not account.errors_at[self.site(changed.name)]
-            account.must_pause = loses_undo and precedes_wait and has_result
-        elif changed.change == "arguments" and not is_exact:
-            # Despite its key, a call without a result keeps its arguments in a turn with a UUID.
-            account.may_pause = any(c.how == IDEMPOTENT for c in parts_of(account.program, Call))
+        elif changed.change == "arguments" and changed.how != QUERY:
+            # Despite its key, an effect without a result keeps its arguments.
+            account.may_pause = not is_exact or self._is_in_branch(changed)
         if account.program.spelling == "task" and any(parts_of(account.program, Parallel)):
             # The deploy adds, removes or moves a task, so a later one may get another number.
             account.may_pause = True

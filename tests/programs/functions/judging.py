@@ -120,24 +120,11 @@ class FunctionJudge(Judge):
         if account.redone and account.is_cancelled and account.release == "new":
             account.may_pause = True  # an ended turn has no notes on which calls were clean-ups
         require(account.may_pause, f"{name} is paused, although it has not diverged")
-        if account.release == "rolled back" and self._has_replaced_a_start(account):
-            return self._abandon(name, "is paused with either release")
         if account.release == "new":
             self.story.append(f"{name} is paused, so its deploy is rolled back")
             account.release, account.must_pause = "rolled back", False
             self.stage.restart()
         return True
-
-    def _has_replaced_a_start(self, account):
-        """The new release has made a changed call in place of one without a result. Most generated
-        functions have one name, so it pauses at the next of them, and the old one at that call.
-        """
-        changed = self.agents.changed
-        if not (isinstance(changed, Call) and changed.how == IDEMPOTENT):
-            return False
-        has_failed = any(site.endswith(f"/{changed.name}") for site in account.errors_at)
-        is_killed = self.case.kills or any(act.what == "kill" for act in self.case.script)
-        return has_failed or bool(is_killed)
 
     def _decide(self, name, account):
         """A copy has its own account, so the operator lets it undo the original's calls."""
