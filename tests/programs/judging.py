@@ -3,8 +3,8 @@
 A stage has `hw`, `day_s`, `now_s()`, `open(kinds)`, `pass_time(seconds)`, `let_run()`, `kill()`,
 `drain(id)`, `resume(id)` and `check_alert(id, keys)`; and for the agents `travel()`,
 `travel_async()` and `consult(attempt, hw, statement)`. Functions also need `cancel(id)`,
-`restart()` for all nodes, `interrupt(act)`, by which a running call has the operator act, and
-`sees_clock`, which says whether the stage stops a function that reads the clock.
+`timeline(id)`, `restart()` for all nodes, `interrupt(act)`, by which a running call has the
+operator act, and `sees_clock`, which says whether it stops a function that reads the clock.
 """
 
 from dataclasses import replace

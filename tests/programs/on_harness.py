@@ -32,6 +32,9 @@ class HarnessStage(ExitStack):
         self.hw, self.kill = self.harness.hw, self.harness.crash
         self.resume, self.pass_time = self.harness.resume, self.harness.advance
 
+    def timeline(self, agent_id):
+        return self.harness.timeline(agent_id)
+
     def now_s(self):
         return self.harness.now().timestamp()
 

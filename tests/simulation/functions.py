@@ -2,6 +2,7 @@
 
 import threading
 
+from headwater.recovery.timeline import TimelineReader
 from tests.programs.functions.drawing import draw_function
 from tests.programs.functions.judging import FunctionJudge
 from tests.simulation.programs import TRANSIENT, NodeJudge, NodeStage, ProgramWorld
@@ -49,6 +50,9 @@ class FunctionStage(NodeStage):
 
     def cancel(self, agent_id):
         self.hw.cancel(agent_id)
+
+    def timeline(self, agent_id):
+        return self.hw.persist(TimelineReader(self.hw.client._core.recovery, agent_id).read)
 
     def _observed(self, kind):
         kind.step = kind.on_cancel = kind.on_failure = self._observed_hook(kind.step)

@@ -46,6 +46,8 @@ class FunctionAccount(Account):
     gather: Gather | None = None
     """The statement that has spawned it."""
     epoch: int = 0
+    turn: int = 0
+    """Of its latest run."""
     errors: int = 0
     errors_at: Counter = field(default_factory=Counter)
     is_cancelled: bool = False
@@ -216,6 +218,8 @@ class Shop:
         self.epoch, account.epoch = self.agent.epoch, max(account.epoch, self.agent.epoch)
         if (wait := wait_of(self.agent.state)) and self.is_current:
             account.waits.add(self.site(wait))
+        if self.is_current:
+            account.turn = self.turn
         if account.release == "deployed" and self.is_current:
             account.release = "new"
             self._expect_deploy(is_waiting=bool(wait) and self.site(wait) not in account.earlier)
@@ -400,7 +404,8 @@ class Shop:
 
     def published(self, name, value):
         shown = self.shown.get(self.site(name), value)
-        self.require(value == shown, f"has published {shown} at {name}, and continues with {value}")
+        is_right = value == shown or self.account.is_cancelled  # a clean-up may show anything
+        self.require(is_right, f"has published {shown} at {name}, and continues with {value}")
 
     def waited(self, name, answer, days):
         wait = self.parts[name]

@@ -12,10 +12,16 @@ from headwater.state.life import is_cleaning, outcome_of
 from tests.programs.functions.agents import ALTERED, FunctionAccount, Functions, wait_of
 from tests.programs.functions.model import check_course, require
 from tests.programs.judging import Judge
-from tests.programs.language import IDEMPOTENT, Await, Call, Fail, Saga, parts_of
+from tests.programs.language import IDEMPOTENT, Await, Belated, Call, Fail, Saga, parts_of
 
 STOPS = headwater.CodeMismatch, headwater.ConfigError
 """The errors by which a function stops at a mistake."""
+
+
+def _sites_in(remarks, account):
+    listed = " ".join(each.partition("has no undo for")[2] for each in remarks)
+    calls = re.split("[,; ]", listed)
+    return {site for site, call in account.names if call in calls}
 
 
 class FunctionJudge(Judge):
@@ -202,16 +208,25 @@ class FunctionJudge(Judge):
             status,
             may_be_cut=may_be_cut,
             ahead=ahead,
-            named=self._named(name, account),
+            named=self._named(name, account, status),
         )
         for child, outcome in account.reports.items():
             self._check_report(account, child, outcome)
 
-    def _named(self, name, account):
-        """The sites for which the agent's error says that a saga has no undo."""
+    def _named(self, name, account, status):
+        """The sites for which a saga is said to have no undo. Of a turn that has not ended the
+        agent with an error, only a timeline says so, which for a copy may be its original's.
+        """
         error = outcome_of(self.hw.recover(name).agent.document)[1] or ""
-        listed = error.partition("has no undo for")[2]
-        return {site for site, call in account.names if call and call in listed}
+        last = {site for site, _ in account.names if site.startswith(f"{account.turn}/")}
+        named = _sites_in([error], account) & last
+        refunded = named & {each.request.undoes for each in account.postings()}
+        require(not refunded, f"{name} has refunded {refunded}, and ends with {error!r}")
+        if name in self.roots and any(parts_of(account.program, Belated)):
+            entries = (each for root in self.roots for each in self.stage.timeline(root))
+            earlier = _sites_in([each.text for each in entries if each.kind == "kept"], account)
+            named |= earlier if status == "done" else earlier - last
+        return named
 
     def _ahead(self, name, account):
         """A clean-up cannot come to the calls behind a restored wait, or to idempotent calls
