@@ -52,7 +52,7 @@ class FunctionStage(NodeStage):
         self.hw.cancel(agent_id)
 
     def timeline(self, agent_id):
-        return self.hw.persist(TimelineReader(self.hw.client._core.recovery, agent_id).read)
+        return self.hw.persist(TimelineReader(self.hw.client._recovery, agent_id).read)
 
     def _observed(self, kind):
         kind.step = kind.on_cancel = kind.on_failure = self._observed_hook(kind.step)
