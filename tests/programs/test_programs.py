@@ -73,12 +73,12 @@ def test_a_start_without_a_result_pauses_a_payment_with_a_redrawn_uuid():
     assert sum("0/pay1 -> " in line for line in story) == 1
 
 
-def test_a_replaced_start_pauses_the_next_payment_of_its_function():
+def test_a_renamed_payment_without_a_result_pauses_until_its_deploy_is_rolled_back():
     function = Function((Call("pay1", how="idempotent", change="rename"), Call("pay3")))
     error, story = run(Case(function, kills=(2,), strikes=(language.Act("deploy", amount=3),)))
     assert error is None
-    assert "trip is paused with either release, and is abandoned" in story
-    assert not any("pay3 -> " in line for line in story)
+    assert "trip is paused, so its deploy is rolled back" in story
+    assert "pay3 -> " in story[-1]
 
 
 def test_other_arguments_pause_a_keyed_call_beside_a_task_with_a_uuid():
