@@ -11,14 +11,16 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+import headwater
 from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.errors import EffectUnknown
 from headwater.fleet.audit import read_audit
 from tests.support.effects import KEY, Crash, calls, work
-from tests.support.processes import programs
+from tests.support.processes import eventually, programs
 from tests.support.sessions import append
+from tests.unit.functions.books import Bank, order_of
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(120)]
 
@@ -160,9 +162,37 @@ def test_a_restore_keeps_the_ledger_and_a_fork_copies_it(hw: Client) -> None:
         for key in ("k", "j"):
             with agent.effect("send", key=key) as effect:
                 effect.run(str, key)
-    assert list(hw.fork("parent", 2, "early").state.tool_contexts["headwater.effects"]) == ["k"]
+    early = hw.fork("parent", 2, "early", later_effects=False)
+    assert list(early.state.tool_contexts["headwater.effects"]) == ["k"]
     assert not hw.restore("parent", 2).changed
     with hw.agent("parent") as agent:
         append(agent, "later")
     assert hw.restore("parent", 2).changed
     assert len(hw.get("parent").state.tool_contexts["headwater.effects"]) == 2
+
+
+@pytest.mark.parametrize("status", ["STARTED", "FINISHED"])
+def test_a_paused_function_continues_without_a_withdrawn_effect(config, status):
+    bank, name = Bank(silent=["charge"] * (status == "STARTED")), f"paused-{status}"
+
+    async def old(ctx):
+        async with ctx.saga():
+            await ctx.run(bank.charge, idempotent=True)
+            await ctx.run(bank.ship, idempotent=True)
+            await ctx.read(fails)
+
+    with headwater.host(order_of(old), config=config) as hw:
+        hw.start(name, kind="order")
+        hw.send(name, "go", topic="user")
+        eventually(lambda: len(bank.books) == 1 + (status == "FINISHED"), 30, "no call")
+    with headwater.host(order_of(lambda ctx: ctx.run(bank.mail)), config=config) as hw:
+        eventually(lambda: hw.status(name) == "paused", 30, "no pause")
+        listed = run_json(config, "effects", "--agent", name, "--all")
+        assert {each["status"] for each in listed} == {status}
+        assert all(each["began_at"] for each in listed)
+        for each in listed:
+            said = run(config, "effects", "withdraw", name, each["key"]).stderr
+            assert f"headwater resume {name}" in said
+        assert hw.status(name) == "paused"
+        run(config, "resume", name)
+        assert hw.result(name, timeout="30s") == "mail 1"

@@ -41,7 +41,9 @@ from headwater.log.records import IdLike
 from headwater.state.draft import StateView
 from headwater.state.ledger import CLEAN_UP, LedgerEntries, RecordedEffect
 from headwater.state.ledger_notes import StepCall, Token
+from headwater.state.starts import starts_of, withdraw_call
 from headwater.state.types import Types
+from headwater.state.views import unwrap
 
 
 class EffectLedger(FormerLedger):
@@ -211,6 +213,10 @@ class EffectLedger(FormerLedger):
     def withdraw(self, key: IdLike) -> None:
         """Decide that an unknown effect was not made: it is made when the program comes to it
         again. An effect that was made and then undone stays recorded; repeat it with a new key.
+
+        Notes:
+        - In a function, you can withdraw any effect of the present turn, also a finished or an
+          idempotent one. The rerun then neither needs nor replays it.
         """
         self._writer.write(partial(self._withdraw, key), None)
 
@@ -236,7 +242,7 @@ class EffectLedger(FormerLedger):
         entries.put(made, None if position is None else StepCall(position[0]))
         self._writer.schedule_expiry(entries, made)
 
-    def _withdraw(self, key: IdLike, entries: LedgerEntries, _: StateView) -> None:
+    def _withdraw(self, key: IdLike, entries: LedgerEntries, state: StateView) -> None:
         attempt, text = self._writer.attempt(), effect_text(key, "an effect's key")
         if text in attempt.failures.withdrawn:
             attempt.failures.withdrawn.discard(text)
@@ -245,11 +251,15 @@ class EffectLedger(FormerLedger):
         if effect.key == CLEAN_UP:
             entries.decide_clean_up(has_undone=True)
             return
-        entries.withdraw(effect)
+        withdraw_call(state.tool_contexts, state.step, effect)
         attempt.close([text, *(each for each, _ in effect.unused)])
 
     def _decidable(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:
-        effect = entries.get(effect_text(key, "an effect's key"))
+        text = effect_text(key, "an effect's key")
+        if (effect := entries.get(text)) is None:
+            state = self.session.state
+            starts = starts_of(unwrap(state.tool_contexts), state.step)
+            effect = next((each for each in starts if each.key == text), None)
         is_local = effect and not effect.finished and self._writer.is_local(effect)
         if not (effect and effect.decidable) or is_local:
             agent_id = self.session.agent_id

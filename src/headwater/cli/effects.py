@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from headwater.agent.session import Session
     from headwater.client import Client
     from headwater.state.ledger import RecordedEffect
+    from headwater.state.model import Document
 
 
 @click.group(invoke_without_command=True)
@@ -42,8 +43,8 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     """List effects whose outcome is unknown.
 
     STATUS is UNKNOWN (the call may have been made, or not: a person or the agent's code decides),
-    STARTED (the agent's owner may be making the call), FINISHED, or REFUSED (a function's call
-    raised an error of its raises=).
+    STARTED (the agent's owner may be making the call, or a function will repeat it), FINISHED, or
+    REFUSED (a function's call raised an error of its raises=).
     """
     if ctx.invoked_subcommand is not None:
         return Exit.OK
@@ -51,7 +52,7 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     from headwater.log.timeline import is_call
     from headwater.recovery import Failed
     from headwater.recovery.bulk import recover_many
-    from headwater.state.ledger import divergence_of, recorded_effects
+    from headwater.state.ledger import divergence_of
 
     found, code = [], Exit.OK
     with reading() as recovery:
@@ -62,7 +63,7 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
                 continue
             found += [
                 (each.agent_id, effect, effect_status(effect, each.head))
-                for effect in recorded_effects(each.agent.document["tool_contexts"], finished=all_)
+                for effect in _effects_of(each.agent.document, finished=all_)
                 if is_call(effect)
             ]
     if as_json:
@@ -77,6 +78,17 @@ def effects(ctx: click.Context, /, agent_ids: tuple[str, ...], all_: bool, as_js
     else:
         say("no effects" if all_ else "no undecided effects; --all lists finished ones too")
     return code
+
+
+def _effects_of(document: Document, *, finished: bool = True) -> list[RecordedEffect]:
+    """The ledger's effects, and the starts of a function that has not ended."""
+    from headwater.state.ledger import recorded_effects
+    from headwater.state.life import outcome_of
+    from headwater.state.starts import starts_of
+
+    contexts = document["tool_contexts"]
+    starts = starts_of(contexts, document["step"]) if outcome_of(document) is None else []
+    return [*recorded_effects(contexts, finished=finished), *starts]
 
 
 def _to_json(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, Any]:
@@ -121,7 +133,7 @@ def confirm(agent_id: str, key: str, result: str, **options: Any) -> None:
     """Record that an effect took place.
 
     It is not repeated: the agent continues with the result that you pass. The agent must be
-    stopped.
+    stopped or paused.
     """
     value = parse_typed(result, "--result")
     _decide(agent_id, key, "confirm", lambda ledger: ledger.confirm(key, value), **options)
@@ -134,7 +146,8 @@ def confirm(agent_id: str, key: str, result: str, **options: Any) -> None:
 def withdraw(agent_id: str, key: str, **options: Any) -> None:
     """Record that an effect did not take place, or was undone.
 
-    The agent makes the call when it next reaches it. The agent must be stopped.
+    The agent makes the call if it reaches it again, and a function no longer has to reach it. The
+    agent must be stopped or paused.
     """
     _decide(agent_id, key, "withdraw", lambda ledger: ledger.withdraw(key), **options)
 
@@ -151,15 +164,20 @@ def _decide(
     as_json: bool,
 ) -> None:
     with connected() as client:
-        effect = _find(client, agent_id, key)
+        document = client.recover(agent_id, upgrade=False).agent.document
+        if (effect := _find(document, key)) is None:
+            raise PointNotFound(
+                f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown"
+            )
+        is_paused = _is_paused(client, agent_id, document)
         began = local_time(effect.began_at)
         what = f"{verb} effect {key!r} of agent {agent_id!r} ({effect.name}, begun {began})"
         if effect.finished:
             what += ", which is recorded as made"
         left: int | None = None
         if ask(what, yes=yes, dry_run=dry_run):
-            with _owned(client, agent_id) as session:
-                now = session.effect.find(key)
+            with _owned(client, agent_id, takes_over=is_paused) as session:
+                now = _find(session._document, key)
                 if now is None or (now.token, now.ended_at) != (effect.token, effect.ended_at):
                     raise Conflict(
                         f"effect {key!r} of agent {agent_id!r} has changed in the meantime; see "
@@ -178,27 +196,31 @@ def _decide(
         emit_json({"agent_id": agent_id, "key": key, "undecided": left, "dry_run": dry_run})
     elif left:
         say(f"done; {left} effects of the agent are still undecided")
+    elif left == 0 and is_paused:
+        say(f"done; {suggested('resume', agent_id)} resumes the agent")
     elif left == 0:
         say(f"done; {suggested('start', agent_id)} starts the agent if a node has stopped it")
 
 
-def _find(client: Client, agent_id: str, key: str) -> RecordedEffect:
-    from headwater.state.ledger import recorded_effects
+def _find(document: Document, key: str) -> RecordedEffect | None:
+    return next((e for e in _effects_of(document) if e.key == key and e.decidable), None)
 
-    contexts = client.recover(agent_id, upgrade=False).agent.document["tool_contexts"]
-    for effect in recorded_effects(contexts):
-        if effect.key == key and effect.decidable:
-            return effect
-    raise PointNotFound(f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown")
+
+def _is_paused(client: Client, agent_id: str, document: Document) -> bool:
+    from headwater.state.life import start_of
+
+    return start_of(document) is not None and client.status(agent_id) == "paused"
 
 
 @contextmanager
-def _owned(client: Client, agent_id: str) -> Iterator[Session]:
-    """Own an agent, and leave its session and request unchanged."""
+def _owned(client: Client, agent_id: str, *, takes_over: bool = False) -> Iterator[Session]:
+    """Own an agent, and leave its session and request unchanged. If this ``takes_over`` from a
+    node, that claims the agent again afterwards.
+    """
     document = client.recover(agent_id, upgrade=False).agent.document
     ids = {"session": document["session_id"], "request": document["request_id"]}
     try:
-        with client.agent(agent_id, claim="refuse", **ids) as session:
+        with client.agent(agent_id, claim="steal" if takes_over else "refuse", **ids) as session:
             yield session
     except AgentOwned as error:
         advice = f"end its session, or run {suggested('stop', agent_id)}, then try again"

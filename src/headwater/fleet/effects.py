@@ -15,14 +15,19 @@ from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType,
 from headwater.log.causes import UNKNOWN_EFFECT, is_cause
 from headwater.log.fold import Head
 from headwater.state.ledger import CLEAN_UP, RecordedEffect, divergence_of
+from headwater.state.starts import NO_TOKEN
 
 UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
 
 
 def effect_status(effect: RecordedEffect, head: Head) -> str:
-    """FINISHED; STARTED while the owner that began it may be making the call; else UNKNOWN."""
+    """FINISHED; STARTED while the owner that began it may be making the call, and for a
+    function's start; else UNKNOWN.
+    """
     if not effect.undecided:
         return FINISHED
+    if effect.token == NO_TOKEN:
+        return STARTED
     return STARTED if head.owned and head.epoch == effect.epoch and not effect.unused else UNKNOWN
 
 

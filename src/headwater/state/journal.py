@@ -255,6 +255,15 @@ def begun_calls(journal: Mapping[str, Any]) -> dict[str, int]:
     return {name: count for name, count in attempts.items() if type(count) is int and count}
 
 
+def forget_call(journal: Any, name: str, turn: int) -> None:
+    """Remove from a draft all that makes a rerun require a call, or take its name."""
+    for start in (CALL, ATTEMPTS, BOOKS, *_OLD_STARTS):
+        journal.get(NOTES, {}).pop(f"{start}{name}", None)
+    journal.get(RECORDS, {}).pop(name, None)
+    if (key := call_key(name, turn)) in journal.get(LATER, ()):
+        journal[LATER].remove(key)
+
+
 def keep_for_calls(document: Document, later: Document, freed_turn: int) -> None:
     """Give a rewound function what belongs to its ``later`` calls: the converted task that was
     their argument, their starts, and what identifies them. ``freed_turn`` is the last turn whose
