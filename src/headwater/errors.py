@@ -25,6 +25,7 @@
     │   ├── AgentFailed             an agent ended without a result
     │   │   └── AgentCancelled          because it was cancelled
     │   ├── CallFailed              an agent refused a call, or will not reply to it
+    │   │   ├── AnswerRefused           an answer is late, does not fit, or needs its question's id
     │   │   └── TurnStopped             because its turn was stopped
     │   ├── AttemptsExhausted       a read or model has failed as often as its attempts allow
     │   ├── ReplyExpired            a call's message was taken, and its reply is no longer kept
@@ -275,6 +276,14 @@ class CallFailed(TerminalError):
         super().__init__(f"the call to agent {agent_id!r} failed: {reason}")
         self.agent_id = agent_id
         self.reason = reason
+
+
+class AnswerRefused(CallFailed):
+    """``send`` or ``call`` has not stored an answer, since the agent would refuse it."""
+
+    def __init__(self, agent_id: str, reason: str) -> None:
+        super().__init__(agent_id, reason)
+        self.args = (f"the answer to agent {agent_id!r} was not sent: {reason}",)
 
 
 class TurnStopped(CallFailed):

@@ -40,6 +40,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka.reader import LogEndsEarlier
+from headwater.log.answers import may_need_id
 from headwater.log.deleted_inboxes import deletion_entries, has_returned, returning_ops
 from headwater.log.deletions import ERASES, KEEPS
 from headwater.log.fold import Head
@@ -94,6 +95,8 @@ class _Parcel(NamedTuple):
     released: Collection[int] = ()
     needs_reader: bool = False
     """Whether it is refused if the agent can never read it."""
+    screens_name: bool = False
+    """Whether `MayNeedId` applies. The parcel then has one letter, and ``needs_reader``."""
 
 
 _Outgoing = QueuedWrite[_Parcel]
@@ -164,6 +167,12 @@ def _needs_reader(batch: Iterable[_Outgoing]) -> bool:
 
 class AgentBeingDeleted(AgentNotFound):
     """The agent's deletion or expiry has begun, and its id is not free yet."""
+
+
+class MayNeedId(HeadwaterError):
+    """Nothing was sent: by the agent's life entry, the message may be an answer by a name that
+    no longer answers. Only the agent's state tells.
+    """
 
 
 def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
@@ -239,9 +248,12 @@ class InboxWriter(GroupCommit[_Parcel]):
         life: int | None = None,
         *,
         needs_reader: bool = False,
+        screens_name: bool = False,
     ) -> Staged[int]:
         """Store a message, and return its id; see ``InboxStore.send`` and ``sending_checked``."""
-        parcel = _Parcel([(message, None)], limits, life, needs_reader=needs_reader)
+        parcel = _Parcel(
+            [(message, None)], limits, life, needs_reader=needs_reader, screens_name=screens_name
+        )
         receipt = yield from self._storing(parcel)
         return receipt.only_id() + receipt.shift
 
@@ -559,6 +571,9 @@ class InboxWriter(GroupCommit[_Parcel]):
             first_ids = [change.sent_before(each, parcel.released) for each, _ in parcel.letters]
             if any(map(self._refusal.applies_to, first_ids)):
                 return self._refusal.error
+        known = self._life.known if parcel.screens_name else None
+        if known and may_need_id(parcel.letters[0][0].topic, known.life.waits_for):
+            return MayNeedId()
         try:
             return change.add_all(
                 parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released

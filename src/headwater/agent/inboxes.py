@@ -268,12 +268,20 @@ class Inboxes:
         return self._writer(agent_id).sending(message, limits, life)
 
     def sending_checked(
-        self, agent_id: str, payload: Any, topic: str, key: object, sender: object
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: object,
+        sender: object,
+        *,
+        screens_name: bool = False,
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
         message, limits = self._prepare(agent_id, payload, topic, key, sender, False)
         message = as_request(message, payload, self.context.recovery.types)
-        return self._writer(agent_id).sending(message, limits, needs_reader=True)
+        writer = self._writer(agent_id)
+        return writer.sending(message, limits, needs_reader=True, screens_name=screens_name)
 
     def calling(
         self,

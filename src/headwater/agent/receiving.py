@@ -86,10 +86,18 @@ class InboxStore(Protocol):
         """:meth:`send` as a call of a wave."""
 
     def sending_checked(
-        self, agent_id: str, payload: Any, topic: str, key: object, sender: object
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: object,
+        sender: object,
+        *,
+        screens_name: bool = False,
     ) -> Staged[int]:
         """:meth:`sending` for ``Client.send``. Unlike Headwater's own messages, it raises
-        `KeyReused`, and is refused if the agent can never read it.
+        `KeyReused`, and is refused if the agent can never read it. If it ``screens_name``, it
+        may raise `MayNeedId` instead of sending.
         """
 
     def calling(

@@ -41,6 +41,7 @@ from headwater.log.checkpoints import Checkpoint
 from headwater.log.inboxes import InboxRequest
 from headwater.log.limits import Allowance, QueueAddress
 from headwater.recovery import Recovered
+from headwater.state.asked import inherit_asked
 from headwater.state.calls import keep_calls
 from headwater.state.diff import diff
 from headwater.state.draft import StateView
@@ -149,6 +150,7 @@ class WritingSession(SessionBase, ABC):
         given = runtime_of(document)
         keep(document, self._document)
         keep_calls(document, given, self._now_ms(), is_foreign=is_foreign)
+        inherit_asked(document, given)
 
     def _difference(self, state: AgentState) -> tuple[Document, bytes | None]:
         """``state`` as this session would store it, and the patch to it; None if it is equal."""

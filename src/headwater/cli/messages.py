@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -20,9 +21,16 @@ from headwater.cli.output import (
     say,
 )
 from headwater.cli.values import parse_task, parse_value, read_input, tagged_option
-from headwater.errors import AgentCancelled, AgentNotFound, TerminalError
+from headwater.errors import (
+    AgentCancelled,
+    AgentNotFound,
+    TerminalError,
+    UndecodableRecord,
+    Unprovable,
+)
 
 if TYPE_CHECKING:
+    from headwater.client import Client
     from headwater.state.inbox import Message
 
 _SHOWN = 60
@@ -46,7 +54,8 @@ def send(
 ) -> None:
     """Send a message to an agent.
 
-    PAYLOAD is JSON or plain text; - reads it from standard input.
+    PAYLOAD is JSON or plain text; - reads it from standard input. On a terminal, it shows an open
+    question that has the message's name, and answers by its id.
     """
     tagged = options.pop("tagged")
     if payload == "-":
@@ -60,11 +69,37 @@ def send(
     if options["start"] is None and (task is not None or options["labels"]):
         raise click.UsageError("--task and --label need --start")
     with connected() as client:
+        # A repetition with --key must have the same topic, also once the question is closed.
+        if sys.stdin.isatty() and options["key"] is None and options["start"] is None:
+            options["topic"] = _question_id(client, agent_id, options["topic"]) or options["topic"]
         message_id = client.send(agent_id, value, **options)
     if as_json:
         emit_json({"agent_id": agent_id, "id": message_id})
     else:
         say(f"{agent_id}: message {message_id} is stored")
+
+
+def _question_id(client: Client, agent_id: str, topic: str) -> str | None:
+    """Show the open question of this name. Unless it is the first one, the person may have meant
+    an earlier question, and has to confirm.
+    """
+    from headwater.log.answers import named_question
+    from headwater.state.asked import AskedNames
+    from headwater.state.ids import check_not_own
+    from headwater.state.previews import preview
+
+    try:
+        document = client._recovery.look(check_not_own(agent_id)).agent.document
+    except (UndecodableRecord, Unprovable):  # it gets its messages after its repair
+        return None
+    if (question := named_question(document, topic)) is None:
+        return None
+    say(f"{agent_id} asks: {preview(question['value'])}")
+    if not AskedNames(document).answers(topic, question["id"]):
+        click.confirm(
+            "It has asked before. Is your answer for this question?", abort=True, err=True
+        )
+    return str(question["id"])
 
 
 @click.command()

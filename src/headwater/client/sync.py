@@ -64,6 +64,7 @@ from headwater.fleet.routes import follow_routes
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, stages_of
 from headwater.kafka.clients import flush_log
 from headwater.kafka.topics import connect_topics
+from headwater.life import answering
 from headwater.life.arguments import (
     CLAIM_POLICIES,
     CLAIM_TIMEOUT,
@@ -92,6 +93,7 @@ from headwater.log.fold import Head
 from headwater.log.lists import LifeStage
 from headwater.log.lives import CancelNote
 from headwater.log.records import IdLike, as_id, check_agent_id
+from headwater.log.waits import is_question_id
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.calibrate import Predictor
 from headwater.recovery.checkpoints import before_last_restore, head_of, list_checkpoints, policy_of
@@ -448,11 +450,14 @@ class Client:
         ``labels``, and reopened if it has finished or finishes without taking the message. Raises
         :class:`AgentExists` if it is of another kind.
 
-        Raises :class:`AgentNotFound`, :class:`AgentCancelled`, :class:`InboxFull`,
-        :class:`TooLarge` and :class:`Unavailable` if nothing was sent, and :class:`InDoubt` if that
-        is not known.
+        Raises :class:`AgentNotFound`, :class:`AgentCancelled`, :class:`AnswerRefused`,
+        :class:`InboxFull`, :class:`TooLarge` and :class:`Unavailable` if nothing was sent, and
+        :class:`InDoubt` if that is not known.
 
         Notes:
+        - If ``topic`` has the form of a question's id, it reads the agent first. A hosted graph's
+          ids are 32 hexadecimal digits. Other agents get such a message like any other.
+        - The agent alone runs validators, and finds out that another answer was stored first.
         - Payloads are compared as :meth:`start` compares tasks, and ``sender`` is not compared. Nor
           are messages whose key a source, or a release before 0.13.0, has used first.
         - A cancelled agent accepts messages without ``start`` until it has cleaned up. After that,
@@ -476,9 +481,11 @@ class Client:
     ) -> Staged[int]:
         self._check()
         agent_id = check_not_own(agent_id)
-        if first is not None:
-            return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
-        return (yield from self._inboxes.sending_checked(agent_id, payload, **options))
+        if first is None:
+            return (yield from answering.sending(self._context, agent_id, payload, **options))
+        if is_question_id(topic := options["topic"]):
+            yield from answering.checking(self._context, agent_id, payload, topic, options["key"])
+        return (yield from self._life.deliveries.sending(agent_id, first, payload, **options))
 
     def call(
         self,

@@ -34,6 +34,13 @@ def wait_names(topics: Collection[str] | None) -> tuple[str, ...]:
     return tuple(sorted({*topics, *[INTERRUPT] * is_graph}))
 
 
+def is_question_id(topic: object) -> bool:
+    """Whether it has the form of a function's or a hosted graph's id for a question."""
+    return isinstance(topic, str) and bool(
+        topic.startswith(QUESTION) or _QUESTION_ID.fullmatch(topic)
+    )
+
+
 def wait_names_in(document: Document) -> tuple[str, ...]:
     """For the wait in a state, however large that is."""
     wait = wait_of(document)

@@ -39,6 +39,7 @@ _ERRORS: dict[type[Exception], tuple[int, str]] = {
     errors.AgentCancelled: (409, "the agent was cancelled"),
     errors.AgentFailed: (409, "the agent has failed"),
     errors.TurnStopped: (409, "the turn was stopped"),
+    errors.AnswerRefused: (409, "the question is closed, or the answer does not fit it"),
     errors.CallFailed: (409, "the agent has refused the call, or will not reply to it"),
     errors.ReplyExpired: (410, "the agent has taken the call, and no longer keeps its reply"),
     errors.TooLarge: (413, "body: it is too large for the agent"),

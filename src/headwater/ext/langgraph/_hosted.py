@@ -64,8 +64,10 @@ from headwater.ext.langgraph._travel import (
     settle_fork,
     take_thread,
 )
+from headwater.log.answers import SCHEMAS, SENT_EARLY
 from headwater.node.hosted import TakesStops
 from headwater.node.limited import deferral_s
+from headwater.state.asked import NEEDS_ID, AskedNames
 from headwater.state.belongings import THREAD_PREFIX
 from headwater.state.ids import prefixed_id
 from headwater.state.journal import STOPPED
@@ -74,6 +76,7 @@ from headwater.state.model import Document
 from headwater.state.replies import CALLER, CLOSED_QUESTION
 from headwater.state.stopping import STOP_TOPIC, STOPPED_REPLY, TURN_INPUT, named_input
 from headwater.text import Content, error_text
+from headwater.threads import in_thread
 
 log = logging.getLogger("headwater.langgraph")
 
@@ -102,8 +105,9 @@ class HostedGraph(HostedAgent, TakesStops):
 
     At an ``interrupt()`` the status is ``interrupted``, and ``data["interrupts"]`` lists ``id`` and
     ``value`` of each question. A message whose topic is such an id answers that one; a message
-    without a topic answers the first. With ``follow_up``, the agent does not finish: it puts each
-    result into ``data["output"]``, and runs the graph on each message of the topic ``input``.
+    without a topic answers only the agent's first question. With ``follow_up``, the agent does not
+    finish: it puts each result into ``data["output"]``, and runs the graph on each message of the
+    topic ``input``.
     A turn that raises ``turn_attempts`` times is given up, and ``data["failed"]`` says why.
 
     ``hw.call`` with an input or an answer returns the run's result, or its open questions as
@@ -235,7 +239,13 @@ class HostedGraph(HostedAgent, TakesStops):
             output = await self._run(agent, questions, gate, is_repeated, ends_s)
             self._asking_gate = gate if questions.shown else None
             result = None if questions.shown else self.result(output.value)
+            # Without an input, the agent continues a thread whose question may have been seen.
+            is_new = bool(questions.shown) and agent.state.data.get("input") is not None
+            if is_first := is_new and not agent.state.data.get("closed"):
+                await in_thread(agent._session._sync_inbox)
             async with agent.change() as state:
+                if is_first:
+                    _refuse_unnamed(state, SENT_EARLY)
                 self._end_run(state, questions)
                 self._conclude(state, result)
                 self._take_stale_stops(state)
@@ -319,7 +329,7 @@ class HostedGraph(HostedAgent, TakesStops):
             if self._take_stale_stops(state):
                 state.status = "running"
             else:
-                self._take_answer(state)
+                is_late |= self._take_answer(state)
             return state.status == "running" or not is_late
         # The stops are read first, so that they precede any input.
         messages, stops = [], state.inbox.peek(STOP_TOPIC) if self.follow_up else []
@@ -345,9 +355,13 @@ class HostedGraph(HostedAgent, TakesStops):
             state.inbox.take(STOP_TOPIC, limit=len(stops))
         return bool(inputs)
 
-    def _take_answer(self, state: Any) -> None:
+    def _take_answer(self, state: Any) -> bool:
+        """Returns whether it has refused a message."""
+        takes_unnamed = _note_asked(state)  # an older release may have shown the question
+        has_refused = not takes_unnamed and _refuse_unnamed(state, NEEDS_ID)
+        unnamed = [""] if takes_unnamed else []
         shown = {each["id"]: plain(each["value"]) for each in state.data["interrupts"]}
-        for message in state.inbox.take("", *_ids(state, is_open=True), limit=1):
+        for message in state.inbox.take(*unnamed, *_ids(state, is_open=True), limit=1):
             id_ = message.topic or next(iter(shown))
             if id_ in shown:
                 questions = Questionnaire(plain(state.data), self.identify)
@@ -357,6 +371,7 @@ class HostedGraph(HostedAgent, TakesStops):
             state.data.pop("refused", None)
             state.status = "running"
             _begin_call(state, message)
+        return has_refused
 
     async def _take_thread(
         self, agent: AsyncSession, questions: Questionnaire
@@ -566,6 +581,12 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
         questions.shown[each] for each in questions.questions if each in questions.shown
     ]
     _store_questions(state, questions)
+    if questions.shown and questions.schemas:
+        state.data[SCHEMAS] = questions.schemas
+    else:
+        state.data.pop(SCHEMAS, None)
+    if questions.shown:
+        _note_asked(state)
     if questions.refusal:
         state.data["refused"] = questions.refusal
         _reply(state, Failed(questions.refusal))
@@ -578,14 +599,33 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
     _take_late_answers(state)
 
 
+def _note_asked(state: Any) -> bool:
+    """Note the oldest open question. Returns whether a message without a topic answers it."""
+    asked, id_ = AskedNames(state._recorder.document), state.data["interrupts"][0]["id"]
+    asked.add("", id_)
+    asked.write(state._recorder)
+    return asked.answers("", id_)
+
+
+def _refuse_unnamed(state: Any, reason: str) -> bool:
+    if has_refused := _refuse(state, [""], reason):
+        state.data["refused"] = f"an answer without a topic was not used: {reason}"
+    return has_refused
+
+
 def _take_late_answers(state: Any) -> bool:
-    late = state.inbox.take(*ids) if (ids := _ids(state, is_open=False)) else ()
-    for message in late:
-        reason = f"{CLOSED_QUESTION}, or is no longer asked"
+    reason = f"{CLOSED_QUESTION}, or is no longer asked"
+    return _refuse(state, _ids(state, is_open=False), reason)
+
+
+def _refuse(state: Any, topics: list[str], reason: str) -> bool:
+    """Take the messages of these topics, and use none. Returns whether there were any."""
+    refused = state.inbox.take(*topics) if topics else ()
+    for message in refused:
         _report_unused(state, message.topic, message.payload, reason)
         if message.sender == CALLER:
             state.inbox.reply(message, Failed(reason))
-    return bool(late)
+    return bool(refused)
 
 
 def _take_before(state: Any, topic: str, inputs: list[Message]) -> list[Message]:
@@ -604,7 +644,8 @@ def _refuse_answers(state: Any, ids: list[str], inputs: list[Message]) -> None:
 def _report_unused(state: Any, id_: str, answer: Any, reason: str) -> None:
     unused = [*plain(state.data.get("unused", [])), {"id": id_, "answer": answer, "reason": reason}]
     state.data["unused"] = unused[-_REMEMBERED:]
-    log.warning("agent %s: the answer to %s was not used: %s", _agent_id(), id_, Content(reason))
+    which = f"to {id_}" if id_ else "without a topic"
+    log.warning("agent %s: the answer %s was not used: %s", _agent_id(), which, Content(reason))
 
 
 def _agent_id() -> str:

@@ -1,0 +1,68 @@
+"""Sends that may answer a question, and are checked against the agent's state first."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from headwater.agent.context import Context
+from headwater.agent.inbox_writer import MayNeedId
+from headwater.agent.inboxes import message_key, message_types
+from headwater.errors import AnswerRefused, UndecodableRecord, Unprovable
+from headwater.life.confirming import confirmed
+from headwater.log.answers import refusal_of
+from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
+from headwater.log.waits import is_question_id
+from headwater.state.model import Document
+from headwater.waves import Staged, apart
+
+
+def sending(
+    context: Context, agent_id: str, payload: Any, topic: str, key: object, sender: object
+) -> Staged[int]:
+    """``Client.send`` without a start. An ordinary message needs no read of the state."""
+    send = partial(context.inboxes.sending_checked, agent_id, payload, topic, key, sender)
+    if not is_question_id(topic):
+        with suppress(MayNeedId):
+            return (yield from send(screens_name=True))
+    yield from checking(context, agent_id, payload, topic, key)
+    return (yield from send())
+
+
+def checking(
+    context: Context, agent_id: str, payload: Any, topic: str, key: object
+) -> Staged[None]:
+    """Raise `AnswerRefused`, unless the message may be sent. The send itself reports an agent
+    that is missing or cancelled.
+    """
+    stored, name = stored_payload(context, agent_id, payload), message_key(key)
+
+    def read() -> AnswerRefused | None:
+        found = context.replica.newest(agent_id)
+        document = found.agent.document
+        is_cancelled = RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE
+        if is_cancelled or not found.head.exists:
+            return None
+        return refusal(context, agent_id, document, stored, topic, name)
+
+    yield from apart()
+    with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
+        if error := confirmed(context, agent_id, read, is_terminal=bool):
+            raise error
+
+
+def stored_payload(context: Context, agent_id: str, payload: Any) -> Any:
+    """Raises what a send raises for such a payload."""
+    types = message_types(context.config, context.recovery.types, agent_id)
+    return types.store(payload, ("payload",))[0]
+
+
+def refusal(
+    context: Context, agent_id: str, document: Document, stored: Any, topic: str, key: str | None
+) -> AnswerRefused | None:
+    """A repetition is never refused, since its first message may have closed the question."""
+    reason = refusal_of(document, topic, stored, context.now_ms())
+    if reason is None or (key and context.inboxes.has_key(agent_id, key)):
+        return None
+    return AnswerRefused(agent_id, reason)
