@@ -9,8 +9,9 @@ from traceback import walk_stack
 
 from headwater.functions.planned import PlannedCall
 from headwater.functions.saga_scope import SagaScope, current_saga, outwards
-from headwater.functions.sites import CallSite, has_exited_outside
+from headwater.functions.sites import has_exited_outside, task_and_starters
 from headwater.state.life import Failed
+from headwater.threads import current_caller
 
 
 class KeptCalls:
@@ -21,8 +22,8 @@ class KeptCalls:
         """Each `Failed`, with each open block around its construction."""
         self._last: list[SagaScope] = []
         """The blocks that have completed for good since the function's last operation."""
-        self._effects: dict[SagaScope, list[PlannedCall]] = {}
-        """The finished effects of each block that no ``undo`` line has followed."""
+        self._effects: dict[SagaScope, dict[str, tuple[object, ...]]] = {}
+        """The finished effects of each block that no ``undo`` line has followed, with their tasks."""
 
     # During the run.
 
@@ -43,18 +44,17 @@ class KeptCalls:
 
     def note_effect(self, scope: SagaScope, call: PlannedCall) -> None:
         """An effect in a block has its result."""
-        self._effects.setdefault(scope, []).append(call)
+        self._effects.setdefault(scope, {})[call.name] = task_and_starters()
 
-    def note_undo(self, scope: SagaScope, site: CallSite) -> None:
-        """An ``undo`` line follows its task's effects. In the task that has entered the block, it
-        also follows those of the tasks that were awaited.
-        """
-        is_owner = site.branch == scope.site.branch
-        for each, calls in self._effects.items():
-            if scope.contains(each) or each.contains(scope):
-                is_all = is_owner and scope.contains(each)
-                calls[:] = [e for e in calls if not (is_all or e.site.branch == site.branch)]
-        self._effects = {each: calls for each, calls in self._effects.items() if calls}
+    def note_undo(self, scope: SagaScope) -> None:
+        """An ``undo`` line follows the effects of its task, and of the tasks that this started."""
+        task = current_caller()
+        for each in [e for e in self._effects if scope.contains(e) or e.contains(scope)]:
+            left = {
+                name: tasks for name, tasks in self._effects.pop(each).items() if task not in tasks
+            }
+            if left:
+                self._effects[each] = left
 
     # At the end of the turn.
 
@@ -83,7 +83,7 @@ class KeptCalls:
         ]
         for scope, calls in self._effects.items():
             if scope.is_aborted():
-                names = ", ".join(sorted(each.name for each in calls))
+                names = ", ".join(sorted(calls))
                 remarks.append(f"the saga at {scope.site.where} has no undo for {names}")
         return remarks
 
