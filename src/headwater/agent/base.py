@@ -33,7 +33,7 @@ from headwater.recovery import Recovered
 from headwater.state.draft import Recorder, StateView
 from headwater.state.inbox import has_set_aside, has_taken
 from headwater.state.ledger import LEDGER, LedgerEntries
-from headwater.state.life import StepOrigin, seal_next
+from headwater.state.life import StepOrigin, hold_outcome, seal_next
 from headwater.state.model import AgentState, Document, broken_rule, invalid_state, state_hash
 from headwater.state.runtime import NEXT, RUNTIME, reinstate_runtime, runtime_of
 from headwater.state.spawns import OUTBOX
@@ -439,6 +439,8 @@ class SessionBase(FormerSession):
         if is_tracing():
             seal_traces(self._recorder)
         if NEXT in runtime:
+            if self._effects is not None and self._effects.is_of_class:
+                hold_outcome(self._recorder)
             seal_next(self._recorder, self._ended_wait, self._origin, self._now_ms())
 
     def _pack_draft(self) -> bytes | None:

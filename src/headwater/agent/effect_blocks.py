@@ -424,6 +424,16 @@ class EffectBlock:
             _enclosing.set(outer)
 
     @contextmanager
+    def on_thread(self) -> Iterator[None]:
+        """Surrounds a call that continues if its step is abandoned."""
+        running = self._writer.local.running
+        try:
+            running.add(self._id)
+            yield
+        finally:
+            running.discard(self._id)
+
+    @contextmanager
     def _calling(self) -> Iterator[None]:
         """A call that raises is unknown at once, so that its own block can decide it."""
         try:
@@ -578,9 +588,10 @@ class Effect(EffectBlock):
         self._session.ensure_ownership()
         with self._enclosing_others():
             self._begin_call()
-            with self._calling():
-                result: T = bound()
-            self._end_call(result)
+            with self.on_thread():
+                with self._calling():
+                    result: T = bound()
+                self._end_call(result)
         self._writer.write(self._with_outcome, expires=self._expires_late)
         self._after_recording()
         return result
@@ -657,9 +668,10 @@ class AsyncEffect(EffectBlock):
         return cast("T", result)
 
     def _call_and_end(self, call: partial[Any]) -> Any:
-        result = call()
-        self._writer.local.at_call(self._id, True)
-        self._end_call(result)
+        with self.on_thread():
+            result = call()
+            self._writer.local.at_call(self._id, True)
+            self._end_call(result)
         return result
 
 

@@ -136,7 +136,7 @@ class LocalOutcomes:
     def __init__(self) -> None:
         self._known: dict[OutcomeId, CallOutcome] = {}
         self.running: set[OutcomeId] = set()
-        """The calls of functions that are on a thread, which outlasts an abandoned step."""
+        """The calls that are on a thread, which outlasts an abandoned step."""
 
     def now_ms(self) -> int:
         """The time by which outcomes age. A Harness adds the time that it has skipped."""
@@ -223,6 +223,11 @@ class SessionEffects:
         """When the last call raised that is not idempotent."""
         self.before_call: list[Callable[[], None]] = []
         self.restores = 0
+
+    @property
+    def is_of_class(self) -> bool:
+        """Whether a node runs the agent, and that is no function."""
+        return self.keeps_effects is not None and not self.is_replayed
 
     def turn(self, key: str) -> KeyTurn:
         """The turn of a key, which exists as long as a block refers to it."""

@@ -14,7 +14,7 @@ from datetime import UTC, datetime, timedelta
 from numbers import Real
 from typing import Any, Final
 
-from headwater.agent.clean_up import InterruptedCalls, late_outcomes
+from headwater.agent.clean_up import late_outcomes
 from headwater.agent.context import Context
 from headwater.agent.ledger_writer import OutcomeId
 from headwater.agent.session import Session
@@ -40,10 +40,12 @@ from headwater.state.life import (
     StepOrigin,
     awaits_on_failure,
     is_cleaning,
+    is_ending,
     is_failing,
     is_woken,
     outcome_of,
     parent_of,
+    release_outcome,
     reopen,
     reopening_message,
     wait_of,
@@ -170,9 +172,9 @@ class StepCycle:
     """
 
     __slots__ = (
-        "_called", "_continues", "_empty_steps", "_failure", "_idle", "_interrupted", "_marks",
-        "_pause", "_seen", "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
-        "calls_on_failure", "only_upgrades",
+        "_called", "_continues", "_empty_steps", "_failure", "_idle", "_marks", "_pause", "_seen",
+        "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
+        "calls_on_failure", "only_ends", "only_upgrades",
     )  # fmt: skip
 
     def __init__(
@@ -186,13 +188,14 @@ class StepCycle:
         continues: bool = False,
         takes_stops: bool = False,
     ) -> None:
-        self._interrupted: InterruptedCalls | None = None
         self._upgrade = upgrade
         self._marks, self._continues, self._takes_stops = marks, continues, takes_stops
         self._session = session
         self._pause = timedelta(seconds=pause_s)
-        self._failure = failure
+        self._failure = "" if is_ending(session._document) else failure
         self._called = self.calls_on_failure = self.only_upgrades = False
+        self.only_ends = False
+        """Whether the step that has begun only decides effects, since the outcome is held back."""
         self._version = self._empty_steps = 0
         """Steps in a row that returned None and recorded nothing, of a kind without a pause."""
         self._seen: object = None
@@ -217,7 +220,7 @@ class StepCycle:
 
     def undecided_clean_up(self) -> RecordedEffect | None:
         """The unknown effect that forbids a step after ``on_failure``."""
-        return None if self.is_cleaning else self._ledger.get(CLEAN_UP)
+        return None if self.is_cleaning or self.only_ends else self._ledger.get(CLEAN_UP)
 
     def due_in_s(self) -> float:
         """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
@@ -283,6 +286,7 @@ class StepCycle:
         self.only_upgrades = self._needs_upgrade()
         self._called = self._idle and self.may_step() and not self.only_upgrades
         self.calls_on_failure = self._called and is_failing(session._document)
+        self.only_ends = self._called and is_ending(session._document)
         session._effects.cleans_up = self.calls_on_failure
         if self._called:
             session._watch.forget_edits()
@@ -290,14 +294,11 @@ class StepCycle:
             session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
             self._woken_by, self._version = self._unread(), session.version
             self._seen = self._messages() if self._empty_steps else None
-            session._ended_wait = runtime_of(session._document).get(NEXT)
+            wait = runtime_of(session._document).get(NEXT)
+            session._ended_wait = None if self.only_ends else wait  # which a change would remove
             # Last: after a stall or a release in doubt, the agent may be cancelled by now.
             session._check_blocked()
         return self._called
-
-    def watch_clean_up(self) -> None:
-        """Directly before a class's ``on_cancel`` or ``on_failure`` is called."""
-        self._interrupted = InterruptedCalls(self._session._ledger_writer())
 
     def slow_down(self) -> float:
         """After a step: the seconds to add before the next, if the agent seems to spin."""
@@ -368,10 +369,10 @@ class StepCycle:
         if not self._called:
             return Failed(self._failure) if self._failure else None, no_pause
         self._session._watch.check_all()
-        if self._interrupted and (result is None or isinstance(result, Done | DoneType)):
-            self._interrupted.check_seen()
         self._session._effects.attempt.failures.end_step()
-        if is_failing(document) and not self.calls_on_failure:
+        if self.only_ends:
+            return (None, result) if isinstance(result, timedelta) else (DONE, no_pause)
+        if is_ending(document) or (is_failing(document) and not self.calls_on_failure):
             return None, no_pause  # by state.then()
         is_empty = result is None and not self._pause and self._session.version == self._version
         self._empty_steps = self._empty_steps + 1 if is_empty else 0
@@ -383,7 +384,7 @@ class StepCycle:
             return (Wait(until=result), no_pause) if result > _UNSTORED else (None, result)
         if result is DONE and self.is_cleaning:
             result = Done()
-        if result is DONE and (START not in runtime_of(document) or self._session.ended):
+        if result is DONE and (self._session.ended or not self._stores_done()):
             return None, DONE  # its route says so, and a command may start it again
         if isinstance(result, Wait | Done | DoneType | Failed):
             return result, no_pause
@@ -392,6 +393,9 @@ class StepCycle:
             f"not {describe(result)}"
         )
 
+    def _stores_done(self) -> bool:
+        return START in runtime_of(self._session._document) or bool(self._ledger.unanswered())
+
     def _has_leftovers(self) -> bool:
         """Whether the state has entries that a completed step removes."""
         if not self._called or self._session.ended:
@@ -399,7 +403,9 @@ class StepCycle:
         return BLOCKS in runtime_of(self._session._document) or self._has_ended_wait()
 
     def _store(self, state: Any, following: NextStep | None) -> None:
-        if following is not None:
+        if following is not None and self.only_ends:
+            release_outcome(state._recorder)
+        elif following is not None:
             state.then(following)
         elif self._has_ended_wait():
             set_runtime(state._recorder, NEXT, None)
@@ -417,7 +423,8 @@ class StepCycle:
         return awaits_on_failure(document) or self._lacks_mark() or self._follows_clean_up()
 
     def _late(self) -> list[OutcomeId]:
-        is_due = self.is_cleaning and not self._session._effects.is_replayed and self.may_step()
+        is_closing = self.is_cleaning or is_ending(self._session._document)
+        is_due = is_closing and not self._session._effects.is_replayed and self.may_step()
         return late_outcomes(self._session._ledger_writer()) if is_due else []
 
     def _lacks_mark(self) -> bool:
@@ -434,9 +441,8 @@ class StepCycle:
         """Take in the stored wait; whether there is anything to catch up on."""
         session = self._session
         self._wait = wait_of(session._document)
-        if self._interrupted and outcome_of(session._document):
-            self._interrupted.report()
-            self._interrupted = None
+        if is_ending(session._document):
+            self._failure = ""  # the outcome that is held back has it
         if awaits_on_failure(session._document):
             self._failure = ""  # the clean-up has its own attempts
         elif self.calls_on_failure and not is_failing(session._document):

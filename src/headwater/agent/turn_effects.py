@@ -4,8 +4,7 @@ diverged, so the block keeps no inputs, failures or attempt notes of its own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -42,16 +41,6 @@ class TurnBlock(EffectBlock):
         super().__init__(session._ledger_writer(), types, bool, name, None, idempotent)
         self._explicit, self._stamp, self._objection = True, stamp, objection
         self._edit, self._with_outcome = before, after
-
-    @contextmanager
-    def on_thread(self) -> Iterator[None]:
-        """Surrounds a call that continues if its step is abandoned."""
-        running = self._writer.local.running
-        try:
-            running.add(self._id)
-            yield
-        finally:
-            running.discard(self._id)
 
     def end_if_abandoned(self, result: Any) -> None:
         """Leave the result to the agent's next session in this process."""

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 
+from headwater.agent.clean_up import awaits_call
 from headwater.agent.current import as_current
 from headwater.agent.hosting import SessionControl
 from headwater.agent.session import Session
 from headwater.agent.steps import StepCycle
 from headwater.agent.waits import StepWaits
+from headwater.config.convert import as_duration
 from headwater.errors import EffectUnknown, HeadwaterError
 from headwater.node.hosted import HostedAgent, ReplayedAgent
 from headwater.node.kind_queue import RunningPlace
 from headwater.state.ledger import CLEAN_UP, RecordedEffect, unknown_effects
 
+_CALL_POLL = timedelta(milliseconds=250)
 _NOT_AWAITED = "; this agent's step is async, so decide_effects must be too, and await its calls"
 
 
@@ -28,8 +32,8 @@ class AgentRun:
     """
 
     __slots__ = (
-        "__weakref__", "_agent", "_is_cleaning", "_make", "check", "control", "cycle", "handle",
-        "interrupted", "is_built_in", "place", "session", "task", "timer", "waits",
+        "__weakref__", "_agent", "_decided_for", "_make", "check", "control", "cycle", "handle",
+        "interrupted", "is_built_in", "is_deciding", "place", "session", "task", "timer", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -43,7 +47,11 @@ class AgentRun:
         self.session = session
         self.control = SessionControl(session)
         self.handle = handle
-        self.interrupted = self.is_built_in = self._is_cleaning = False
+        self.interrupted = self.is_built_in = False
+        self.is_deciding = False
+        """Whether a clean-up, or the agent's end, waits for its effects to be decided."""
+        self._decided_for: bool | None = None
+        """Once its effects are decided: whether that was for ``on_failure``."""
         self.place: RunningPlace | None = None
         self.check: Callable[[AgentRun], None] | None = None
         """Raises if the step that has begun may no longer be called."""
@@ -95,26 +103,41 @@ class AgentRun:
         return result
 
     def _call_step(self) -> Any:
-        if (stop := self.cycle.undecided_clean_up()) is not None:
+        cycle = self.cycle
+        if (stop := cycle.undecided_clean_up()) is not None:
             raise unknown_effects(self.session.agent_id, [stop])
-        if self._agent is None or self.cycle.calls_on_failure != self._is_cleaning:
-            self._agent = self._make() if self._agent is None else self._agent
-            self._is_cleaning = self.cycle.calls_on_failure
-            pending = (
-                () if isinstance(self._agent, ReplayedAgent) else self.session.effect.pending()
-            )
-            if effects := [each for each in pending if each.key != CLEAN_UP]:
-                return self._step_after_decision(self._agent, effects)
-        return self._call(self._agent)
+        agent = self._agent = self._make() if self._agent is None else self._agent
+        is_decided = self._decided_for == cycle.calls_on_failure and not cycle.only_ends
+        if is_decided or isinstance(agent, ReplayedAgent):
+            return self._call(agent)
+        self.is_deciding = cycle.is_cleaning or cycle.only_ends
+        if self.is_deciding and self._awaits_call(agent):
+            return self._as_result(_CALL_POLL)
+        if effects := self._undecided():
+            return self._step_after_decision(agent, effects)
+        return self._call(agent)
+
+    def _awaits_call(self, agent: HostedAgent) -> bool:
+        deadline_s = as_duration(type(agent).deadline, "deadline").total_seconds()
+        return awaits_call(self.control.ledger_writer(), deadline_s)
+
+    def _undecided(self) -> list[RecordedEffect]:
+        if self.is_deciding:  # no step follows that could diverge
+            return self.control.ledger_writer().entries().unanswered()
+        return [each for each in self.session.effect.pending() if each.key != CLEAN_UP]
 
     def _call(self, agent: HostedAgent) -> Any:
+        self._decided_for, self.is_deciding = self.cycle.calls_on_failure, False
         if self.check is not None:
             self.check(self)
+        if self.cycle.only_ends:
+            return self._as_result(None)
         if not self.cycle.is_cleaning:
             return agent.step(self.handle)
-        if not isinstance(agent, ReplayedAgent):
-            self.cycle.watch_clean_up()
-        result = (agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel)(self.handle)
+        clean_up = agent.on_failure if self.cycle.calls_on_failure else agent.on_cancel
+        return self._as_result(clean_up(self.handle))
+
+    def _as_result(self, result: Any) -> Any:
         return result if self.handle is self.session else _awaited(result)
 
     def _step_after_decision(self, agent: HostedAgent, effects: Sequence[RecordedEffect]) -> Any:
@@ -132,8 +155,7 @@ class AgentRun:
         return await self._call(agent)
 
     def _check_decided(self, hint: str = "") -> None:
-        # A cancellation or a last attempt leaves the effects unknown that it has interrupted.
-        if not self.cycle.is_cleaning and (effects := self.session.effect.pending()):
+        if effects := self._undecided():
             error = unknown_effects(self.session.agent_id, effects)
             raise EffectUnknown(f"{error}{hint}", effects)
 

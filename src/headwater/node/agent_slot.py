@@ -587,6 +587,8 @@ class AgentSlot:
             is_child, most = False, None
         elif self.kind.is_replayed and is_child and SessionControl(session).has_open_call:
             most = None  # its parent must not get a failure if that call was made
+        elif self.run is not None and self.run.is_deciding:
+            is_child = False  # it cannot end before the decision, so it is paused
         return after_failure(
             fault, before, max_attempts=most, is_child=is_child, is_paused=self.paused
         )

@@ -182,6 +182,10 @@ class LedgerEntries:
         )
         return [self._effect(*item) for item in found]
 
+    def unanswered(self) -> list[RecordedEffect]:
+        """The effects that have an intent, and neither a result nor a decision."""
+        return [e for e in self.effects(with_result=False) if not e.finished and e.key != CLEAN_UP]
+
     def keyless(self) -> list[RecordedEffect]:
         """The effects whose key was made from a step."""
         return [RecordedEffect.of(*item) for item in self._scan() if item[1][_STEP] is not None]
