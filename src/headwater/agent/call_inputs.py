@@ -41,19 +41,29 @@ class CallInputs:
 
     Objects that no state can hold, such as clients, are left out, except the plain data that
     :func:`_parts` finds. A call that is given its agent is taken to read the state, and so is an
-    ``idempotent`` one without any input.
+    ``idempotent`` one without any input. Without a ``state``, the call has a key, which later steps
+    may use too. Neither the state nor a lambda's globals count then.
     """
 
     def __init__(
-        self, call: partial[Any], state: Callable[[], StateView], idempotent: bool
+        self, call: partial[Any], state: Callable[[], StateView] | None, idempotent: bool
     ) -> None:
         self._call, self._state, self._idempotent = call, state, idempotent
-        self._given = list(_all_inputs(call, _DEEPEST))
+        self._given = self._inputs()
         self._before = _digests(self._given)
+
+    def _inputs(self) -> list[tuple[str, Any]]:
+        inputs = _all_inputs(self._call, _DEEPEST)
+        if self._state is not None:
+            return list(inputs)
+        known = getattr(self._call.func, "__globals__", {})
+        names = getattr(getattr(self._call.func, "__code__", None), "co_names", ())
+        left_out = {f"captured {name}" for name in names if name in known}
+        return [each for each in inputs if each[0] not in left_out]
 
     def changed(self) -> tuple[str, ...]:
         """After the call: the values that it has changed. They are its outputs, such as a log."""
-        inputs = list(_all_inputs(self._call, _DEEPEST))
+        inputs = self._inputs()
         if all(type(v) in _IMMUTABLE for _, v in inputs) and _ids(inputs) == _ids(self._given):
             return ()
         after = _digests(inputs)
@@ -64,7 +74,7 @@ class CallInputs:
         """One digest of the inputs as they were before the call."""
         inputs = {name: found for name, found in self._before.items() if name not in without}
         has_agent = any(_is_agent(value) for _, value in _inputs(self._call))
-        if has_agent or (self._idempotent and not inputs):
+        if self._state and (has_agent or (self._idempotent and not inputs)):
             inputs["the state"] = _state_digest(self._state())
         return sha256(canonical(inputs)).digest()[:16]
 

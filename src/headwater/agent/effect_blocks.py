@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
+from traceback import walk_stack
 from types import FunctionType, MethodType
 from typing import Any, ParamSpec, Self, TypeVar, cast
 
@@ -24,6 +25,7 @@ from headwater.crash import crash_point
 from headwater.errors import (
     ChangeRejected,
     ChangesDropped,
+    CodeMismatch,
     ConfigError,
     EffectUnknown,
     HeadwaterError,
@@ -55,6 +57,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _BY_KEYWORD: Any = None
+_OWN = "headwater."
 _LONGEST_REASON = 200
 _DECIDE = (
     "agent.effect.confirm(key, result) sets its result, and agent.effect.withdraw(key) lets it be "
@@ -227,7 +230,7 @@ class EffectBlock:
             )
         if not found.finished or self._position not in (None, entries.position_of(found)):
             return False
-        self._note = None if self._position is None else entries.call_of(found)
+        self._note = entries.inputs_of(found) if self._position is None else entries.call_of(found)
         if self._note is not None and self._note.spent:
             raise self._made_already()
         self._recorded = found
@@ -302,6 +305,7 @@ class EffectBlock:
             self._attempt.open(effect, within, names)
             if names:
                 raise unknown_effects(agent_id, [replace(effect, unused=names)])
+        self._check_not_doubted(effect, entries)
         if forgotten:
             unknown = unknown_effects(agent_id, [effect])
             raise EffectUnknown(
@@ -309,10 +313,19 @@ class EffectBlock:
             )
         self._writer.local.put(self._writer.id_of(effect), CallOutcome(effect=effect))
 
+    def _check_not_doubted(self, intent: RecordedEffect, entries: LedgerEntries) -> None:
+        restored_at = self._writer.local.doubt.restored_at
+        if restored_at and not entries.was_doubted(intent.key, restored_at):
+            entries.doubt(intent, restored_at)
+            error = unknown_effects(self._session.agent_id, [replace(intent, follows_restore=True)])
+            # A node repeats the step after any other error, and so calls `decide_effects` first.
+            raise ChangeRejected(str(error)) if self._mine.is_of_class else error
+
     def _new_attempt(self, found: RecordedEffect | None) -> RecordedEffect:
         position, (epoch, version) = self._position, self._writer.token
         self._replaces = None if found is None else found.token
-        self._note = None if position is None else StepCall(position[0], self._idempotent)
+        number = position[0] if position else 0
+        self._note = StepCall(number, self._idempotent) if position or self._explicit else None
         self._turn.token = epoch, version
         self._recorded = self._unfinished(epoch, version)
         self._writer.local.forget(self._writer.id_of(self._recorded))  # of an intent never sent
@@ -354,7 +367,7 @@ class EffectBlock:
         self._called = True
         if not self._replaying:
             return False
-        inputs = CallInputs(call, lambda: self._session.state, self._idempotent)
+        inputs = self._inputs_of(call, self._idempotent)
         while (failure := self._failures.take(self._key)) is not None:
             failed = failure.call
             if failed.inputs is not None and failed.inputs != inputs.digest(failed.outputs):
@@ -368,18 +381,35 @@ class EffectBlock:
                 raise error
         return True
 
+    def _inputs_of(self, call: partial[Any], idempotent: bool) -> CallInputs:
+        session = self._session
+        return CallInputs(call, (lambda: session.state) if self._position else None, idempotent)
+
     def _must_call(self, call: partial[Any]) -> bool:
         """Whether the call is to be made, because the ledger has no result of it."""
         if (note := self._note) is not None:
-            session = self._session
-            self._inputs = CallInputs(call, lambda: session.state, note.idempotent)
+            self._inputs = self._inputs_of(call, note.idempotent)
             if note.inputs is not None and note.inputs != self._inputs.digest(note.outputs):
+                if self._position is None:
+                    raise self._reused_key()
                 if not (self._idempotent and note.idempotent):
                     raise self._refused_inputs()
                 self._new_attempt(self._effect)
         if not self.finished:
             check_arguments(call)
         return not self.finished
+
+    def _reused_key(self) -> CodeMismatch:
+        stack = (each for each, _ in walk_stack(None))
+        own = next(
+            (e for e in stack if not str(e.f_globals.get("__name__")).startswith(_OWN)), None
+        )
+        where = f"{own.f_code.co_filename}:{own.f_lineno}: " if own else ""
+        return CodeMismatch(
+            f"{where}effect {self._name!r}: its key {self._key!r} belongs to a call with other "
+            "arguments. Give each call its own key. If it is the same call, pass the same "
+            "arguments, or take agent.effect.find(key).result if effect.finished"
+        )
 
     def _refused_inputs(self) -> ChangeRejected:
         if not self._attempt.refuse(self._effect):
@@ -458,7 +488,8 @@ class EffectBlock:
         is_own = any(isinstance(each, HeadwaterError) for each in causes_of(error))
         if is_own or (text := dump_error(error, is_brief=self._mine.warned)) is None:
             return
-        call = FailedCall(*self.token, *self._digest(), text)
+        inputs = self._digest() if self._position else (None, ())  # a key identifies its failure
+        call = FailedCall(*self.token, *inputs, text)
         failure = CallFailure(key=self._key, call=call, error=error, is_idempotent=self._idempotent)
         self._failures.add(failure, is_full=self._mine.warned)
 
@@ -557,6 +588,8 @@ class Effect(EffectBlock):
         if not self._is_recorded():
             if self._typed:
                 self._require_format()
+            if not self._idempotent:
+                self._writer.local.doubt.refresh()
             for pause_s in self._pauses_for_siblings():
                 pause(pause_s)
             self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
@@ -613,6 +646,8 @@ class AsyncEffect(EffectBlock):
         if not self._is_recorded():
             if self._typed:
                 await in_session_thread(self._require_format)
+            if (doubt := self._writer.local.doubt).restored_at and not self._idempotent:
+                await in_session_thread(doubt.refresh)
             for pause_s in self._pauses_for_siblings():
                 await asyncio.sleep(pause_s)
             self._mine.admit_call(self, self._turn, idempotent=self._idempotent)

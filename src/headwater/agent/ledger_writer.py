@@ -128,6 +128,19 @@ class CallOutcome:
         return found is not None and found.token == self.effect.token and not found.finished
 
 
+class RestoreDoubt:
+    """Whether the cluster was restored from a backup, so that new effects may have been made."""
+
+    def __init__(self, restored_at: int = 0, read: Callable[[], int] = lambda: 0) -> None:
+        self.restored_at, self._read = restored_at, read
+        """The time of that restore; 0 once a person has allowed new effects."""
+
+    def refresh(self) -> None:
+        """Ask the brokers whether the doubt has ended. It never begins in a running process."""
+        if self.restored_at and not self._read():
+            self.restored_at = 0
+
+
 class LocalOutcomes:
     """The outcomes that this process knows, from any of its sessions, and the log may lack.
     Thread-safe.
@@ -135,6 +148,7 @@ class LocalOutcomes:
 
     def __init__(self) -> None:
         self._known: dict[OutcomeId, CallOutcome] = {}
+        self.doubt = RestoreDoubt()
         self.running: set[OutcomeId] = set()
         """The calls that are on a thread, which outlasts an abandoned step."""
 

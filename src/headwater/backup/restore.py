@@ -53,6 +53,7 @@ from headwater.kafka import clients
 from headwater.kafka.layout import check_format
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.restore_mark import write_mark
 from headwater.kafka.survey import OffsetSurvey
 from headwater.kafka.topics import ALL, connect_topics, takes_old_timestamps
 from headwater.kafka.writer import open_writer
@@ -213,10 +214,12 @@ def restore(
     plan: RestorePlan,
     *,
     partial: bool = False,
+    doubts_effects: bool = False,
     advance: Advance = lambda text: None,
 ) -> RestoredCluster:
     """Create the topics of ``config``, and write the records of ``plan`` from ``archive``.
 
+    If it ``doubts_effects``, it first sets the mark of :mod:`headwater.kafka.restore_mark`.
     With ``partial``, leaves out agents with missing snapshots, and lists them in the result. Raises
     :class:`NotEmpty` if the cluster has agents or events, :class:`TopicMismatch` if it has another
     number of partitions, :class:`Conflict` if services run or another process writes to it, and
@@ -228,6 +231,8 @@ def restore(
     try:
         target.check_empty()
         check_no_services(config)
+        if doubts_effects:
+            write_mark(config, wall_ms())
         writing = _Writing(plan.view, target, plan, partial, advance)
         writing.run()
     finally:

@@ -380,6 +380,9 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
     The cluster, or the topic prefix, must have no agents and events. Creates the topics, and writes
     every agent's snapshots, checkpoints and route, so that agents resume at their last backed-up
     version. After an interruption, run it again. Start the compactor and nodes only afterwards.
+
+    The backup may lack the newest effects. So an effect that could be made twice stops its agent,
+    until you run `headwater effects allow`.
     """
     from headwater.backup.archive import Archive
     from headwater.backup.restore import check_target, plan_restore, restore
@@ -411,7 +414,9 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         if dry_run:
             check_target(config, plan)
         if confirm(what, yes=yes, dry_run=dry_run, final=True):
-            done = restore(archive, config, plan, partial=partial, advance=advance)
+            done = restore(
+                archive, config, plan, partial=partial, doubts_effects=True, advance=advance
+            )
             result = record_json(done)
             for lost in done.lost[len(found.lost) :]:
                 say(f"lost: agent {lost}: {_LOST}")
@@ -422,4 +427,5 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         say("next: start the compactor, and a backup of this cluster to another location")
         if found.hosted:
             say("then start nodes, under any names, and the unfinished agents continue")
+        say("new effects stop their agents until you run `headwater effects allow`")
     return Exit.FAILED if result.get("lost") or found.damaged else Exit.OK

@@ -15,9 +15,9 @@ from headwater.cli.output import confirm as ask
 from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
 from headwater.cli.values import parse_typed
 from headwater.clock import wall_ms
-from headwater.errors import AgentOwned, Conflict, PointNotFound
+from headwater.errors import AgentOwned, Conflict, HeadwaterError, PointNotFound
 from headwater.fleet.incidents import read_incidents
-from headwater.text import suggested
+from headwater.text import counted, suggested
 
 if TYPE_CHECKING:
     from headwater.agent.effects import EffectLedger
@@ -150,6 +150,67 @@ def withdraw(agent_id: str, key: str, **options: Any) -> None:
     agent must be stopped or paused.
     """
     _decide(agent_id, key, "withdraw", lambda ledger: ledger.withdraw(key), **options)
+
+
+@effects.command()
+@change_options
+def allow(dry_run: bool, yes: bool, reason: str, as_json: bool) -> Exit:
+    """Let agents make new effects after restore-cluster.
+
+    First confirm the effects that were made after the backup. This withdraws the others that the
+    restore has made unknown, and starts their agents. You can run it again.
+    """
+    from headwater.kafka.restore_mark import write_mark
+
+    what = "allow new effects; any that were made after the backup, and not confirmed, are repeated"
+    continued, code = [], Exit.OK
+    with connected() as client:
+        if ask(what, yes=yes, dry_run=dry_run):
+            write_mark(client.config, 0)
+            record_in_audit(
+                client.config, "effect.allow", "cluster", what, reason, {}, is_connected=True
+            )
+            for agent_id in _stopped_by_restore(client):
+                try:
+                    continued += [agent_id] * _continue(client, agent_id)
+                except HeadwaterError as error:
+                    say(f"{agent_id}: {error}")
+                    code = Exit.FAILED
+    if as_json:
+        emit_json({"continued": continued, "dry_run": dry_run})
+    elif not dry_run:
+        say(f"done; {counted(len(continued), 'stopped agent')} can continue")
+    return code
+
+
+def _stopped_by_restore(client: Client) -> list[str]:
+    from headwater.recovery import Failed
+    from headwater.recovery.bulk import recover_many
+
+    found = (each for each in recover_many(client._recovery, None) if not isinstance(each, Failed))
+    return [
+        each.agent_id
+        for each in found
+        if any(e.follows_restore for e in _effects_of(each.agent.document, finished=False))
+    ]
+
+
+def _continue(client: Client, agent_id: str) -> bool:
+    """Returns False if the agent has other unknown effects."""
+    from headwater.fleet.effects import is_stopped_for_effects
+    from headwater.state.life import start_of
+
+    with _owned(client, agent_id) as session:
+        for each in session.effect.pending():
+            if each.follows_restore:
+                session.effect.withdraw(each.key)
+        is_decided, start = not session.effect.pending(), start_of(session._document)
+    if is_decided:
+        _close_reports(agent_id)
+        route = client.locate(agent_id)
+        if route is not None and is_stopped_for_effects(route):
+            client.start(agent_id, kind=start.kind if start else route.kind)
+    return is_decided
 
 
 def _decide(

@@ -21,6 +21,7 @@ from headwater.agent.current import as_current
 from headwater.agent.heartbeats import HeartbeatTracker
 from headwater.agent.inboxes import Inboxes, delete_inherited_inbox
 from headwater.agent.lease import Lease
+from headwater.agent.ledger_writer import RestoreDoubt
 from headwater.agent.notes import Emergency, Metadata, new_note, send_emergency, send_policy
 from headwater.agent.operations import OperationRecorder
 from headwater.agent.owning import own, release_or_log, releasing
@@ -63,6 +64,8 @@ from headwater.fleet.records import Route
 from headwater.fleet.routes import follow_routes
 from headwater.fleet.status import LifeStatus, StatusLike, as_statuses, stages_of
 from headwater.kafka.clients import flush_log
+from headwater.kafka.guard import guard_of
+from headwater.kafka.restore_mark import mark_in
 from headwater.kafka.topics import connect_topics
 from headwater.life import answering
 from headwater.life.arguments import (
@@ -202,6 +205,9 @@ class Client:
             claimer=Claimer(self._recovery, self._lease, self._claims),
             replica=Replica(self._recovery),
         )
+        if restored_at := guard_of(config).restored_at:
+            read = partial(self._recovery.readers.topic("layout").scan, 0)
+            self._context.outcomes.doubt = RestoreDoubt(restored_at, lambda: mark_in(read()))
         follow_process(self)
 
     def _assemble(self, statuses: StatusReader, **parts: Any) -> None:

@@ -14,7 +14,8 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache
+from functools import cache, partial
+from traceback import walk_tb
 from typing import Any, NamedTuple, TypeVar
 from uuid import UUID
 
@@ -55,6 +56,7 @@ with needs_extra("openai-agents"):
         AgentsException,
         FunctionTool,
         Model,
+        ModelBehaviorError,
         ModelResponse,
         OpenAIResponsesCompactionSession,
         SessionSettings,
@@ -79,6 +81,12 @@ _CompactionSnapshot = upstream("agents.memory.session:_CompactionSnapshot", "ope
 _COMPACTION_HOOKS = "_get_compaction_snapshot", "_read_compaction_items", "_atomic_replace_items"
 _evaluate_approval = upstream(
     "agents.util._approvals:evaluate_function_tool_approval", "openai-agents"
+)
+_set_failure_function = upstream(
+    "agents.tool:set_function_tool_failure_error_function", "openai-agents"
+)
+_describe_failure = upstream(
+    "agents.tool:maybe_invoke_function_tool_failure_error_function", "openai-agents"
 )
 
 _FAILED, _FAILURE = "_function_tool_default_failure_handled", "openai-agents.failure"
@@ -377,7 +385,8 @@ class DurableModel(Model):
 
 def durable_tool(tool: FunctionTool, *, idempotent: bool = False) -> FunctionTool:
     """A copy of ``tool`` whose calls are effects of :func:`headwater.current_agent`, if there is
-    one. An interrupted call is an unknown effect, unless the tool is ``idempotent``.
+    one. A call that raises, times out or is interrupted is an unknown effect, unless the tool is
+    ``idempotent`` or the SDK has rejected its arguments. So return a refusal as text.
 
     Notes:
     - The effect is named ``TOOL/CALL_ID/...``. Pass ``context.tool_call_id`` to the service that
@@ -396,11 +405,14 @@ def durable_tool(tool: FunctionTool, *, idempotent: bool = False) -> FunctionToo
     is_agent = origin is not None and origin.type == ToolOriginType.AGENT_AS_TOOL
 
     async def invoke(context: ToolContext[Any], arguments: str) -> Any:
+        may_fail = idempotent or is_agent or current_agent() is None
+        invoke_tool = tool.on_invoke_tool if may_fail else partial(_invoke_strictly, tool)
+
         async def call() -> Any:
             stops: list[HeadwaterError] = []
             reset = _stops.set(stops)
             try:
-                output = await tool.on_invoke_tool(context, arguments)
+                output = await invoke_tool(context, arguments)
             finally:
                 _stops.reset(reset)
             if stops:
@@ -430,7 +442,24 @@ def durable_tool(tool: FunctionTool, *, idempotent: bool = False) -> FunctionToo
     durable.on_invoke_tool = invoke
     if callable(tool.needs_approval):
         durable.needs_approval = needs_approval
+    if not (idempotent or is_agent):
+        durable.timeout_behavior = "raise_exception"
     return durable
+
+
+async def _invoke_strictly(tool: FunctionTool, context: ToolContext[Any], arguments: str) -> Any:
+    """The model gets the text of an error only if the tool's own code has not run."""
+    strict = _set_failure_function(copy.copy(tool), None)
+    try:
+        return await strict.on_invoke_tool(context, arguments)
+    except ModelBehaviorError as error:
+        modules = (str(each.f_globals.get("__name__")) for each, _ in walk_tb(error.__traceback__))
+        if not all(each.startswith(("agents.", __name__)) for each in modules):
+            raise
+        text = await _describe_failure(function_tool=tool, context=context, error=error)
+        if text is None:
+            raise
+        return text
 
 
 async def _recorded(call: str, body: Callable[[], Awaitable[Any]], *, idempotent: bool) -> Any:

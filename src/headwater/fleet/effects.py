@@ -14,7 +14,7 @@ from headwater.fleet.components import effects_component
 from headwater.fleet.records import DEFAULT_SEVERITY, FailureEvent, FailureType, Route, RouteStatus
 from headwater.log.causes import UNKNOWN_EFFECT, is_cause
 from headwater.log.fold import Head
-from headwater.state.ledger import CLEAN_UP, RecordedEffect, divergence_of
+from headwater.state.ledger import CLEAN_UP, RecordedEffect, advice_after_restore, divergence_of
 from headwater.state.starts import NO_TOKEN
 
 UNKNOWN, STARTED, FINISHED = "UNKNOWN", "STARTED", "FINISHED"
@@ -52,7 +52,7 @@ def unknown_effects_failure(
         component=component,
         description=(
             f"agent {agent_id} is stopped, because {reason}; decide them with `headwater effects`, "
-            "then start the agent"
+            f"then start the agent{advice_after_restore(effects)}"
         ),
         context={"effects": [each.key for each in effects[:50]]},
         first_symptom_at=min((each.began_at for each in effects), default=now_ms),

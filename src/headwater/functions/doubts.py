@@ -1,4 +1,5 @@
-"""Rule 6: the effects without a record that may have been made, after a restore or in a fork.
+"""Rule 6: the effects without a record that may have been made, after a restore of the agent
+or its cluster, or in a fork.
 
 Such an effect gets an intent. A check or a person then decides it like any other unknown effect.
 """
@@ -14,6 +15,7 @@ from headwater.state.draft import StateView
 from headwater.state.journal import ATTEMPTS, DOUBTED, INHERITED, MAY_UNDO
 from headwater.state.ledger import LedgerEntries, RecordedEffect, unknown_effects
 from headwater.state.ledger_notes import StepCall
+from headwater.state.life import parent_of
 
 
 def id_of_earlier_child(_task: object) -> None:
@@ -25,6 +27,7 @@ class TurnDoubts:
 
     def __init__(self, replay: Replay, values: TurnValues) -> None:
         self._replay, self._journal, self._values = replay, replay.journal, values
+        self._doubt = replay.writer.local.doubt
         names = replay.journal.stored.get(INHERITED, {}).get(str(replay.journal.turn), ())
         self._inherited: set[str] | None = None if names is True else set(names)
         """In a fork, the original's records; None if they are unknown."""
@@ -55,8 +58,23 @@ class TurnDoubts:
             return True
         if call.kind is CallKind.READ or self._journal.get(DOUBTED.of(call.name)) is not None:
             return False
-        return (
-            self._values.has_new_uuid or bool(self.rivals_of(call)) or self._may_have_expired(call)
+        return self._has_other_cause(call) or self._may_follow_backup(call)
+
+    def _has_other_cause(self, call: PlannedCall) -> bool:
+        """Whether a restore of the agent is a reason to doubt a call."""
+        has_rivals = bool(self.rivals_of(call))
+        return self._values.has_new_uuid or has_rivals or self._may_have_expired(call)
+
+    def _may_follow_backup(self, call: PlannedCall) -> bool:
+        """Whether it may have been made after the backup, so that a repetition would do harm."""
+        may_repeat = call.idempotent and not self._has_uuid_after_backup()
+        return bool(self._doubt.restored_at) and self._is_new(call) and not may_repeat
+
+    def _has_uuid_after_backup(self) -> bool:
+        """A child may have got one from its parent."""
+        is_child = parent_of(self._replay.control.document) is not None
+        return bool(self._doubt.restored_at) and (
+            is_child or self._values.drawn_after >= self._doubt.restored_at
         )
 
     def _undoes_inherited(self, call: PlannedCall) -> bool:
@@ -75,6 +93,9 @@ class TurnDoubts:
     def record(self, call: PlannedCall, entries: LedgerEntries, state: StateView) -> None:
         """The edit that makes an unknown effect of a call."""
         journal, intent = self._journal, self._replay.intent_of(call.name)
+        has_other_cause = self._has_other_cause(call) or self._undoes_inherited(call)
+        if self._may_follow_backup(call) and not has_other_cause:
+            entries.doubt(intent, self._doubt.restored_at)
         if self._undoes_inherited(call):
             journal.put(MAY_UNDO.of(call.name), False)
         journal.put_call_note(call.name, call.note)
@@ -102,7 +123,8 @@ class TurnDoubts:
             )
         doubt: object = self._journal.get(DOUBTED.of(call.name))
         has_skipped_uuid = not self._values.uuids.isdisjoint(self._replay.unused.spare)
-        if doubt in (True, list(intent.token)) and (self._values.has_new_uuid or has_skipped_uuid):
+        has_new_uuid = self._values.has_new_uuid or self._has_uuid_after_backup()
+        if doubt in (True, list(intent.token)) and (has_new_uuid or has_skipped_uuid):
             raise EffectUnknown(
                 f"{unknown_effects(agent_id, [intent])}. Before a restore, {call.site.where} may "
                 "have made this call with another ctx.uuid()",

@@ -14,7 +14,16 @@ from headwater.functions.actions import Mode
 from headwater.functions.replay import Replay
 from headwater.functions.sites import CallSite
 from headwater.state.draft import StateView
-from headwater.state.journal import BLOCK_OF, JOURNAL, LATER, REACHED, REDRAWN, UUID_VALUE, VALUE
+from headwater.state.journal import (
+    BLOCK_OF,
+    DRAWN_AFTER,
+    JOURNAL,
+    LATER,
+    REACHED,
+    REDRAWN,
+    UUID_VALUE,
+    VALUE,
+)
 
 
 class TurnValues:
@@ -25,6 +34,8 @@ class TurnValues:
         self.uuids: set[str] = set()
         """The names of the turn's UUIDs, whether or not this run has come to them."""
         self._redrawn: set[int] = set()
+        self.drawn_after: int = replay.journal.stored.get(DRAWN_AFTER, 0)
+        """See `DRAWN_AFTER`."""
         self.has_new_uuid = False
         """Whether the function is past a UUID that may replace a freed one (rule 6). Deriving the
         old one would be unsafe: the turn may now make another payment, or repeat a refunded one."""
@@ -59,6 +70,9 @@ class TurnValues:
     def _note_uuid(self, name: str, value: UUID) -> None:
         self.uuids.add(name)
         journal = self._journal
+        if (restored_at := self._replay.writer.local.doubt.restored_at) > self.drawn_after:
+            self.drawn_after = restored_at
+            journal.set_entry(DRAWN_AFTER, restored_at)
         was_freed = REACHED in journal.stored and journal.turn <= self._freed_turn()
         if was_freed and not self.has_new_uuid:
             self.has_new_uuid = True

@@ -46,6 +46,7 @@ from headwater.kafka.offsets import LATEST, told_offsets
 from headwater.kafka.outcomes import headers_of
 from headwater.kafka.positions import PositionCheck, lacks_markers, last_position
 from headwater.kafka.reader import ReaderPool
+from headwater.kafka.restore_mark import mark_in
 from headwater.kafka.writer import Headers
 from headwater.log.fold import Admission, admit, genesis
 from headwater.log.records import parse
@@ -113,6 +114,7 @@ def open_layout(
         _bind_inspected(config, partitions, records[0], here)
     guard_topics(config, ids)
     guard_of(config).was_rebuilt = bool(identities_in(records))
+    guard_of(config).restored_at = mark_in(records)
     return partitions
 
 

@@ -58,6 +58,8 @@ It is kept, and ends with that turn."""
 REDRAWN = "redrawn"
 """The first 32 bits of a UUID that may replace a freed one, in a list. It is kept, and exists
 exactly as long as `REACHED`."""
+DRAWN_AFTER = "drawn after"
+"""The time of the last restore of the cluster after which the function has drawn a UUID."""
 INHERITED = "inherited"
 """By turn, the names of the original's records; True if they are unknown. A fork writes it."""
 TASK = "task"

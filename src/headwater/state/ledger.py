@@ -13,8 +13,9 @@ result     what the call returned; ``(ended_at, reason)`` if that could not be s
 A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
 those before them are lost.
 
-The notes are those of `ledger_notes`, the step that keeps an effect with a key, `freed_turn`, and
-the mark of `count_rounds`. Readers of format 2 reject any other shape of entry, so a note is stored
+The notes are those of `ledger_notes`, the step that keeps an effect with a key, its inputs,
+`freed_turn`, and the marks of `count_rounds` and `doubt`.
+ Readers of format 2 reject any other shape of entry, so a note is stored
 as the result of a finished effect named `NOTE`.
 """
 
@@ -59,6 +60,8 @@ _FIELD = "tool_contexts"
 _ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
 _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
 _ATTEMPT = f"{NOTE}.attempt:"
+_INPUTS = f"{NOTE}.inputs:"
+_DOUBTED = f"{NOTE}.doubted:"
 _CANCELLED = f"{NOTE}.cancelled"
 _CLEANED = f"{NOTE}.cleaned"
 _FREED = f"{NOTE}.freed"
@@ -86,6 +89,8 @@ class RecordedEffect:
     interrupted attempt made, and the repeated step did not ask for. A finished effect names itself
     if the step asked for it with other inputs. For ``headwater.clean-up``: the first effects that
     ``on_failure`` made."""
+    follows_restore: bool = False
+    """Whether it is unknown only because its cluster was restored from a backup."""
 
     @property
     def token(self) -> Token:
@@ -163,6 +168,8 @@ class LedgerEntries:
         effect = RecordedEffect.of(key, entry)
         if key == CLEAN_UP and (cleaned := self.clean_up) is not None:
             return replace(effect, unused=cleaned.effects)
+        if not effect.finished and self._entries.get(_DOUBTED + key, ())[1:3] == effect.token:
+            effect = replace(effect, follows_restore=True)
         note = self.attempt_note(key)
         if note is None or not note.unused or note.token != effect.token:
             return effect
@@ -193,8 +200,23 @@ class LedgerEntries:
     def put(self, effect: RecordedEffect, call: StepCall | None = None) -> None:
         """Add or replace an effect."""
         self._set(effect.key, effect.entry())
-        if call is not None:
+        if call is not None and effect.step is not None:
             self.note(effect, call)
+        elif call is not None and call.inputs is not None:
+            self._set(_INPUTS + effect.key, (NOTE, *effect.token, 0, _LAST_STEP, 0, tuple(call)))
+
+    def inputs_of(self, effect: RecordedEffect) -> StepCall | None:
+        """For an effect with a key. Confirmed ones and those of releases up to 0.12.0 have none."""
+        entry = self._entries.get(_INPUTS + effect.key)
+        return StepCall(*entry[_RESULT]) if entry and entry[1:3] == effect.token else None
+
+    def doubt(self, intent: RecordedEffect, restored_at: int) -> None:
+        """Note that an intent stands for a call that the backup of this restore may lack."""
+        self._set(_DOUBTED + intent.key, (NOTE, *intent.token, 0, _LAST_STEP, 0, (restored_at,)))
+
+    def was_doubted(self, key: str, restored_at: int) -> bool:
+        """Whether an effect has had such an intent. Once that is withdrawn, its call is made."""
+        return self._entries.get(_DOUBTED + key, ())[_RESULT:] == ((restored_at,),)
 
     def note(self, effect: RecordedEffect, call: StepCall) -> None:
         """Set the note on an effect without a key."""
@@ -305,8 +327,8 @@ class LedgerEntries:
         return entry[_RESULT][0] if (entry := self._entries.get(_FREED)) else -1
 
     def _remove(self, effect: RecordedEffect) -> None:
-        self._delete(effect.key)
-        self._delete(f"{NOTE}:{effect.key}")
+        for start in ("", f"{NOTE}:", _INPUTS, _DOUBTED):
+            self._delete(start + effect.key)
 
     def withdraw(self, effect: RecordedEffect) -> None:
         """Remove an effect that is to be made. In a forgotten step its note stays, to say so."""
@@ -315,6 +337,7 @@ class LedgerEntries:
             self.note(effect, StepCall(position[0]))
         else:
             self._delete(f"{NOTE}:{effect.key}")
+        self._delete(_INPUTS + effect.key)
         self._delete(effect.key)
 
     def may_have_expired(self, key: str, position: StepPosition) -> bool:
@@ -599,7 +622,7 @@ def restore_ledger(document: Document, current: Document) -> None:
     entries.offer_again([each for each in entries.keyless() if each.token not in spent])
     for effect in own.effects():
         if not effect.decidable and entries.get(effect.key) is None:
-            entries.put(effect)
+            entries.put(effect, own.inputs_of(effect))
         if (found := entries.get(effect.key)) and entries.kept_for(found) < own.kept_for(effect):
             entries.keep(found, own.kept_for(effect))
     if journal.is_function(current):
@@ -662,8 +685,16 @@ def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectU
     return EffectUnknown(
         f"agent {agent_id!r}: {'; '.join(reasons)}; find out, then call "
         "agent.effect.confirm(key, result) or agent.effect.withdraw(key), or run "
-        "`headwater effects`",
+        f"`headwater effects`{advice_after_restore(effects)}",
         effects,
+    )
+
+
+def advice_after_restore(effects: Sequence[RecordedEffect]) -> str:
+    """A further sentence for a text about unknown effects; empty unless a restore is their cause."""
+    return any(each.follows_restore for each in effects) * (
+        ". The cluster was restored from a backup, which may lack this call. Once you have "
+        "confirmed the calls that were made after the backup, run `headwater effects allow`"
     )
 
 
