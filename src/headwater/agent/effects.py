@@ -104,7 +104,8 @@ class EffectLedger(FormerLedger):
 
         Notes:
         - Your code must produce the same key after a crash. Using a recorded key with another name
-          raises ``ChangeRejected``, but the arguments are not compared. The key
+          raises ``ChangeRejected``. With other arguments or captured variables it raises
+          ``CodeMismatch``, unless it is ``generated`` or was confirmed. The key
           ``headwater.clean-up`` and keys that begin with ``headwater.note`` are reserved.
         - An effect expires when the agent next makes an effect after its time is over. A class with
           ``on_failure`` keeps its non-idempotent effects with a key until the agent has finished.

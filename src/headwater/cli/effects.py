@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,7 +15,7 @@ from headwater.cli.output import confirm as ask
 from headwater.cli.output import emit_columns, emit_json, local_time, record_json, say
 from headwater.cli.values import parse_typed
 from headwater.clock import wall_ms
-from headwater.errors import AgentOwned, Conflict, HeadwaterError, PointNotFound
+from headwater.errors import AgentNotFound, AgentOwned, Conflict, HeadwaterError, PointNotFound
 from headwater.fleet.incidents import read_incidents
 from headwater.text import counted, suggested
 
@@ -198,18 +198,17 @@ def _stopped_by_restore(client: Client) -> list[str]:
 def _continue(client: Client, agent_id: str) -> bool:
     """Returns False if the agent has other unknown effects."""
     from headwater.fleet.effects import is_stopped_for_effects
-    from headwater.state.life import start_of
 
     with _owned(client, agent_id) as session:
         for each in session.effect.pending():
             if each.follows_restore:
                 session.effect.withdraw(each.key)
-        is_decided, start = not session.effect.pending(), start_of(session._document)
+        is_decided = not session.effect.pending()
     if is_decided:
         _close_reports(agent_id)
-        route = client.locate(agent_id)
-        if route is not None and is_stopped_for_effects(route):
-            client.start(agent_id, kind=start.kind if start else route.kind)
+        with suppress(AgentNotFound):  # no node runs it
+            if is_stopped_for_effects(route := client.locate(agent_id)):
+                client.start(agent_id, kind=route.kind)
     return is_decided
 
 

@@ -201,7 +201,7 @@ class AgentHistories:
         except (PointNotFound, Unprovable):
             return True
         before, now = (each.agent.document["tool_contexts"].get(LEDGER) for each in (past, newest))
-        return before != now
+        return bool(before != now)
 
     def import_checkpoint(
         self, data: bytes, new_id: str, session: IdLike | None, *, later_effects: bool

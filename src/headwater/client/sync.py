@@ -206,7 +206,7 @@ class Client:
             replica=Replica(self._recovery),
         )
         if restored_at := guard_of(config).restored_at:
-            read = partial(self._recovery.readers.topic("layout").scan, 0)
+            read = partial(self._recovery.scans.topic("layout").scan, 0)
             self._context.outcomes.doubt = RestoreDoubt(restored_at, lambda: mark_in(read()))
         follow_process(self)
 

@@ -61,9 +61,14 @@ def unknown_effects_failure(
     )
 
 
+def is_stopped_for_effects(route: Route) -> bool:
+    """Whether a node has stopped the agent until its effects are decided."""
+    return route.status is RouteStatus.STOPPED and is_cause(route.cause, UNKNOWN_EFFECT)
+
+
 def restored_failure(route: Route) -> FailureEvent | None:
     """The report for a restored agent that is stopped for its effects. A backup has no failures."""
-    if route.status is not RouteStatus.STOPPED or not is_cause(route.cause, UNKNOWN_EFFECT):
+    if not is_stopped_for_effects(route):
         return None
     failure = unknown_effects_failure(route.agent_id, (), route.updated_at, "restore")
     return replace(failure, description=f"agent {route.agent_id} is stopped: {route.reason}")

@@ -69,6 +69,8 @@ class TopicGuard:
         """How many comparisons in a row have failed."""
         self.was_rebuilt = False
         """Whether the layout names a rebuild, which may have accepted a loss of records."""
+        self.restored_at = 0
+        """What :func:`~headwater.kafka.restore_mark.mark_in` has found at the last connection."""
         self.positions_checked_s: dict[int, float] = {}
         """When each partition last passed :class:`~headwater.kafka.positions.PositionCheck`."""
         self._config = config

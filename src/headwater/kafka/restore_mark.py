@@ -6,6 +6,7 @@ While it is set, agents treat their new effects as unknown. The last record with
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Any
 
 from confluent_kafka import Message
 
@@ -17,7 +18,7 @@ _HEADER = "headwater.restored"
 
 def mark_in(records: Iterable[Message]) -> int:
     """The time in ms of the restore that these records of the layout name; 0 without a mark."""
-    found = [dict(each.headers() or ()).get(_HEADER) for each in records]
+    found: list[Any] = [dict(each.headers() or ()).get(_HEADER) for each in records]
     return int(next(filter(None, reversed(found)), 0))
 
 

@@ -131,7 +131,7 @@ class _PydanticSchemas:
             case "int" | "float":
                 text = {"type": "string", "pattern": _NUMBER_TEXT}
                 return _any_of([{"type": "number"}, {"type": "boolean"}, text])
-            case "str" if not (self._config | core).get("coerce_numbers_to_str"):
+            case "str" if not {**self._config, **core}.get("coerce_numbers_to_str"):
                 return {"type": "string"}
             case "literal":
                 return _one_of(core["expected"])

@@ -216,7 +216,8 @@ class LedgerEntries:
 
     def was_doubted(self, key: str, restored_at: int) -> bool:
         """Whether an effect has had such an intent. Once that is withdrawn, its call is made."""
-        return self._entries.get(_DOUBTED + key, ())[_RESULT:] == ((restored_at,),)
+        entry = self._entries.get(_DOUBTED + key)
+        return entry is not None and restored_at in entry[_RESULT]
 
     def note(self, effect: RecordedEffect, call: StepCall) -> None:
         """Set the note on an effect without a key."""
