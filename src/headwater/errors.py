@@ -22,10 +22,10 @@
     │   ├── KeyNotFound             a storage tier has no such key
     │   ├── AgentExists             an agent with the new agent's id exists already
     │   ├── KeyReused               a message's key was used for other content, which is stored
+    │   ├── AnswerRefused           an answer is late, does not fit, or needs its question's id
     │   ├── AgentFailed             an agent ended without a result
     │   │   └── AgentCancelled          because it was cancelled
     │   ├── CallFailed              an agent refused a call, or will not reply to it
-    │   │   ├── AnswerRefused           an answer is late, does not fit, or needs its question's id
     │   │   └── TurnStopped             because its turn was stopped
     │   ├── AttemptsExhausted       a read or model has failed as often as its attempts allow
     │   ├── ReplyExpired            a call's message was taken, and its reply is no longer kept
@@ -269,6 +269,10 @@ class AgentCancelled(AgentFailed):
         self.args = (f"agent {agent_id!r} was cancelled" + (f": {reason}" if reason else ""),)
 
 
+class AnswerRefused(TerminalError):
+    """``send`` has not stored an answer, since the agent would refuse it."""
+
+
 class CallFailed(TerminalError):
     """An agent has refused a call, or will not reply to it, for ``reason``."""
 
@@ -276,14 +280,6 @@ class CallFailed(TerminalError):
         super().__init__(f"the call to agent {agent_id!r} failed: {reason}")
         self.agent_id = agent_id
         self.reason = reason
-
-
-class AnswerRefused(CallFailed):
-    """``send`` or ``call`` has not stored an answer, since the agent would refuse it."""
-
-    def __init__(self, agent_id: str, reason: str) -> None:
-        super().__init__(agent_id, reason)
-        self.args = (f"the answer to agent {agent_id!r} was not sent: {reason}",)
 
 
 class TurnStopped(CallFailed):

@@ -49,7 +49,8 @@ class KeptCalls:
     def note_undo(self, scope: SagaScope) -> None:
         """An ``undo`` line follows the effects of its task, and of the tasks that this started."""
         task = current_caller()
-        for each in [e for e in self._effects if scope.contains(e) or e.contains(scope)]:
+        related = [e for e in self._effects if scope.contains(e) or e.contains(scope)]
+        for each in [e for e in related if scope.is_aborted() or not e.is_aborted()]:
             left = {
                 name: tasks for name, tasks in self._effects.pop(each).items() if task not in tasks
             }

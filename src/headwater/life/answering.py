@@ -14,7 +14,6 @@ from headwater.life.confirming import confirmed
 from headwater.log.answers import refusal_of
 from headwater.log.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.log.waits import is_question_id
-from headwater.state.model import Document
 from headwater.waves import Staged, apart
 
 
@@ -36,33 +35,20 @@ def checking(
     """Raise `AnswerRefused`, unless the message may be sent. The send itself reports an agent
     that is missing or cancelled.
     """
-    stored, name = stored_payload(context, agent_id, payload), message_key(key)
+    types = message_types(context.config, context.recovery.types, agent_id)
+    stored, name = types.store(payload, ("payload",))[0], message_key(key)
 
-    def read() -> AnswerRefused | None:
+    def read() -> str | None:
         found = context.replica.newest(agent_id)
         document = found.agent.document
         is_cancelled = RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE
         if is_cancelled or not found.head.exists:
             return None
-        return refusal(context, agent_id, document, stored, topic, name)
+        reason = refusal_of(document, topic, stored, context.now_ms())
+        # A repetition is never refused, since its first message may have closed the question.
+        return None if reason and name and context.inboxes.has_key(agent_id, name) else reason
 
     yield from apart()
     with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
-        if error := confirmed(context, agent_id, read, is_terminal=bool):
-            raise error
-
-
-def stored_payload(context: Context, agent_id: str, payload: Any) -> Any:
-    """Raises what a send raises for such a payload."""
-    types = message_types(context.config, context.recovery.types, agent_id)
-    return types.store(payload, ("payload",))[0]
-
-
-def refusal(
-    context: Context, agent_id: str, document: Document, stored: Any, topic: str, key: str | None
-) -> AnswerRefused | None:
-    """A repetition is never refused, since its first message may have closed the question."""
-    reason = refusal_of(document, topic, stored, context.now_ms())
-    if reason is None or (key and context.inboxes.has_key(agent_id, key)):
-        return None
-    return AnswerRefused(agent_id, reason)
+        if reason := confirmed(context, agent_id, read, is_terminal=bool):
+            raise AnswerRefused(f"the answer to agent {agent_id!r} was not sent: {reason}")

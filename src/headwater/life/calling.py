@@ -59,21 +59,16 @@ from headwater.errors import (
     InDoubt,
     ReplyExpired,
     ResultTimeout,
-    TooLarge,
     TurnStopped,
     Unavailable,
-    UnsupportedValue,
 )
 from headwater.kafka.round_trips import round_trips_of
-from headwater.life.answering import refusal, stored_payload
 from headwater.life.confirming import ask_again
 from headwater.life.lifecycle import Lifecycle
 from headwater.life.outcomes import STATUS_KINDS, may_have_ended, read_status
 from headwater.life.results import ResultWatch, describe_wait, trouble_of
-from headwater.log.answers import named_question
 from headwater.log.fold import Admission, fold
 from headwater.log.records import StateChange
-from headwater.log.waits import is_question_id
 from headwater.recovery.checkpoints import head_of
 from headwater.recovery.followed import FollowedAgent
 from headwater.recovery.inboxes import unread_messages
@@ -254,16 +249,6 @@ class AgentCall:
     def served(self) -> AbstractContextManager[ReplyReader]:
         """See :meth:`AgentCalls.serving`."""
         return self._calls.serving(self)
-
-    def refusal(self, callee: Document) -> Exception | None:
-        """The error for an answer that the agent would refuse, or for its payload."""
-        if not (is_question_id(self._topic) or named_question(callee, self._topic)):
-            return None
-        try:
-            stored = stored_payload(self._context, self.agent_id, self._payload)
-        except (TooLarge, UnsupportedValue) as error:  # which must not end the reader's other calls
-            return error
-        return refusal(self._context, self.agent_id, callee, stored, self._topic, self.key)
 
     def may_send(self) -> bool:
         """Whether :meth:`sending` is the next step."""
@@ -452,8 +437,6 @@ class ReplyReader(FollowedAgent):
             return ConfigError(f"agent {self._agent_id!r} would wait for itself; use send()")
         if ending and not (call.key and self._context.inboxes.has_key(self._agent_id, call.key)):
             return ending
-        if not ending and (refused := call.refusal(self.agent.document)):
-            return refused
         if call.key and not ending:
             call.released = released_calls(runtime_of(self.agent.document), self._context.now_ms())
         self._context.inboxes.note_agent(self._agent_id, self.agent.document)
