@@ -192,7 +192,7 @@ def test_a_paused_function_continues_without_a_withdrawn_effect(config, status):
         assert all(each["began_at"] for each in listed)
         for each in listed:
             said = run(config, "effects", "withdraw", name, each["key"]).stderr
-            assert f"headwater resume {name}" in said
-        assert hw.status(name) == "paused"
-        run(config, "resume", name)
+            assert f"headwater start {name}" in said
+        assert hw.status(name) == "stopped"
+        run(config, "start", name)
         assert hw.result(name, timeout="30s") == "mail 1"

@@ -481,3 +481,29 @@ def test_the_command_line_sends_and_lists(config, name):
     listed = json.loads(run("inbox", name, "--json").stdout)
     assert [each["payload"] for each in listed] == [{"ok": True}, "plain [text]"]
     assert "plain [text]" in run("inbox", name).stdout
+
+
+def test_on_a_terminal_send_answers_the_question_that_it_shows(config):
+    @headwater.function
+    async def invoices(ctx):
+        return [await ctx.ask("approval", cents, answer_type=bool) for cents in (10, 9000)]
+
+    def asked():
+        return [each["value"] for each in hw.get("asker").state.data.get("interrupts", ())]
+
+    def typed(keys):
+        keyboard, device = os.openpty()
+        command = sys.executable, "-m", "headwater", "send", "asker", "true", "--topic", "approval"
+        with open(keyboard, "w") as typing, open(device) as terminal:
+            print(keys, file=typing, flush=True)
+            options = {"stdin": terminal, "capture_output": True, "text": True, "timeout": 60}
+            return subprocess.run(command, env=os.environ | environment(config), **options).stderr
+
+    with headwater.host(invoices, config=config) as hw:
+        hw.start("asker", kind=invoices)
+        eventually(lambda: asked() == [10], 30, "no question")
+        assert "asks: 10" in typed("")
+        eventually(lambda: asked() == [9000], 30, "no second question")
+        assert "is stored" not in typed("n")
+        assert "asks: 9000" in typed("y")
+        assert hw.result("asker", timeout=30) == [True, True]

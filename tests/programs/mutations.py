@@ -75,7 +75,7 @@ OF_FUNCTIONS = (
     Mutation(
         name="inner-saga-commits",
         module="headwater.functions.sagas",
-        replace={"if (outer := _undecided(scope.outer)) is not None:": "if False:"},
+        replace={"if (outer := undecided(scope.outer)) is not None:": "if False:"},
         seeds=1000,
         found_by=800_021,
     ),

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from headwater import AsyncClient, ConfigError
 from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
 from headwater.testing import Harness
+from tests.support.answers import answer_open
 from tests.support.awaiting import Awaiting
 
 
@@ -65,7 +66,7 @@ def test_a_graph_is_listed_while_it_has_an_open_question():
         harness.start("chat", kind=Asking, task={"messages": []})
         for _ in range(2):
             assert harness.agents(waiting_for="interrupt") == ["chat"]
-            harness.send("chat", "yes")
+            answer_open(harness, "chat", "yes")
         assert harness.agents(waiting_for="interrupt") == []
         assert harness.agents(waiting_for="input") == ["chat"]
 

@@ -87,11 +87,9 @@ def _ids(inputs: list[tuple[str, Any]]) -> list[tuple[str, int]]:
     return [(name, id(value)) for name, value in inputs]
 
 
-def digest_of(*values: Any, mask: Callable[[bytes], bytes] = bytes) -> str:
-    """A short digest of the data in some values, for the name of a function's call. ``mask`` may
-    leave out parts of their encodings.
-    """
-    return sha256(b"\0".join(_digest(each, 0, mask) for each in values)).hexdigest()[:8]
+def digest_of(*values: Any) -> str:
+    """A short digest of the data in some values, for the name of a function's call."""
+    return sha256(b"\0".join(map(_digest, values))).hexdigest()[:8]
 
 
 def without_inputs(name: str) -> str:
@@ -150,22 +148,22 @@ def _state_digest(state: StateView) -> bytes:
     return b"".join(map(_digest, parts))
 
 
-def _digest(value: Any, depth: int = 0, mask: Callable[[bytes], bytes] = bytes) -> bytes:
+def _digest(value: Any, depth: int = 0) -> bytes:
     """Empty for a value that holds no data."""
     if isinstance(value, str):
-        return sha256(mask(value.encode(errors="surrogatepass"))).digest()
+        return sha256(value.encode(errors="surrogatepass")).digest()
     if isinstance(value, bytes | bytearray):
-        return sha256(mask(bytes(value))).digest()
+        return sha256(bytes(value)).digest()
     if value is None or (type(value) in (int, bool) and abs(value) < 1 << 63):
         return sha256(canonical(value)).digest()
     if _is_agent(value):
         return b""
     types = Types.any().limited(_LARGEST_BYTES)
     with suppress(*_NOT_DATA):
-        return sha256(mask(canonical(types.store(value)[0]))).digest()
+        return sha256(canonical(types.store(value)[0])).digest()
     given = _parts(value) if depth < _DEEPEST else ()
     distinct = {id(part): part for part in given}
-    digests = {identity: _digest(part, depth + 1, mask) for identity, part in distinct.items()}
+    digests = {identity: _digest(part, depth + 1) for identity, part in distinct.items()}
     parts = [digests[id(part)] for part in given]
     return sha256(canonical(parts)).digest() if any(parts) else b""
 

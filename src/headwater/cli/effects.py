@@ -132,8 +132,8 @@ _key_argument = click.argument("key", metavar="KEY")
 def confirm(agent_id: str, key: str, result: str, **options: Any) -> None:
     """Record that an effect took place.
 
-    It is not repeated: the agent continues with the result that you pass. The agent must be
-    stopped or paused.
+    It is not repeated: the agent continues with the result that you pass. The agent must not
+    be running. A paused one is stopped, so start it afterwards.
     """
     value = parse_typed(result, "--result")
     _decide(agent_id, key, "confirm", lambda ledger: ledger.confirm(key, value), **options)
@@ -147,7 +147,7 @@ def withdraw(agent_id: str, key: str, **options: Any) -> None:
     """Record that an effect did not take place, or was undone.
 
     The agent makes the call if it reaches it again, and a function no longer has to reach it. The
-    agent must be stopped or paused.
+    agent must not be running. A paused one is stopped, so start it afterwards.
     """
     _decide(agent_id, key, "withdraw", lambda ledger: ledger.withdraw(key), **options)
 
@@ -229,14 +229,15 @@ def _decide(
             raise PointNotFound(
                 f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown"
             )
-        is_paused = _is_paused(client, agent_id, document)
         began = local_time(effect.began_at)
         what = f"{verb} effect {key!r} of agent {agent_id!r} ({effect.name}, begun {began})"
         if effect.finished:
             what += ", which is recorded as made"
         left: int | None = None
         if ask(what, yes=yes, dry_run=dry_run):
-            with _owned(client, agent_id, takes_over=is_paused) as session:
+            if _is_paused(client, agent_id, document):  # so that its node releases it
+                client.stop(agent_id, reason=f"to {verb} effect {key!r}")
+            with _owned(client, agent_id) as session:
                 now = _find(session._document, key)
                 if now is None or (now.token, now.ended_at) != (effect.token, effect.ended_at):
                     raise Conflict(
@@ -256,10 +257,8 @@ def _decide(
         emit_json({"agent_id": agent_id, "key": key, "undecided": left, "dry_run": dry_run})
     elif left:
         say(f"done; {left} effects of the agent are still undecided")
-    elif left == 0 and is_paused:
-        say(f"done; {suggested('resume', agent_id)} resumes the agent")
     elif left == 0:
-        say(f"done; {suggested('start', agent_id)} starts the agent if a node has stopped it")
+        say(f"done; {suggested('start', agent_id)} starts the agent if it is stopped")
 
 
 def _find(document: Document, key: str) -> RecordedEffect | None:
@@ -273,14 +272,12 @@ def _is_paused(client: Client, agent_id: str, document: Document) -> bool:
 
 
 @contextmanager
-def _owned(client: Client, agent_id: str, *, takes_over: bool = False) -> Iterator[Session]:
-    """Own an agent, and leave its session and request unchanged. If this ``takes_over`` from a
-    node, that claims the agent again afterwards.
-    """
+def _owned(client: Client, agent_id: str) -> Iterator[Session]:
+    """Own an agent, and leave its session and request unchanged."""
     document = client.recover(agent_id, upgrade=False).agent.document
     ids = {"session": document["session_id"], "request": document["request_id"]}
     try:
-        with client.agent(agent_id, claim="steal" if takes_over else "refuse", **ids) as session:
+        with client.agent(agent_id, claim="refuse", **ids) as session:
             yield session
     except AgentOwned as error:
         advice = f"end its session, or run {suggested('stop', agent_id)}, then try again"

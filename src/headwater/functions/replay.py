@@ -251,22 +251,26 @@ class Replay:
             "keep the old code under `if not ctx.since(NAME)`. Otherwise it depends on a value "
             "that is not recorded: use ctx.now(), ctx.uuid(), ctx.read() and sorted()"
         )
-        if effects:
-            withdraw = suggested(
-                "effects withdraw", self.session.agent_id, self.journal.key(effects[0])
-            )
-            text += f". If that effect was not made, or you have undone it, run {withdraw}"
         if LATER in self.journal.stored or self.journal.was_freed:
             text += (
                 ". This turn was restored, and a clean-up may have undone its work since. If so, "
                 "stop its turn and resume it, cancel the agent, or restore a version from between "
                 "two turns"
             )
-        self.pause(text)
+        if not effects:
+            self.pause(text)
+        key = self.journal.key(effects[0])
+        withdraw = suggested("effects withdraw", self.session.agent_id, key)
+        self.pause(text, otherwise=f"If {key} was not made, or you have undone it, run {withdraw}")
 
-    def pause(self, text: str) -> NoReturn:
-        """Have the agent paused. The text says what the user has to change."""
-        self.stop(CodeMismatch(f"{text}. Then run {suggested('resume', self.session.agent_id)}"))
+    def pause(self, text: str, *, command: str = "resume", otherwise: str = "") -> NoReturn:
+        """Have the agent paused. The text says what the user has to change. To decide an effect
+        stops the agent, so ``start`` is the command that follows.
+        """
+        text += f". Then run {suggested(command, self.session.agent_id)}"
+        if otherwise:
+            text += f". {otherwise} and {suggested('start', self.session.agent_id)} instead"
+        self.stop(CodeMismatch(text))
 
     def handles_cancelled(self) -> bool:
         """Whether the running code is in a clause that `Cancelled` has led to."""

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from headwater.log.waits import INTERRUPT, QUESTION, WaitNames, is_question_id, open_question
-from headwater.state.answer_schemas import Schema, misfit
+from headwater.state.answer_schemas import Schema, misfit, schema_of_published
 from headwater.state.asked import NEEDS_ID, AskedNames
 from headwater.state.journal import CLOSED, NOTES, RECORDS, is_function, journal_of
 from headwater.state.life import cancel_reason
@@ -20,8 +20,6 @@ from headwater.state.stopping import opening_of, topics_of
 
 SCHEMA = "schema"
 """In the record of a function's open question: its `Schema`, unless that is empty."""
-SCHEMAS = "answer_schemas"
-"""In a hosted graph's ``data``: the same by the ids of its open questions."""
 NOT_ASKED = f"{CLOSED_QUESTION}, or is not being asked"
 SENT_EARLY = "it was sent before the question"
 _SEE_OPEN = '; data["interrupts"] lists the open questions'
@@ -81,10 +79,10 @@ def _refusal_by_function(document: Document, id_: str, stored: Any, now_ms: int)
 
 def _refusal_by_graph(document: Document, id_: str, stored: Any) -> str | None:
     data: Mapping[str, Any] = document["data"]
-    is_shown = any(each["id"] == id_ for each in data.get("interrupts", ()))
+    shown = next((each for each in data.get("interrupts", ()) if each["id"] == id_), {})
     known = next((each for each in data["questions"] if each["id"] == id_), None)
-    if is_shown or (known and not known["used"]):
-        return _misfit(data.get(SCHEMAS, {}).get(id_, {}), stored)
+    if shown or (known and not known["used"]):
+        return _misfit(schema_of_published(shown.get("response_schema")), stored)
     # A running graph's thread may already have a question that its state does not show yet.
     may_open = document["status"] == "running" and not known and id_ not in data.get("closed", ())
     return None if may_open else NOT_ASKED + _SEE_OPEN

@@ -37,7 +37,21 @@ _STRICT_TYPES: dict[type, str] = {
 }  # fmt: skip
 _BOOLEAN_WORDS = "0|1|f|t|n|y|no|yes|off|on|false|true"
 _BOOLEAN_TEXT = re.sub("[a-z]", lambda m: f"[{m[0]}{m[0].upper()}]", f"^({_BOOLEAN_WORDS})$")
-_NUMBER_TEXT = "[0-9]|[iI][nN][fF]|[nN][aA][nN]"
+_NUMBER_TEXT = {"type": "string", "pattern": "[0-9]|[iI][nN][fF]|[nN][aA][nN]"}
+_LAX_NUMBER = {"anyOf": [{"type": "number"}, {"type": "boolean"}, _NUMBER_TEXT]}
+_LAX_TYPES: dict[str, Schema] = {
+    "null": {"type": "null"},
+    "boolean": {
+        "anyOf": [
+            {"type": "boolean"},
+            {"enum": [0, 1]},
+            {"type": "string", "pattern": _BOOLEAN_TEXT},
+        ]
+    },
+    "integer": _LAX_NUMBER,
+    "number": _LAX_NUMBER,
+    "string": {"type": "string"},
+}
 _DEEPEST, _MOST_CHARACTERS = 4, 8192
 
 
@@ -47,9 +61,11 @@ def schema_of_type(answer_type: Any) -> Schema:
     return _bounded(partial(_of_type, answer_type))
 
 
-def schema_of_adapter(adapter: Any) -> Schema:
-    """For what a ``TypeAdapter`` of Pydantic validates."""
-    return _bounded(lambda depth: _PydanticSchemas().of(adapter.core_schema, depth))
+def schema_of_published(published: Any) -> Schema:
+    """For a hosted graph's ``response_schema``, with the conversions of Pydantic's lax mode. Only
+    the published form is at hand, so a validator's other input is not admitted.
+    """
+    return _bounded(partial(_of_published, published, published))
 
 
 def _bounded(schema_to: Callable[[int], Schema]) -> Schema:
@@ -75,6 +91,27 @@ def _of_type(cls: Any, depth: int) -> Schema:
         return {}
     instances = [{"type": name} for each, name in _JSON_TYPES.items() if issubclass(each, cls)]
     return _any_of([_of_converted(types.type_info(cls), depth), *instances])
+
+
+def _of_published(root: Any, node: Any, depth: int) -> Schema:
+    inner = partial(_of_published, root, depth=depth - 1)
+    match node:
+        case _ if not depth:
+            return {}
+        case {"$ref": str(name)}:
+            return inner(root["$defs"][name.removeprefix("#/$defs/")])
+        case {"anyOf": choices} | {"oneOf": choices}:
+            return _any_of(_of_published(root, each, depth) for each in choices)
+        case {"type": "string", "enum": values}:
+            return _one_of(values)
+        case {"type": str(name)} if name in _LAX_TYPES and "format" not in node:
+            return _LAX_TYPES[name]
+        case {"type": "array"}:
+            return {"type": "array", "items": inner(node.get("items"))}
+        case {"type": "object"}:
+            fields = {name: inner(each) for name, each in node.get("properties", {}).items()}
+            return {"type": "object", "properties": fields, "required": [*node.get("required", ())]}
+    return {}
 
 
 def _of_model(cls: Any, depth: int) -> Schema:
@@ -126,11 +163,9 @@ class _PydanticSchemas:
             case "none":
                 return {"type": "null"}
             case "bool":
-                text = {"type": "string", "pattern": _BOOLEAN_TEXT}
-                return _any_of([{"type": "boolean"}, {"enum": [0, 1]}, text])
+                return _LAX_TYPES["boolean"]
             case "int" | "float":
-                text = {"type": "string", "pattern": _NUMBER_TEXT}
-                return _any_of([{"type": "number"}, {"type": "boolean"}, text])
+                return _LAX_NUMBER
             case "str" if not {**self._config, **core}.get("coerce_numbers_to_str"):
                 return {"type": "string"}
             case "literal":

@@ -106,6 +106,8 @@ class CallNote(NamedTuple):
     """`HANDLER` if that was in clean-up code, and `CLEAN_UP` after a cancellation or a stop."""
     fingerprint: str = ""
     """A digest of what its identity leaves out. Releases up to 0.12.0 noted none."""
+    captured: str = ""
+    """A digest of an effect's captured variables, if its identity leaves them out."""
 
 
 EFFECT, READ, MODEL = "effect", "read", "model"

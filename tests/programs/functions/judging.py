@@ -2,6 +2,7 @@
 
 import math
 import re
+from contextlib import suppress
 from functools import partial
 from itertools import count
 
@@ -13,9 +14,6 @@ from tests.programs.functions.agents import ALTERED, FunctionAccount, Functions,
 from tests.programs.functions.model import check_course, require
 from tests.programs.judging import Judge
 from tests.programs.language import IDEMPOTENT, Await, Belated, Call, Fail, Saga, parts_of
-
-STOPS = headwater.CodeMismatch, headwater.ConfigError
-"""The errors by which a function stops at a mistake."""
 
 
 def _sites_in(remarks, account):
@@ -31,7 +29,8 @@ class FunctionJudge(Judge):
         return Functions(function, self.bank, self.stage, self._strike), FunctionAccount(function)
 
     def expects(self, error):
-        if isinstance(error, STOPS) and self.bank.accounts["trip"].has_erred:
+        is_stop = isinstance(error, headwater.CodeMismatch | headwater.ConfigError)
+        if is_stop and any(each.has_erred for each in self.bank.accounts.values()):
             return True
         if isinstance(error, headwater.CodeMismatch):
             return "diverged at " in str(error) and any(
@@ -180,7 +179,9 @@ class FunctionJudge(Judge):
         questions.append(site)
         if len(questions) > 1 or not wait.days:
             self.story.append(f"{name} asks at {site}, and gets the answer to {questions[0]}")
-            self.hw.send(name, questions[0], topic=wait.topic, key=f"answer {next(self.numbers)}")
+            with suppress(headwater.AnswerRefused):  # the id answers it next
+                key = f"answer {next(self.numbers)}"
+                self.hw.send(name, questions[0], topic=wait.topic, key=key)
         return True
 
     def _check_end(self, name, status):

@@ -73,7 +73,7 @@ def test_tasks_with_one_key_share_one_call(process, tool, idempotent):
 
     async def work():
         agent, options = AsyncSession(process.open()), {"key": "k", "idempotent": idempotent}
-        return await asyncio.gather(*(make_async(agent, charge, n, **options) for n in range(4)))
+        return await asyncio.gather(*(make_async(agent, charge, 0, **options) for _ in range(4)))
 
     assert asyncio.run(work()) == [["receipt", 0]] * 4
     assert tool.calls == [0]
@@ -249,7 +249,7 @@ def test_a_call_whose_result_cannot_be_stored_is_recorded(process, tool, idempot
     session = another_process(process)
     assert session.effect.find("k").finished and session.effect.pending() == []
     with pytest.raises(ChangeRejected, match="was made, but"):
-        make(session, tool, key="k", idempotent=idempotent)
+        make(session, *call, key="k", idempotent=idempotent)
     session.effect.confirm("k", "found")
     assert make(session, tool, key="k") == "found"
 
@@ -263,7 +263,7 @@ def test_a_result_comes_back_once_its_type_is_named(process, tool):
     for call in (Receipt, tool):
         with pytest.raises(UnsupportedValue, match=r"types=\[Receipt\]"):
             make(another_process(process), call, 7, key="k")
-    assert make(another_process(process), tool, key="k", result_type=Receipt) == Receipt(7)
+    assert make(another_process(process), tool, 7, key="k", result_type=Receipt) == Receipt(7)
 
 
 @either_kind

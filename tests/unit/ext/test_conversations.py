@@ -21,6 +21,7 @@ from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
 from headwater.ext.openai_agents import HeadwaterSession
 from headwater.ext.pydantic_ai import HeadwaterConversationStore
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.answers import answer_open
 from tests.support.graphs import AES, chat, history, on, said, say, text
 
 SMALL = {"max_state_bytes": 128 << 10}
@@ -274,7 +275,7 @@ class Asking(HostedGraph):
 def finish(harness, agent_id, *answers):
     harness.start(agent_id, kind=Asking)
     for each in answers:
-        harness.send(agent_id, each)
+        answer_open(harness, agent_id, each)
     return harness.result(agent_id)
 
 
@@ -440,7 +441,7 @@ def test_a_fork_of_a_waiting_graph_does_not_depend_on_its_origin():
         harness.start("a", kind=Asking, task={"messages": ["hi"]})
         harness.send("a", "1")
         version = hw.recover("a").version
-        harness.send("a", "2")
+        answer_open(harness, "a", "2")
         hw.fork("a", version, "b")
         hw.delete("a", erase=True)
         assert finish(harness, "b", "x") == ["hi", "1", "x"]

@@ -13,6 +13,7 @@ from langgraph.types import Command, interrupt
 
 from headwater import AgentFailed
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.answers import answer_open
 from tests.support.hosting import ID, THREAD, answer, data, hosting, line, outside, shown, unused
 
 
@@ -149,7 +150,7 @@ def test_another_changing_input_needs_identify_call():
         kind.identify_call = lambda self, name, given: given["amount"]
         harness.send(ID, "first")
         assert "identify_call()" in data(harness)["refused"]
-        harness.send(ID, "second")
+        answer_open(harness, ID, "second")
         assert (harness.result(ID), unused(harness)) == ({"10": "second"}, ["first"])
 
 

@@ -16,6 +16,7 @@ from examples.mock_chat_model import MockChatModel
 from headwater import AgentFailed, EffectUnknown, TooLarge, Unavailable, current_agent
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.answers import answer_open
 from tests.support.graphs import CHANNELS, chat, said
 from tests.support.hosting import ID, THREAD, data, hosting, line, outside, unused
 
@@ -199,7 +200,7 @@ def test_update_state_moves_a_thread_to_the_new_node():
         kind.graph = new
         outside(harness, kind).update_state(THREAD, {"ran": []}, as_node=START)
         harness.send(ID, "for the old node")
-        harness.send(ID, "yes")
+        answer_open(harness, ID, "yes")
         assert (harness.result(ID), unused(harness)) == (
             {"ran": ["yes", "p"]},
             ["for the old node"],
@@ -253,7 +254,7 @@ def test_a_dropped_question_fails_its_turn():
         harness.wake(ID)
         assert "has dropped 'ask'" in data(harness)["failed"]
         harness.send(ID, {"ran": []}, topic="input")
-        harness.send(ID, "yes")
+        answer_open(harness, ID, "yes")
         assert data(harness)["output"] == {"ran": ["yes"]}
 
 

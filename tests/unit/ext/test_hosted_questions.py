@@ -20,6 +20,7 @@ from headwater import Wait
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph._questions import comparable
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.answers import answer_open
 from tests.support.hosting import ID, THREAD, answer, data, hosting, line, outside, shown, unused
 
 
@@ -138,7 +139,7 @@ def test_a_question_with_a_timestamp_needs_identify():
         harness.send(ID, "first")
         assert "identify()" in data(harness)["refused"]
         kind.identify = lambda self, question: question["pay"]
-        harness.send(ID, "second")
+        answer_open(harness, ID, "second")
         assert (harness.result(ID), unused(harness)) == ({"said": "second"}, ["first"])
 
 
@@ -262,7 +263,7 @@ def test_a_retry_of_a_node_gets_the_same_answers():
     with Harness(kind) as harness:
         harness.start(ID, kind=kind, task={"n": 1})
         harness.send(ID, 1)
-        harness.send(ID, 2)
+        answer_open(harness, ID, 2)
         assert (harness.result(ID), failures) == ({"said": [1, 2]}, [])
 
 

@@ -24,6 +24,7 @@ from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver, _stopping
 from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.testing import Harness, crash_at_every_point
+from tests.support.answers import answer_open
 from tests.support.graphs import AES, CHANNELS, chat, text
 from tests.support.hosting import ID, THREAD, answer, data, hosting, shown, unused
 
@@ -368,7 +369,7 @@ def test_a_stop_closes_all_questions_and_refuses_later_answers(host, is_older):
     harness.advance("1h")
     harness.stop_turn(ID, run=False)
     harness.send(ID, True, topic=ids["2"], run=False)
-    harness.send(ID, True)
+    answer_open(harness, ID, True)
     with pytest.raises(headwater.CallFailed, match="no longer asked"):
         harness.hw.call(ID, True, topic=ids["3"])
     assert world.stopped() == ["1 2 3", "paid 1", CUT, CUT]

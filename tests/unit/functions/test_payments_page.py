@@ -211,6 +211,7 @@ def test_a_restore_of_a_finished_purchase_does_not_charge_again(load, answer, ex
         harness.send("p", answer, topic="approval")
         harness.hw.restore("p", 1)
         harness.start("p", kind=bank.purchase)
-        harness.send("p", True, topic="approval")
+        [question] = harness.state("p").data["interrupts"]
+        harness.send("p", True, topic=question["id"])
         harness.advance("1m")
         assert (harness.status("p"), bank.balance()) == expected

@@ -25,7 +25,8 @@ def shown(harness, agent_id="a"):
 
 
 def approve(harness):
-    harness.send("a", True, topic="approval")
+    [question] = harness.state("a").data["interrupts"]
+    harness.send("a", True, topic=question["id"])
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 
 import headwater
-from tests.unit.functions.books import Bank, deploy, directly, in_task, running
+from tests.unit.functions.books import Bank, deploy, directly, in_task, order_of, running
 
 
 def steps_of(bank, *names):
@@ -277,3 +277,22 @@ def test_the_error_for_other_arguments_names_no_record_of_a_later_task():
     with running(work) as h:
         assert deploy(h, lambda ctx: work(ctx, 2), bank) == "paused"
         assert "charge#a has begun with other arguments" in h.hw.locate("o").reason
+
+
+@pytest.mark.parametrize("how", [{"idempotent": True}, {"check": lambda: "charge first"}])
+def test_a_local_function_is_repeated_only_with_its_first_variables(how):
+    bank = Bank(silent=["charge"])
+
+    async def work(ctx, reference="first"):
+        def pay():
+            return bank.charge(reference)
+
+        return await ctx.run(pay, **how)
+
+    with running(work) as h:
+        assert deploy(h, lambda ctx: work(ctx, "second"), bank) == "paused"
+        assert "has begun with other arguments" in h.hw.locate("o").reason
+        h.deploy(order_of(work))
+        h.resume("o")
+        assert h.result("o") == "charge first"
+    assert bank.books == ["charge"]

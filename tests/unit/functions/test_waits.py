@@ -29,9 +29,11 @@ def test_a_late_answer_does_not_answer_the_next_question(twice):
         h.advance("1h")
         with pytest.raises(CallFailed, match="not being asked"):
             h.hw.call("a", True, topic=first["id"])
-        with pytest.raises(CallFailed, match="must be a bool"):
-            h.hw.call("a", "no", topic="approval")
+        with pytest.raises(CallFailed, match="only an agent's first question"):
+            h.hw.call("a", True, topic="approval")
         [second] = h.state("a").data["interrupts"]
+        with pytest.raises(CallFailed, match="must be a bool"):
+            h.hw.call("a", "no", topic=second["id"])
         assert h.hw.call("a", False, topic=second["id"]) == ["silence", False]
 
     crash_at_every_point(scenario, twice)
@@ -47,7 +49,8 @@ def test_an_answer_counts_by_when_it_was_sent(twice, after, answer):
         h.advance("1d")
         h.resume("a")
         h.advance("1h")
-        assert h.hw.call("a", True, topic="approval") == [answer, True]
+        [second] = h.state("a").data["interrupts"]
+        assert h.hw.call("a", True, topic=second["id"]) == [answer, True]
 
 
 def test_the_caller_of_an_answer_does_not_wait_through_a_sleep(twice):

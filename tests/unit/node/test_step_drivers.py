@@ -49,6 +49,7 @@ NO_WAITS = SimpleNamespace(
     end_async=lambda r: asyncio.sleep(0, r),
     is_deleted=False,
     is_cleaning=False,
+    only_ends=False,
     calls_on_failure=False,
     undecided_clean_up=lambda: None,
 )

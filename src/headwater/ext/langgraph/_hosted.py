@@ -64,7 +64,7 @@ from headwater.ext.langgraph._travel import (
     settle_fork,
     take_thread,
 )
-from headwater.log.answers import SCHEMAS, SENT_EARLY
+from headwater.log.answers import SENT_EARLY
 from headwater.node.hosted import TakesStops
 from headwater.node.limited import deferral_s
 from headwater.state.asked import NEEDS_ID, AskedNames
@@ -581,10 +581,6 @@ def _show_questions(state: Any, questions: Questionnaire) -> None:
         questions.shown[each] for each in questions.questions if each in questions.shown
     ]
     _store_questions(state, questions)
-    if questions.shown and questions.schemas:
-        state.data[SCHEMAS] = questions.schemas
-    else:
-        state.data.pop(SCHEMAS, None)
     if questions.shown:
         _note_asked(state)
     if questions.refusal:

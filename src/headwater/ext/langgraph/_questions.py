@@ -24,7 +24,6 @@ from pydantic_core import to_jsonable_python
 
 from headwater.ext._bounded import bounded
 from headwater.ext._common import incompatible
-from headwater.state.answer_schemas import Schema, schema_of_adapter
 
 _ANY = TypeAdapter[Any](Any)
 _OLDER_RELEASE = "an older release has continued the graph"
@@ -100,8 +99,6 @@ class Questionnaire:
         self.root = ""
         self.shown: dict[Question, dict[str, Any]] = {}
         """The open questions of the last run, with their entries in ``data["interrupts"]``."""
-        self.schemas: dict[str, Schema] = {}
-        """By id, what the questions in ``shown`` accept, if they have a ``response_schema``."""
         self.unused: list[tuple[Question, Any, str]] = []
         """Answers that were given up, and why."""
         self.refusal = ""
@@ -170,7 +167,7 @@ class Questionnaire:
             current = {each.id: each for each in interrupts if each.id in askers}.values()
             asked = [(each, askers[each.id], self.content(each.value)) for each in current]
             self._follow_updates([(task, content) for _, task, content in asked], updated)
-            self.shown, self.schemas, again = {}, {}, {}
+            self.shown, again = {}, {}
             for interrupt, task, content in asked:
                 question = self._question(interrupt.id, task, content)
                 if question in self._forwarded:
@@ -180,9 +177,6 @@ class Questionnaire:
                     self.shown[question] = {"id": question.id, "value": comparable(interrupt.value)}
                     if (schema := interrupt.response_schema) is not None:
                         self.shown[question]["response_schema"] = as_data(schema)
-                    answers = self._tasks.get(task.id)
-                    if answers is not None and (adapter := answers.adapters.get(content)):
-                        self.schemas[question.id] = schema_of_adapter(adapter)
                 else:
                     again[interrupt.id] = question.answers[0]
                     self._forwarded.add(question)
@@ -257,8 +251,6 @@ class TaskAnswers(list[Any]):
         """The answers in the order of their first use, which is what the thread stores."""
         self.missed: dict[str, int] = {}
         """By content, the number of the first question that had no answer."""
-        self.adapters: dict[str, TypeAdapter[Any] | None] = {}
-        """By content, what validates that question's answer."""
         self.has_missed_or_given = False
         self.last_asked: Collection[str] = ()
         """The content of the questions with which the task was interrupted."""
@@ -319,8 +311,7 @@ class TaskAnswers(list[Any]):
         if question is not None and question.inherited is not None:
             return self.given[question.inherited]
         if question is None or question.is_open or not self._fits(question, adapter):
-            if self.missed.setdefault(content, number) == number:
-                self.adapters[content] = adapter
+            self.missed.setdefault(content, number)
             return _NO_ANSWER
         if not question.used:
             question.used = True
