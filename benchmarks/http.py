@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection, HTTPResponse
 from itertools import count, product
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import psutil
 
@@ -33,8 +33,6 @@ from benchmarks.year_installation import (
 )
 from headwater.local.ports import choose_nodes
 from headwater.log.chain import partition_of
-
-T = TypeVar("T")
 
 _SIDES = _DIRECT, *_CALLERS = "direct", "plain", "labelled"
 _AGES, _VISITS = ("young", "compacted"), ("unseen", "seen")
@@ -125,7 +123,7 @@ def _worker(fleet: Installation, config: headwater.Config) -> Iterator[_WebWorke
     fleet.wait_until("the worker's end", lambda: not process.is_running())
 
 
-def _for_each(work: Callable[[str], T], names: Iterable[str]) -> list[T]:
+def _for_each[T](work: Callable[[str], T], names: Iterable[str]) -> list[T]:
     with ThreadPoolExecutor(8) as pool:
         return list(pool.map(work, names))
 

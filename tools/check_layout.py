@@ -72,9 +72,6 @@ BORROWERS = ("src/headwater/kafka/", "src/headwater/recovery/log_reader.py")
 KAFKA = "src/headwater/kafka/"
 """It alone asks for offsets, constructs a `Writer`, and keeps admin clients."""
 
-THREADS = "src/headwater/threads.py"
-"""It alone reads the frames of other threads, which can freeze Python 3.11."""
-
 MESSAGES = ("reason", "pause_reason", "end_reason", "last_error")
 """Fields with a text for people."""
 
@@ -176,17 +173,6 @@ def slot_assignments(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
             yield node.lineno, f"assigns to a slot's {node.attr}: use a method of AgentSlot"
 
 
-def unsafe_frames(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
-    """Line and complaint for each use of a function of `sys` that visits all threads."""
-    if path == THREADS or path.startswith("tests/"):
-        return
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Attribute | ast.alias):
-            name = node.attr if isinstance(node, ast.Attribute) else node.name
-            if name in ("_current_frames", "_current_exceptions"):
-                yield node.lineno, f"uses sys.{name}: use newest_frame"
-
-
 def invented_offsets(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
     """Line and complaint for each default in place of a message's missing offset."""
     if not path.startswith(("src/", "streams/", "consumers/")):
@@ -284,7 +270,6 @@ def problems(path: str, source: str) -> Iterator[str]:
         *second_ways(path, tree),
         *own_kafka_clients(path, tree),
         *slot_assignments(path, tree),
-        *unsafe_frames(path, tree),
         *invented_offsets(path, tree),
         *parsed_messages(path, tree),
         *private_members(path, tree),

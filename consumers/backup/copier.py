@@ -254,7 +254,7 @@ class Copier:
                 found = codec("Position").decode(position.value)
                 self._position = int(found["next_offset"])
         # Before the pin is written, which may fail: saved records must not be copied again.
-        self._seen = Offsets(*map(max, self._seen, ends))
+        self._seen = Offsets(*map(max, self._seen, ends, strict=False))
         if builder.written:
             self._pin()
 

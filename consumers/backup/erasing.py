@@ -150,7 +150,7 @@ class BackupEraser:
         if self._done_below is None:
             try:
                 self._done_below = int(self._archive.tier.load(self._key))
-            except (KeyNotFound, CorruptData):
+            except KeyNotFound, CorruptData:
                 self._done_below = 0
         return self._done_below
 
@@ -178,5 +178,5 @@ def _version(kept: Kept) -> int | None:
         if is_state_key(kept.key):
             return decode_state(kept.value).version
         return decode_checkpoint(kept.value).version
-    except (UndecodableRecord, IndexError, ValueError):
+    except UndecodableRecord, IndexError, ValueError:
         return None

@@ -183,7 +183,7 @@ def _lives_in(table: NewestRecords, agent_ids: set[str]) -> dict[str, LifeEntry]
 def _acts(kept: Kept, lives: Mapping[str, LifeEntry]) -> list[Route]:
     try:
         route = None if kept.value is None else Route.decode(*msgspec.msgpack.decode(kept.value))
-    except (UndecodableRecord, UnsupportedFormat):
+    except UndecodableRecord, UnsupportedFormat:
         return []  # as every reader of the topic does
     recorded, agent_id = RecordedRoutes(), agent_of(_key(kept))
     recorded.take(_key(kept), route, is_derived=kept.topic == _REPEAT, at=kept.timestamp)

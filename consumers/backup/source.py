@@ -95,9 +95,7 @@ class Source:
                 prefetch.fetch(self._readers.topic(name), each)
             yield
 
-    def read(
-        self, topic: int, partition: int, start: int, until: int
-    ) -> Generator[Kept, None, None]:
+    def read(self, topic: int, partition: int, start: int, until: int) -> Generator[Kept]:
         """The records from ``start`` to before ``until`` that a backup includes."""
         if start >= until:
             return

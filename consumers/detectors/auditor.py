@@ -22,7 +22,6 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from itertools import filterfalse, takewhile
-from typing import TypeVar
 
 from headwater.clock import wall_ms
 from headwater.config import Config
@@ -94,8 +93,6 @@ _CHECKS = "log", "snapshots", "transitions", *DERIVED_CHECKS
 _SHORT_SCANS = {"queued.min.messages": 1000, "fetch.message.max.bytes": 256 << 10}
 # It needs hundreds of pages, each of which would otherwise take a round trip.
 _MANY_POINTS = {"fetch.message.max.bytes": 64 << 10}
-
-T = TypeVar("T")
 
 
 class StateAuditor:
@@ -587,13 +584,13 @@ def _apart(component: str) -> Iterator[None]:
         log.info("%s is audited later: %s", component, error)
 
 
-def _throttled(work: Callable[[T], None], argument: T, rest_times: int = _REST_TIMES) -> float:
+def _throttled[T](work: Callable[[T], None], argument: T, rest_times: int = _REST_TIMES) -> float:
     """Run a task, and return when the next one may start to keep the share of CPU time."""
     took_s, least_s = _timed(work, argument)
     return time.monotonic() + max(least_s, rest_times * took_s)
 
 
-def _timed(work: Callable[[T], None], argument: T) -> tuple[float, float]:
+def _timed[T](work: Callable[[T], None], argument: T) -> tuple[float, float]:
     """Run a task, and return its CPU time and the shortest pause after it."""
     began_s, least_s = time.thread_time(), _LEAST_REST_S
     try:

@@ -50,10 +50,10 @@ def checkpoint_problem(recovery: Recovery, agent_id: str, checkpoint_id: str) ->
     try:
         try:
             travel(recovery, agent_id, checkpoint_id)
-        except (PointNotFound, Unprovable):
+        except PointNotFound, Unprovable:
             find_checkpoint(recovery, agent_id, checkpoint_id)
             return "its state cannot be proved"
-    except (PointNotFound, AgentNotFound):
+    except PointNotFound, AgentNotFound:
         return ""
     except UndecodableRecord:
         return "a record cannot be decoded"

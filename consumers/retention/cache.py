@@ -462,7 +462,7 @@ def _stored_key(stored: bytes, keyring: Keyring) -> DataKey:
         raise sqlite3.DatabaseError(f"its key is damaged: {error}") from error
 
 
-def _decode(value: bytes, cls: type[T]) -> T:
+def _decode[T](value: bytes, cls: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(value, type=cls)
     except (msgspec.DecodeError, TypeError, UnicodeDecodeError) as error:

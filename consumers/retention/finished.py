@@ -244,7 +244,7 @@ class Expirer:
                 log.warning(
                     "what agent %r has attached is unknown, and may expire: %s", name, error
                 )
-            except (RetryableError, ConfigError):
+            except RetryableError, ConfigError:
                 raise
             except (HeadwaterError, TypeError) as error:
                 log.warning(

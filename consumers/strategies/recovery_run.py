@@ -296,7 +296,7 @@ class RecoveryRun:
         try:
             with span("strategy", strategy=self._strategy.name, failure_id=self.failure_id):
                 return self._strategy.recover(self.context.failure, self.context)
-        except (HandedOver, Superseded, Unrecorded):
+        except HandedOver, Superseded, Unrecorded:
             raise
         except NotAnAgent:
             return StrategyResult(

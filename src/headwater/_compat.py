@@ -269,7 +269,7 @@ def former_keywords(**current: str) -> Callable[[Callable[P, T]], Callable[P, T]
     return decorate
 
 
-def former_patch(put: Callable[P, T]) -> Callable[P, T]:
+def former_patch[**P, T](put: Callable[P, T]) -> Callable[P, T]:
     """Let ``put(document)`` be called as ``put(patch, document)``: it makes the patch itself."""
 
     @wraps(put)
@@ -291,7 +291,7 @@ def _declare(wrapper: Any, keywords: Iterable[str]) -> None:
     wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *added])
 
 
-def former_members(cls: type[T]) -> type[T]:
+def former_members[T](cls: type[T]) -> type[T]:
     """Give internal members of a client or session their former public names. Type checkers do not
     see these, and Headwater's own calls do not pass through them.
     """
@@ -316,7 +316,7 @@ def _with_warning(former: str, member: Any) -> Any:
     return wraps(member)(call_async if inspect.iscoroutinefunction(member) else call)
 
 
-def former_open_many(open_many: Callable[P, T]) -> Callable[P, T]:
+def former_open_many[**P, T](open_many: Callable[P, T]) -> Callable[P, T]:
     """Let ``open_many`` accept the keywords that are for nodes."""
     keywords = ("replicas", "heartbeats", "ours", "owner")
 

@@ -220,7 +220,7 @@ class GuardedTask:
         """Run the task."""
         try:
             self._work(argument)
-        except (ConfigError, TopicMismatch):
+        except ConfigError, TopicMismatch:
             raise
         except Exception:
             self.errors += 1

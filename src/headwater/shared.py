@@ -227,7 +227,7 @@ class FieldWrite:
         return list(map(plain, known.unseen(known.values(last), self.seen, self.writer).values()))
 
 
-def _called(function: Callable[..., T], *args: Any) -> T:
+def _called[T](function: Callable[..., T], *args: Any) -> T:
     """The result of an application's function, which must not be an async one."""
     result = function(*args)
     if inspect.iscoroutine(result):
@@ -581,7 +581,10 @@ class SharedState:
 def _changed_fields(state: StateView, before: int) -> list[str]:
     """The fields that the operations of a draft have changed since there were ``before``."""
     recorder = state._recorder
-    paths = [*(op[1] for op in filter(None, recorder.ops[before:])), *recorder.edited_places()]
+    paths: list[Any] = [
+        *(op[1] for op in filter(None, recorder.ops[before:])),
+        *recorder.edited_places(),
+    ]
     paths = [path for path in paths if path[0] == "data"]
     names = dict.fromkeys(recorder.types.load_key(path[1]) for path in paths if len(path) > 1)
     if any(len(path) == 1 for path in paths):  # the dict as a whole was cleared
@@ -589,11 +592,11 @@ def _changed_fields(state: StateView, before: int) -> list[str]:
     return list(names)
 
 
-def _detached(result: T) -> T:
+def _detached[T](result: T) -> T:
     """A function's result without views of the draft, which are of no use after it."""
     try:
         copied: T = plain(result)
-    except (UnsupportedValue, TooLarge):  # an object of the caller's own
+    except UnsupportedValue, TooLarge:  # an object of the caller's own
         return result
     return copied
 

@@ -47,7 +47,7 @@ def hide_passwords(text: str, url: str) -> str:
 def install_hint(extras: str) -> str:
     """How to install extras. Never by the package's name, which on PyPI is not this project."""
     if extras == "streams" and sys.version_info >= (3, 15):
-        return "the extra `streams` has no build for Python 3.15; run this service on 3.14 or older"
+        return "the extra `streams` has no build for Python 3.15; run this service on 3.14"
     return f"run `pip install '.[{extras}]'` in a clone of Headwater"
 
 
@@ -132,7 +132,7 @@ def utc(milliseconds: int) -> str | None:
     """Milliseconds since 1970 as ISO text in UTC; None if out of range."""
     try:
         moment = datetime.fromtimestamp(milliseconds / 1000, UTC)
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return None
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import math
-import os
 import queue
 import sys
 import threading
@@ -22,39 +20,19 @@ from concurrent.futures import Executor, Future
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import FrameType, MappingProxyType
-from typing import Any, TypeAlias, TypeVar, overload
+from typing import Any, TypeVar, overload
 
 T = TypeVar("T")
-U = TypeVar("U")
-V = TypeVar("V")
 
 _END: Any = object()
 _THREADS = 32
 _WATCH_THREADS = 8
 _IDLE_S = 1.0
 
-_frames_lock = threading.RLock()
-os.register_at_fork(
-    before=_frames_lock.acquire,
-    after_in_parent=_frames_lock.release,
-    after_in_child=_frames_lock.release,
-)
-
 
 def newest_frame(thread: threading.Thread) -> FrameType | None:
-    """The frame that a thread executes; None if it has ended.
-
-    A garbage collection inside ``sys._current_frames`` deadlocks early releases of Python 3.11
-    (python/cpython#106883), so the collector is off during that call.
-    """
-    with _frames_lock:
-        was_enabled = gc.isenabled()
-        try:
-            gc.disable()
-            return sys._current_frames().get(thread.ident or 0)
-        finally:
-            if was_enabled:
-                gc.enable()
+    """The frame that a thread executes; None if it has ended."""
+    return sys._current_frames().get(thread.ident or 0)
 
 
 class ElasticThreads(Executor):
@@ -124,7 +102,7 @@ class ElasticThreads(Executor):
         del future, call, report  # an error's traceback refers to this frame
 
 
-def complete(future: Future[T], call: Callable[[], T]) -> Callable[[], None]:
+def complete[T](future: Future[T], call: Callable[[], T]) -> Callable[[], None]:
     """Make a call unless its future was cancelled; returns what gives the future its outcome."""
     if not future.set_running_or_notify_cancel():
         return lambda: None
@@ -137,11 +115,13 @@ def complete(future: Future[T], call: Callable[[], T]) -> Callable[[], None]:
 
 
 @overload
-def together(a: Callable[[], T], b: Callable[[], U], /) -> tuple[T, U]: ...
+def together[T, U](a: Callable[[], T], b: Callable[[], U], /) -> tuple[T, U]: ...
 @overload
-def together(a: Callable[[], T], b: Callable[[], U], c: Callable[[], V], /) -> tuple[T, U, V]: ...
+def together[T, U, V](
+    a: Callable[[], T], b: Callable[[], U], c: Callable[[], V], /
+) -> tuple[T, U, V]: ...
 @overload
-def together(*calls: Callable[[], T]) -> tuple[T, ...]: ...
+def together[T](*calls: Callable[[], T]) -> tuple[T, ...]: ...
 def together(*calls: Callable[[], Any]) -> tuple[Any, ...]:
     """Make a few independent calls side by side, so that their round trips overlap.
 
@@ -214,7 +194,7 @@ class _Cancellation:
 
 _cancelled: ContextVar[_Cancellation | None] = ContextVar("headwater_cancelled", default=None)
 
-Caller: TypeAlias = "asyncio.Task[Any] | threading.Thread"
+type Caller = asyncio.Task[Any] | threading.Thread
 
 _acting_for: ContextVar[Caller | None] = ContextVar("headwater_acting_for", default=None)
 
@@ -235,7 +215,7 @@ class CallCancelled(BaseException):
     """Stops a blocking call whose task was cancelled; the task itself gets a CancelledError."""
 
 
-def detached(call: Callable[[], T]) -> T:
+def detached[T](call: Callable[[], T]) -> T:
     """Make a call for this thread itself, which the cancellation of a task does not stop."""
     cancelled, caller = _cancelled.set(None), _acting_for.set(None)
     try:
@@ -333,7 +313,7 @@ def wait_until(is_over: Callable[[], object], pause_s: float, timeout_s: float =
     return True
 
 
-def call_within(timeout_s: float, submit: Callable[[], Future[T]]) -> Future[T] | None:
+def call_within[T](timeout_s: float, submit: Callable[[], Future[T]]) -> Future[T] | None:
     """Wait for a call that ``submit`` hands to a thread with its context. None if it has not ended
     in time. It then stops at its next wait, but is not awaited: it may be blocked in a request.
     """
@@ -348,7 +328,7 @@ def call_within(timeout_s: float, submit: Callable[[], Future[T]]) -> Future[T] 
         cancelled.set()
 
 
-async def task_within(timeout_s: float, work: Awaitable[T]) -> asyncio.Future[T] | None:
+async def task_within[T](timeout_s: float, work: Awaitable[T]) -> asyncio.Future[T] | None:
     """:func:`call_within` for a coroutine."""
     task = asyncio.ensure_future(work)
     try:
@@ -361,7 +341,7 @@ async def task_within(timeout_s: float, work: Awaitable[T]) -> asyncio.Future[T]
     return None if task.cancel() else task
 
 
-async def in_thread(
+async def in_thread[T](
     call: Callable[..., T],
     *args: Any,
     undo: Callable[[T], object] | None = None,
@@ -379,7 +359,7 @@ def places_of_loop(kind: str, count: int) -> asyncio.Semaphore:
     return _of_loop(CallThreads).places.setdefault(kind, asyncio.Semaphore(count))
 
 
-async def as_task_call(submit: Callable[[], Future[T]]) -> T:
+async def as_task_call[T](submit: Callable[[], Future[T]]) -> T:
     """Like :func:`in_thread`, for a call that ``submit`` hands to a thread with its context."""
     cancelled, context = _Cancellation(), copy_context()
     context.run(_cancelled.set, cancelled)
@@ -389,7 +369,7 @@ async def as_task_call(submit: Callable[[], Future[T]]) -> T:
     raise stopped
 
 
-async def in_session_thread(
+async def in_session_thread[T](
     call: Callable[..., T],
     *args: Any,
     undo: Callable[[T], object] | None = None,
@@ -418,12 +398,12 @@ def _shielded() -> contextlib.AbstractContextManager[object]:
     return contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
-async def in_new_watch_thread(call: Callable[..., T], **options: Any) -> T:
+async def in_new_watch_thread[T](call: Callable[..., T], **options: Any) -> T:
     """Like :func:`in_thread`, for the first read of a watch."""
     return await _run(_of_loop(CallThreads).new_watches, call, (), options)
 
 
-async def in_watch_thread(call: Callable[..., T], *args: Any, **options: Any) -> T:
+async def in_watch_thread[T](call: Callable[..., T], *args: Any, **options: Any) -> T:
     """Like :func:`in_thread`, for the reads of watches."""
     return await _run(_of_loop(CallThreads).watches, call, args, options)
 
@@ -435,7 +415,7 @@ def retire_threads() -> None:
         group.retire()
 
 
-async def stepped(start: Callable[[], Iterator[T]]) -> AsyncIterator[T]:
+async def stepped[T](start: Callable[[], Iterator[T]]) -> AsyncIterator[T]:
     """The items of a blocking iterator. It has its own thread, because it may wait without end."""
     threads = ElasticThreads(1, "headwater-iterator")
     try:
@@ -451,7 +431,7 @@ async def stepped(start: Callable[[], Iterator[T]]) -> AsyncIterator[T]:
         threads.retire()
 
 
-async def _run(
+async def _run[T](
     threads: ElasticThreads,
     call: Callable[..., T],
     args: tuple[Any, ...] = (),
@@ -524,10 +504,7 @@ class Waker:
 _mine = threading.local()
 
 
-L = TypeVar("L", CallThreads, Waker)
-
-
-def _of_loop(kind: type[L]) -> L:
+def _of_loop[L: (CallThreads, Waker)](kind: type[L]) -> L:
     """The running loop's object of a class."""
     loop = asyncio.get_running_loop()
     known: L | None = getattr(_mine, kind.__name__, None)

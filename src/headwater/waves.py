@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from contextvars import copy_context
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from headwater.threads import (
     CallCancelled,
@@ -25,7 +25,6 @@ from headwater.threads import (
 )
 
 T = TypeVar("T")
-U = TypeVar("U")
 
 WAVE_SIZE = 256
 _THREADS = 32
@@ -42,7 +41,7 @@ class _SharedCall(NamedTuple):
 
 
 _APART = object()
-Staged: TypeAlias = Generator[object, Any, T]
+type Staged[T] = Generator[object, Any, T]
 
 
 def in_wave() -> Staged[bool]:
@@ -50,7 +49,9 @@ def in_wave() -> Staged[bool]:
     return bool((yield None))
 
 
-def shared(function: Callable[..., Sequence[U]], *arguments: Hashable, item: object) -> Staged[U]:
+def shared[U](
+    function: Callable[..., Sequence[U]], *arguments: Hashable, item: object
+) -> Staged[U]:
     """Call ``function(*arguments, items)`` once for all calls of the wave that have come as far.
     It returns one result for each item. Its error is raised in each of them.
     """
@@ -63,7 +64,7 @@ def apart() -> Staged[None]:
     yield _APART
 
 
-def alone(call: Staged[T]) -> T:
+def alone[T](call: Staged[T]) -> T:
     """Make a staged call, or the rest of it, by itself."""
     try:
         asked = next(call)
@@ -258,7 +259,7 @@ class Waves:
         return self._beside.submit(call) if self.has_threads and not is_own else Future(), call
 
 
-def _awaited(future: Future[T], call: Callable[[], T]) -> Future[T]:
+def _awaited[T](future: Future[T], call: Callable[[], T]) -> Future[T]:
     """Make a call here if no thread has begun it: all of them may be waiting for this one."""
     if future.cancel():
         complete(future := Future(), call)()

@@ -24,7 +24,7 @@ def triggered(policy: CheckpointPolicy, patch: bytes) -> CheckpointType | None:
         return None
     try:
         ops = decode_patch(patch)
-    except (UndecodableRecord, ChangeRejected):
+    except UndecodableRecord, ChangeRejected:
         return None
     found = None
     for op in ops:

@@ -371,9 +371,9 @@ def test_a_client_that_reads_old_states_is_reported_with_a_counterexample(
         old = broken.get("stale")
         monkeypatch.setattr(broken._reads, "_get", lambda *_: old)
         for number in range(5):
-            for agent in (fine, stale):
-                append(agent, number)
-                assert healthy.get(agent.agent_id).version == agent.version
+            for each in (fine, stale):
+                append(each, number)
+                assert healthy.get(each.agent_id).version == each.version
             assert broken.get("stale").version == 1
             time.sleep(0.05)
         failure = reports.wait("agent:stale")

@@ -2,7 +2,10 @@
 
 import asyncio
 import json
+import os
 import secrets
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -20,7 +23,7 @@ from tests.support.at_once import at_once
 from tests.support.clusters import fresh_config
 from tests.support.damage import delete_events, spoil_snapshots
 from tests.support.fleet import await_compacted
-from tests.support.processes import environment
+from tests.support.processes import environment, eventually
 from tests.support.restoring import once, restored
 from tests.support.stage import compacting
 
@@ -186,7 +189,7 @@ def test_a_poison_message_is_set_aside_and_its_neighbours_are_taken(hw, name, cl
         try:
             with hw.agent(name, claim=claim) as agent, agent.change() as state:
                 state.step += sum(payloads(state.inbox.take()))
-        except (TypeError, headwater.InvalidState):
+        except TypeError, headwater.InvalidState:
             failures += 1
     (left,) = hw.inbox(name)
     assert (failures, left.payload, left.attempts, left.set_aside) == (3, poison, 3, True)
@@ -494,10 +497,12 @@ def test_on_a_terminal_send_answers_the_question_that_it_shows(config):
     def typed(keys):
         keyboard, device = os.openpty()
         command = sys.executable, "-m", "headwater", "send", "asker", "true", "--topic", "approval"
-        with open(keyboard, "w") as typing, open(device) as terminal:
+        with os.fdopen(keyboard, "w") as typing, os.fdopen(device) as terminal:
             print(keys, file=typing, flush=True)
             options = {"stdin": terminal, "capture_output": True, "text": True, "timeout": 60}
-            return subprocess.run(command, env=os.environ | environment(config), **options).stderr
+            return subprocess.run(
+                command, env=os.environ | environment(config), check=False, **options
+            ).stderr
 
     with headwater.host(invoices, config=config) as hw:
         hw.start("asker", kind=invoices)

@@ -105,7 +105,7 @@ if child:
 
 def test_a_program_that_ends_releases_its_agents(config: Config, other: Client) -> None:
     """Even if it closes nothing. The child that it forks ends as usual."""
-    quiet = "-Wignore:This process:DeprecationWarning"  # Python 3.12 warns of a fork with threads
+    quiet = "-Wignore:This process:DeprecationWarning"  # Python warns of a fork with threads
     command = [sys.executable, quiet, "-c", ENDS, config.bootstrap_servers, config.prefix]
     done = subprocess.run(command, timeout=60, check=False, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
@@ -157,6 +157,6 @@ def work_until_interrupted(agent: Session, after_s: float, *, wait: bool) -> Non
         while True:
             with agent.change(level=EVENTUAL if wait else WEAK) as state:
                 state.step += 1
-    except (SoftTimeLimit, TypeError):
+    except SoftTimeLimit, TypeError:
         # Where the handler runs while the Kafka client converts a header, that raises a TypeError.
         signal.setitimer(signal.ITIMER_REAL, 0)

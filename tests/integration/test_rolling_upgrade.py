@@ -61,7 +61,7 @@ def checkout(commit, tmp_path):
     command = ["git", "archive", commit, "src", "streams", "consumers", "schemas"]
     try:
         archive = subprocess.check_output(command, cwd=ROOT)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         pytest.skip(f"needs git and commit {commit}")
     (tree := tmp_path / "old").mkdir()
     subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)

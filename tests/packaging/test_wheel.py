@@ -120,7 +120,7 @@ def test_wheel_declares_commands_plugin_and_licence(wheel: Path) -> None:
         }
     assert "headwater = headwater.cli:main" in texts["entry_points.txt"]
     assert "headwater = headwater.local.pytest_plugin" in texts["entry_points.txt"]
-    assert "Requires-Python: >=3.11" in texts["METADATA"]
+    assert "Requires-Python: >=3.14" in texts["METADATA"]
     assert "Apache License" in texts["licenses/LICENSE"]
 
 

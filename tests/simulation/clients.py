@@ -201,7 +201,7 @@ class Client:
                     tool.work(session)
                 except Refused as error:
                     self.say(f"refused: {error}")
-                except (ChangesDropped, InDoubt):
+                except ChangesDropped, InDoubt:
                     with suppress(ChangesDropped):
                         session.flush()
 
@@ -421,7 +421,7 @@ class Work:
             self.client.say(f"{self.ledger.agent_id}: interrupted by {type(error).__name__}")
         except ChangesDropped as error:
             self.drop(error)
-        except (InDoubt, Conflict):  # the latter from a replace() after an interruption
+        except InDoubt, Conflict:  # the latter from a replace() after an interruption
             self.flush()
 
     def change(self) -> None:
@@ -485,7 +485,7 @@ class Work:
                 self.session.flush()
             except ChangesDropped as error:
                 self.drop(error)
-            except (InDoubt, Unavailable):
+            except InDoubt, Unavailable:
                 if attempt == 3:
                     raise
                 continue
@@ -574,7 +574,7 @@ class AsyncClient(Client):
                 except TimeoutError:
                     if self.rng.random() < 0.5:  # or else the next change finds out
                         await self._flush_async(session)
-                except (InDoubt, ChangesDropped, Conflict):  # the last from a stale replace()
+                except InDoubt, ChangesDropped, Conflict:  # the last from a stale replace()
                     await self._flush_async(session)
                 await asyncio.sleep(self.rng.random() * 0.05)
             if self.has("readers") and self.rng.random() < 0.2:

@@ -85,7 +85,7 @@ class WrongClocks:
 def _is_misdated(key: bytes, value: bytes | None) -> bool:
     try:
         change = parse(key, value)
-    except (UndecodableRecord, UnsupportedFormat):  # encrypted
+    except UndecodableRecord, UnsupportedFormat:  # encrypted
         return False
     # Events are read every few seconds, so they were written about now.
     return change.kind in VERSIONED and abs(change.created_at / 1000 - kernel.wall()) > REFUSED_S

@@ -53,7 +53,7 @@ class Mail:
         try:
             with suppress(InDoubt):
                 yield letter
-        except (AgentNotFound, InboxFull, Unavailable):
+        except AgentNotFound, InboxFull, Unavailable:
             letter.open -= 1
 
     def _acknowledge(self, letter, message_id):

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
 
 from headwater import HeadwaterError
 
-T = TypeVar("T")
 
-
-def at_once(calls: Iterable[Callable[[], T]]) -> list[T]:
+def at_once[T](calls: Iterable[Callable[[], T]]) -> list[T]:
     """The results, once all have ended. An error of Headwater's hides no failed check."""
     with ThreadPoolExecutor(64) as threads:
         futures = [threads.submit(call) for call in calls]

@@ -15,7 +15,7 @@ _path = Path(os.environ["HEADWATER_TEST_CLOCK"])
 def _time_ns() -> int:
     try:
         return _true_ns() + int(_path.read_text() or 0)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return _true_ns()
 
 

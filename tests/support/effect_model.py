@@ -78,7 +78,7 @@ class EffectModel:
         is_new, calls = self._place not in self._keyless, self._calls
         try:
             found = self._run("send", None, argument)
-        except (ChangeRejected, EffectUnknown):
+        except ChangeRejected, EffectUnknown:
             if self._calls != calls or (is_new and not self._restored):
                 raise
             return

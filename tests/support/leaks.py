@@ -48,7 +48,7 @@ def _forms(file: Path):
         return
     try:
         data = file.read_bytes()
-    except (FileNotFoundError, IsADirectoryError):
+    except FileNotFoundError, IsADirectoryError:
         return
     yield data
     if re.fullmatch(r"\d{20}\.log", file.name):

@@ -199,7 +199,7 @@ def _change(session: headwater.Session | headwater.UnclaimedSession, value: str)
                 state.data["value"] = value
         except InDoubt:
             session.flush()
-    except (AgentOwned, ChangesDropped, Conflict):
+    except AgentOwned, ChangesDropped, Conflict:
         return False
     return True
 

@@ -74,7 +74,7 @@ def pytest_timeout_cancel_timer() -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """A wait inside of Headwater, or in a test's own loop, ends with any kind of error."""
     try:
         return (yield)

@@ -186,7 +186,7 @@ def test_a_failing_clean_up_is_repeated_until_it_is_given_up():
         assert harness.status("r") == "cancelled"
 
 
-def test_a_step_cancels_its_own_agent_and_its_unknown_effect_does_not_stop_the_clean_up():
+def test_a_step_cancels_its_own_agent_and_the_clean_up_waits_for_its_unknown_effect():
     class Quitter(HostedAgent):
         def step(self, agent):
             with agent.effect("charge") as effect:
@@ -197,13 +197,15 @@ def test_a_step_cancels_its_own_agent_and_its_unknown_effect_does_not_stop_the_c
             raise TimeoutError
 
         def on_cancel(self, agent):
-            calls.update(each.name for each in agent.effect.pending())
             with agent.effect("refund") as effect:
                 effect.run(calls.update, ["refund"])
 
-    with Harness(Quitter) as harness:
+    with Harness(Quitter, retry=True) as harness:
         harness.start("a", kind=Quitter)
-        assert (harness.status("a"), calls) == ("cancelled", {"charge": 1, "refund": 1})
+        assert (harness.status("a"), calls) == ("stopped", {})
+        harness.call("a", lambda agent: agent.effect.confirm("charge@0"))
+        harness.start("a", kind=Quitter)
+        assert (harness.status("a"), calls) == ("cancelled", {"refund": 1})
 
 
 @pytest.mark.parametrize("crash_at", range(0, 12, 2))

@@ -21,6 +21,7 @@ def payer(paid, call, *, key=lambda _: "pay", idempotent=False):
             with agent.change() as state:
                 state.messages.append(receipt)
                 state.step += 1
+            return None
 
     return Payer
 

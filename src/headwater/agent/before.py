@@ -101,7 +101,5 @@ def before_draft(part: Any, undo: Undo) -> Any:
 
 
 def _copy_at_once(container: Any) -> Any:
-    """Another thread may be changing it. ``copy()`` allocates in the middle of its work, which on
-    Python 3.11 can start a collection and let that thread run; the constructor allocates first.
-    """
+    """Another thread may be changing it."""
     return type(container)(container)

@@ -394,7 +394,7 @@ class Takeover:
         *,
         ours: bool = False,
         owner: bytes = b"",
-    ) -> Generator[Taken, None, None]:
+    ) -> Generator[Taken]:
         """Claim the agents in ``names``, each as soon as it is free, for the claimant ``whose``.
         ``replicas`` are agents that were read before. With ``ours``, only agents that this
         process owns by the log are claimed, anew and at once; with ``owner``, the incarnation of

@@ -1,7 +1,7 @@
 """The threads and tasks that wait for the running one.
 
-Python before 3.14 has no public graph of waits, so this follows the callbacks of futures and reads
-the stacks of threads. It sees ``await``, ``gather``, ``wait``, ``wait_for``, ``shield``, task
+asyncio's graph of waits leaves out threads, so this follows the callbacks of futures and reads the
+stacks of threads. It sees ``await``, ``gather``, ``wait``, ``wait_for``, ``shield``, task
 groups, ``to_thread``, executors and ``join``. Other waits, as on an event or a queue, are not
 found; a turn's timeout ends those.
 """

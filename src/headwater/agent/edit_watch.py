@@ -51,7 +51,7 @@ class _WatchedPart:
     def is_edited(self) -> bool:
         try:
             return _contents(self.value) != self.contents
-        except (TypeError, ValueError, ChangeRejected):  # a new item, as an array or an ended view
+        except TypeError, ValueError, ChangeRejected:  # a new item, as an array or an ended view
             return True
 
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from headwater.agent.rivals import RivalQueue
 from headwater.clock import back_off
@@ -19,8 +19,6 @@ from headwater.errors import HeadwaterError
 from headwater.threads import check_cancelled, pause
 from headwater.waves import Staged, apart, in_wave
 
-T = TypeVar("T")
-W = TypeVar("W")
 Start = Callable[[Callable[[], None]], object]
 """Calls a function on another thread."""
 Lead = Callable[[Callable[[], None]], None]
@@ -72,7 +70,7 @@ def _is_late(deadline_s: float, timeout_s: float, contest: Contest | None) -> bo
     return now_s >= deadline_s and not (contest and now_s < contest.rivals.progress_s + timeout_s)
 
 
-def repeat(attempt: Callable[[], T], timeout_s: float, contest: Contest | None = None) -> T:
+def repeat[T](attempt: Callable[[], T], timeout_s: float, contest: Contest | None = None) -> T:
     """For a write that joins no group: call ``attempt`` while it raises :class:`TryAgain`."""
     deadline_s, losses = time.monotonic() + timeout_s, 0
     while True:
@@ -86,7 +84,7 @@ def repeat(attempt: Callable[[], T], timeout_s: float, contest: Contest | None =
 
 
 @dataclass(slots=True, eq=False)
-class QueuedWrite(Generic[W]):
+class QueuedWrite[W]:
     """A caller's write, and once it is ``done`` its outcome."""
 
     write: W
@@ -106,7 +104,7 @@ class QueuedWrite(Generic[W]):
         self.result, self.error, self.done = result, error, True
 
 
-class GroupCommit(ABC, Generic[W]):
+class GroupCommit[W](ABC):
     """The writes of one process to one agent. Thread-safe: one leader at a time commits all that
     wait, until its own are done. The leader is a caller, or a worker that ``start`` runs.
 

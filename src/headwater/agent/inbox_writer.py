@@ -308,8 +308,8 @@ class InboxWriter(GroupCommit[_Parcel]):
                 yield from awaiting_report(self._context, sent)
                 lead(lambda: self._lead_once() if inbox.sent is sent else None)
 
-        receipt = yield from self._writing(parcel, ahead)
-        return receipt
+        written: InboxReceipt = yield from self._writing(parcel, ahead)
+        return written
 
     def _reading_life(self, next_offset: int) -> Staged[int]:
         """:meth:`_read_life` in a wave, after the inbox was read to ``next_offset``."""

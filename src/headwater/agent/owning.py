@@ -6,7 +6,6 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
-from typing import TypeVar
 
 from headwater.agent.claim import Claimant, ClaimPolicy, owned_by, release_command
 from headwater.agent.context import Context
@@ -26,8 +25,6 @@ from headwater.threads import current_caller
 from headwater.waves import Staged, alone, apart, in_wave, shared
 
 log = logging.getLogger("headwater.session")
-
-AnySession = TypeVar("AnySession", Session, UnclaimedSession, Session | UnclaimedSession)
 
 
 def own(
@@ -191,7 +188,9 @@ def release_or_log(session: Session | UnclaimedSession) -> None:
 
 
 @contextmanager
-def releasing(session: AnySession) -> Iterator[AnySession]:
+def releasing[AnySession: (Session, UnclaimedSession, Session | UnclaimedSession)](
+    session: AnySession,
+) -> Iterator[AnySession]:
     """Releases a session at the end of a block."""
     try:
         try:

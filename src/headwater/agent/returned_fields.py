@@ -166,6 +166,6 @@ def _is_same(value: Any, field: Any) -> bool:
         return value is field
     try:
         value, field = plain(value), plain(field)
-    except (UnsupportedValue, TooLarge):  # no field has such a value
+    except UnsupportedValue, TooLarge:  # no field has such a value
         return False
     return bool(value == field) or repr(value) == repr(field)  # NaN differs from itself

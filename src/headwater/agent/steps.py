@@ -374,6 +374,13 @@ class StepCycle:
             return (None, result) if isinstance(result, timedelta) else (DONE, no_pause)
         if is_ending(document) or (is_failing(document) and not self.calls_on_failure):
             return None, no_pause  # by state.then()
+        return self._interpret_own(result, document)
+
+    def _interpret_own(
+        self, result: Any, document: Any
+    ) -> tuple[NextStep | None, timedelta | DoneType]:
+        """Likewise, for a result that nothing overrules."""
+        no_pause = timedelta(0)
         is_empty = result is None and not self._pause and self._session.version == self._version
         self._empty_steps = self._empty_steps + 1 if is_empty else 0
         if result is None:

@@ -8,19 +8,16 @@ import time
 from collections.abc import Callable, Hashable
 from contextvars import Context
 from functools import partial
-from typing import Generic, TypeVar
 
 from headwater.agent.change import Change
 from headwater.config.levels import WEAK
 from headwater.errors import HeadwaterError
 from headwater.state.draft import StateView
 
-K = TypeVar("K", bound=Hashable)
-
 INTERVAL_S = 0.2
 
 
-class StreamBatches(Generic[K]):
+class StreamBatches[K: Hashable]:
     """The first piece of each draft is sent at once, and then what has gathered in `INTERVAL_S`.
     ``change`` opens an internal change, and ``put`` appends text to a draft in the state.
     Thread-safe.

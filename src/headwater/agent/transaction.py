@@ -264,7 +264,7 @@ class TransactionWriters:
 
     def discard(self, named: NamedWriter) -> None:
         """Its transaction may be open: abort it in the background, and never use it again."""
-        with suppress(RuntimeError):  # Python 3.12 starts no thread at exit; Kafka aborts it then
+        with suppress(RuntimeError):  # Python starts no thread at exit; Kafka aborts it then
             threading.Thread(
                 target=named.writer.close, name="headwater-transaction", daemon=True
             ).start()

@@ -74,7 +74,7 @@ class Turn:
         try:
             first: Any = queue[0]
             queue.remove(first if first() is holder else ref(holder))  # type: ignore[arg-type]
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return
         if queue:
             self._wake_first()

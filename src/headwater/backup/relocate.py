@@ -45,14 +45,14 @@ class Relocation:
         """Rewrite a record of snapshots, but not a chunk."""
         try:
             return self._spliced_snapshot(value)
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             return self.snapshot_slowly(value)
 
     def entry(self, value: bytes) -> bytes:
         """Rewrite an index entry. Raises :class:`Lost` if a snapshot of its chain is missing."""
         try:
             return self._spliced_entry(value)
-        except (LookupError, ValueError):
+        except LookupError, ValueError:
             return self.entry_slowly(value)
 
     def state(self, value: bytes) -> bytes | None:
@@ -129,6 +129,6 @@ def pointed_to(value: bytes) -> int:
     """The highest snapshots offset in an index entry; -1 if it has none."""
     try:
         return max(encoding.entry_offsets(value), default=-1)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         record = codec("SnapshotIndex").decode(value)
         return max((p["offset"] for p in record["snapshots"]), default=-1)

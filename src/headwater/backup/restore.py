@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field
 from itertools import zip_longest
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from confluent_kafka import (
@@ -66,8 +66,6 @@ from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
 Advance = Callable[[str], None]
 _AHEAD = 2
 _PUT_S = 0.1
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -237,8 +235,9 @@ def restore(
         writing.run()
     finally:
         target.close()
+    figures: dict[str, Any] = plan.figures() | {"lost": (*plan.losses.lost, *writing.lost)}
     return RestoredCluster(
-        **plan.figures() | {"lost": (*plan.losses.lost, *writing.lost)},
+        **figures,
         records=writing.records,
         seconds=time.perf_counter() - started,
     )
@@ -311,9 +310,7 @@ class _Writing:
             self._advance(f"{self.records:,} records written")
         self._target.settle()
 
-    def _read(
-        self, topics: Collection[int]
-    ) -> Generator[tuple[int, list[tuple[Item, bytes]]], None, None]:
+    def _read(self, topics: Collection[int]) -> Generator[tuple[int, list[tuple[Item, bytes]]]]:
         """The records of all partitions, by segments in turn, so that all brokers are busy."""
         for turn in zip_longest(*(p.segments for p in self._plan.partitions)):
             for part, picked in zip(self._plan.partitions, turn, strict=True):
@@ -513,7 +510,7 @@ class _End:
         self.error = error
 
 
-def _read_ahead(items: Generator[T, None, None], depth: int) -> Generator[T, None, None]:
+def _read_ahead[T](items: Generator[T], depth: int) -> Generator[T]:
     """Iterate over ``items`` in a thread, up to ``depth`` items ahead. Errors are raised here.
 
     Reading mostly waits for brokers; meanwhile the caller can compute.

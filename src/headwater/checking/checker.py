@@ -388,7 +388,7 @@ class _Minimizer:
         try:
             history = _relax(certain, others, self._model)
             return bool(_find_contradiction(history, self._model, level, self._budget))
-        except (Undecided, MemoryError):
+        except Undecided, MemoryError:
             self._budget.spend()
             self._is_minimal = False
             return False

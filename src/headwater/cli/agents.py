@@ -354,7 +354,7 @@ def look_up(value: Any, path: str) -> Any:
             number, closed, rest = rest[1:].partition("]")
             try:
                 value = value[int(number)]
-            except (ValueError, IndexError):
+            except ValueError, IndexError:
                 raise _not_in_state(path, f"there are {counted(len(value), 'item')}") from None
             if not closed:
                 raise _not_in_state(path, "a ] is missing")

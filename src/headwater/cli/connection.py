@@ -214,7 +214,7 @@ def user(config: Config) -> str:
 
     try:
         name = getpass.getuser()
-    except (KeyError, OSError):
+    except KeyError, OSError:
         name = str(os.getuid())
     principal = named_principal(config.kafka)
     return f"user:{name} as {principal}" if principal else f"user:{name}"

@@ -18,6 +18,7 @@ from headwater.cli.output import (
     emit_json,
     local_time,
     record_json,
+    require_yes,
     say,
 )
 from headwater.cli.values import parse_task, parse_value, read_input, tagged_option
@@ -90,15 +91,13 @@ def _question_id(client: Client, agent_id: str, topic: str) -> str | None:
 
     try:
         document = client._recovery.look(check_not_own(agent_id)).agent.document
-    except (UndecodableRecord, Unprovable):  # it gets its messages after its repair
+    except UndecodableRecord, Unprovable:  # it gets its messages after its repair
         return None
     if (question := named_question(document, topic)) is None:
         return None
     say(f"{agent_id} asks: {preview(question['value'])}")
     if not AskedNames(document).answers(topic, question["id"]):
-        click.confirm(
-            "It has asked before. Is your answer for this question?", abort=True, err=True
-        )
+        require_yes("It has asked before. Is your answer for this question?")
     return str(question["id"])
 
 

@@ -61,12 +61,15 @@ def confirm(what: str, *, yes: bool, dry_run: bool = False, final: bool = False)
     if dry_run or yes:
         return not dry_run
     if sys.stdin.isatty():
-        click.confirm(
-            "This cannot be undone. Continue?" if final else "Continue?", abort=True, err=True
-        )
+        require_yes("This cannot be undone. Continue?" if final else "Continue?")
     elif final:
         raise click.UsageError("not a terminal; pass --yes to confirm")
     return True
+
+
+def require_yes(question: str) -> None:
+    """Ask on the terminal, and abort the command unless the answer is yes."""
+    click.confirm(question, abort=True, err=True)
 
 
 def emit_json(value: Any, *, in_line: bool = False) -> None:

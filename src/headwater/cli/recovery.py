@@ -147,7 +147,7 @@ def _recover(
     for agent_id in agent_ids or ():
         try:
             yield recovery.recover(agent_id)
-        except (ConfigError, Unavailable):
+        except ConfigError, Unavailable:
             raise
         except HeadwaterError as error:
             yield Failed(agent_id=agent_id, error=error)

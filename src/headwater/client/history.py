@@ -198,7 +198,7 @@ class AgentHistories:
         """Whether the ledger has changed since a past state, or cannot be compared."""
         try:
             newest = self._newest(past)
-        except (PointNotFound, Unprovable):
+        except PointNotFound, Unprovable:
             return True
         before, now = (each.agent.document["tool_contexts"].get(LEDGER) for each in (past, newest))
         return bool(before != now)

@@ -12,13 +12,11 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import wait
 from contextlib import suppress
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from headwater.threads import ElasticThreads
 
 log = logging.getLogger("headwater.client")
-
-T = TypeVar("T")
 
 
 class ThreadedConnection(Protocol):
@@ -33,7 +31,7 @@ class ThreadedConnection(Protocol):
         ...
 
 
-class WeakRegistry(Generic[T]):
+class WeakRegistry[T]:
     """Objects while they exist. Unlike a WeakSet, it may be iterated while other threads add."""
 
     def __init__(self) -> None:
@@ -68,7 +66,7 @@ def close_within(limit_s: float, close: Callable[[], object], what: str) -> None
     that does not answer cannot be interrupted; that thread finishes once the request times out.
     """
     threads, closed = ElasticThreads(1, "headwater-close"), None
-    # While the interpreter ends, starting a thread hangs, or since Python 3.12 raises.
+    # While the interpreter ends, starting a thread raises.
     with suppress(RuntimeError):
         closed = None if sys.is_finalizing() else threads.submit(close)
     if closed is None:

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import timedelta, tzinfo
 from functools import partial, wraps
 from itertools import chain, islice
-from typing import Any, Literal, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Unpack, cast, overload
 
 from headwater._compat import former_members, former_open_many, former_upgrade
 from headwater.agent.claim import Claimant, Claimer, ClaimPolicy, Taken, same_session
@@ -129,13 +129,12 @@ from headwater.waves import Staged, alone, apart
 
 log = logging.getLogger("headwater.client")
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 _CONFIRMED = ("done", "failed", "cancelled", "stopped")
 """Includes "stopped", since an isolated leader can make a finished agent look stopped."""
 
 
-def _confirming(method: Method) -> Method:
+def _confirming[Method: Callable[..., Any]](method: Method) -> Method:
     """For a call about one agent that may be repeated after :class:`AgentNotFound`."""
 
     @wraps(method)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from functools import partial
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from headwater.agent.context import Context
 from headwater.agent.waits import AgentWait
@@ -42,7 +42,6 @@ from headwater.threads import check_cancelled, in_new_watch_thread, in_watch_thr
 
 log = logging.getLogger("headwater.client")
 
-T = TypeVar("T", "WatchedState", "Update")
 
 _AGAIN_S = 0.25
 # A watch that resumes from further back begins with the whole state instead.
@@ -99,7 +98,7 @@ class Update:
         return json.dumps(values, separators=(",", ":"))
 
 
-class Watch(FollowedAgent, ABC, Generic[T]):
+class Watch[T: ("WatchedState", "Update")](FollowedAgent, ABC):
     """One watch, to be iterated once, by a thread or a task. A task takes a thread only while it
     needs the brokers.
     """

@@ -12,7 +12,6 @@ from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from numbers import Integral, Real
 from os import PathLike
-from typing import TypeVar
 from uuid import UUID
 
 from headwater.config.durations import parse_duration
@@ -26,7 +25,6 @@ LevelLike = Level | str
 SizeLike = int | str
 """A number of bytes, or text such as ``"64 MiB"``."""
 
-Choice = TypeVar("Choice", bound=str)
 
 _SIZE = re.compile(r"(\d{1,18}(?:\.\d+)?)\s*(?:([kmgt])(i)?)?(?:b|bytes?)?")
 _SWITCHES = {
@@ -63,7 +61,7 @@ def as_level(value: object, name: str = "level") -> Level:
     return Level(as_choice(value, name, Level.__members__))
 
 
-def as_choice(value: object, name: str, choices: Collection[Choice]) -> Choice:
+def as_choice[Choice: str](value: object, name: str, choices: Collection[Choice]) -> Choice:
     """The one of ``choices`` that ``value`` spells, in any case."""
     word = _word(value)
     for choice in choices:
@@ -187,7 +185,7 @@ def _parse_time(text: str) -> datetime:
     try:
         moment = datetime.fromisoformat(re.sub(r"[ T](\d:)", r"T0\1", iso))
         return moment.astimezone() if moment.tzinfo is None else moment
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise ConfigError(
             f"{describe(text)} is not a time; write it like 2026-03-01 09:00, "
             "2026-03-01 09:00 UTC or 2026-03-01T09:00+01:00"

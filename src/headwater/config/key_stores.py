@@ -68,7 +68,7 @@ def missing_roots(properties: Mapping[str, Any]) -> list[str]:
         context.load_verify_locations(
             properties.get("ssl.ca.location"), cadata=properties.get("ssl.ca.pem")
         )
-    except (OSError, TypeError, ValueError):  # neither is set, or it is no file of certificates
+    except OSError, TypeError, ValueError:  # neither is set, or it is no file of certificates
         return []
     trusted: list[Any] = context.get_ca_certs()
     missing = {each["issuer"] for each in trusted} - {each["subject"] for each in trusted}
@@ -98,7 +98,7 @@ def _load(store: str, location: str, password: str) -> tuple[Any, str]:
     try:
         with warnings.catch_warnings(action="ignore"):  # about old roots in Java's own store
             key, own, others = pkcs12.load_key_and_certificates(data, password.encode() or None)
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise ConfigError(
             f"{store}.password is {'wrong' if password else 'missing'}, or {location} is not a "
             "PKCS12 file"

@@ -254,6 +254,6 @@ def _as_steps(text: str) -> tuple[Any, ...]:
     try:
         if type(steps := json.loads(text)) is list:
             return tuple(steps)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     raise ConfigError('path must be a JSON list of keys and positions, such as ["messages",0]')

@@ -135,7 +135,7 @@ class FollowedCluster:
             began_s = time.thread_time()
             try:
                 before, ends = ends, list(map(recovery.events_end, range(recovery.partitions)))
-                if any(map(operator.lt, ends, before)):
+                if any(map(operator.lt, ends, before, strict=False)):
                     return
                 if not self._has_census.is_set():
                     self.counts, self.uncounted = finder.counts(), ""

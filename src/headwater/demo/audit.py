@@ -10,7 +10,6 @@ import ast
 import base64
 import hashlib
 import re
-import threading
 from collections.abc import Mapping
 from importlib import metadata
 from pathlib import Path
@@ -29,9 +28,6 @@ Finding = dict[str, Any]
 
 _PARSED_BYTES = 24 << 10
 """As much source is parsed in one step, file by file: parsing keeps other threads waiting."""
-
-# Python 3.11 miscounts its recursion when two threads make syntax trees, and raises SystemError.
-_parsing = threading.Lock()
 
 _RISKS = re.compile(rb"\b(eval|exec|os\.system|pickle\.loads?|shell=True|verify=False)\b")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
@@ -114,9 +110,8 @@ def _look_at_code(sources: list[bytes]) -> dict[str, int]:
         left -= len(source)
         counts["lines"] += source.count(b"\n")
         try:
-            with _parsing:
-                tree = ast.parse(source)
-        except (SyntaxError, ValueError, RecursionError):
+            tree = ast.parse(source)
+        except SyntaxError, ValueError, RecursionError:
             counts["unreadable"] += 1
             continue
         for node in ast.walk(tree):

@@ -113,7 +113,7 @@ class DrillReport:
                 given[name] = tuple(given.get(name, ()))
             given["course"] = tuple((at_ms, what) for at_ms, what in given.get("course", ()))
             return cls(**given)
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return None
 
 

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from headwater.state.ledger import MAX_RESULT_BYTES
 from headwater.state.repeats import check_repeats
 
-T = TypeVar("T")
 
-
-def bounded(value: T) -> T:
+def bounded[T](value: T) -> T:
     """The value itself. Raises :class:`~headwater.TooLarge` as `check_repeats` does."""
     check_repeats(value, _opened)
     return value
 
 
-def bounded_result(value: T) -> T:
+def bounded_result[T](value: T) -> T:
     """:func:`bounded` for the result of an effect."""
     check_repeats(value, _opened, MAX_RESULT_BYTES)
     return value

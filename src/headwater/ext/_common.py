@@ -46,7 +46,7 @@ def upstream(path: str, extra: str) -> Any:
     """
     try:
         return resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return stand_in(f"{path.replace(':', '.')} is missing", extra)
 
 

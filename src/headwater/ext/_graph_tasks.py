@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from langgraph._internal._constants import (
     CONFIG_KEY_READ,
@@ -23,8 +23,6 @@ from langgraph.types import Command
 
 from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible
-
-T = TypeVar("T")
 
 SERIALIZED = "langchain.serialized"
 """In the result of an effect of the middleware: what the model or tool has returned."""
@@ -78,7 +76,7 @@ class TaskOutput:
         self._send([(RESUME, pad.resume)])
 
 
-def messages_in(result: Any, kind: type[T]) -> Iterator[T]:
+def messages_in[T](result: Any, kind: type[T]) -> Iterator[T]:
     """Those of a kind in a tool's result, which may be a ``Command``, or several."""
     if isinstance(result, kind):
         yield result

@@ -50,8 +50,8 @@ def load_response(found: dict[str, Any]) -> ModelResponse:
     if any(found.get(name) is not None for name in _DECISION):
         require(_with_turn_decision)  # an older SDK would take the response for the final one
     public = {name: value for name, value in found.items() if not name.startswith("_")}
-    loaded = {"output": _items(found["output"]), "usage": deserialize_usage(found["usage"])}
-    response = ModelResponse(**public | loaded)
+    public |= {"output": _items(found["output"]), "usage": deserialize_usage(found["usage"])}
+    response = ModelResponse(**public)
     if updates := found.get(_UPDATES):
         setattr(response, _UPDATES, tuple((at, *_items([item])) for at, item in updates))
     return response

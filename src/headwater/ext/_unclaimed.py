@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from headwater import (
     AgentOwned,
@@ -20,8 +20,6 @@ from headwater import (
 from headwater.agent.group_commit import TryAgain, repeat
 from headwater.agent.notes import queue_policy
 from headwater.config.tables import encode_own_policy
-
-T = TypeVar("T")
 
 log = logging.getLogger("headwater.ext")
 
@@ -45,14 +43,14 @@ def without_checkpoints(agent: Any) -> Iterator[None]:
             log.warning("agent %r may get automatic checkpoints: %s", agent.agent_id, error)
 
 
-def read(hw: Client, agent_id: str, select: Callable[[Any], T]) -> T:
+def read[T](hw: Client, agent_id: str, select: Callable[[Any], T]) -> T:
     """What ``select`` takes from the newest state, which is empty for an unknown agent."""
     with hw.agent(agent_id, claim=None) as agent:
         agent.refresh()
         return select(agent.state)
 
 
-def update(hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
+def update[T](hw: Client, agent_id: str, edit: Callable[[Any], T]) -> T:
     """Call ``edit`` with a draft, and again with a newer one until its change counts."""
     is_stale = False
 

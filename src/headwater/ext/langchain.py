@@ -267,7 +267,7 @@ class _LedgerCall:
             if each.name != self.name or each.step is not None:
                 continue
             if isinstance(each.result, dict) and _PLACE in each.result:
-                place = task.output.place[0], *each.result[_PLACE][1:]
+                place: Any = task.output.place[0], *each.result[_PLACE][1:]
                 is_equal = each.result.get(_CALL) == digest and not has_checkpoint(
                     task.saver, place
                 )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -13,15 +13,13 @@ RECORD_BYTES = 900_000
 LIST_BYTES = 200_000
 """The largest list in a record, so that several fit."""
 
-T = TypeVar("T")
-
 
 def json_bytes(value: Any) -> int:
     """The size of a value as JSON, which is close to its size in a record."""
     return len(msgspec.json.encode(value))
 
 
-def pieces(items: Iterable[T], limit_bytes: int = LIST_BYTES) -> Iterator[list[T]]:
+def pieces[T](items: Iterable[T], limit_bytes: int = LIST_BYTES) -> Iterator[list[T]]:
     """Split items, in order, into lists of at most ``limit_bytes`` each."""
     piece: list[T] = []
     size = 0
@@ -36,6 +34,6 @@ def pieces(items: Iterable[T], limit_bytes: int = LIST_BYTES) -> Iterator[list[T
         yield piece
 
 
-def fitting(items: Iterable[T], limit_bytes: int = LIST_BYTES) -> list[T]:
+def fitting[T](items: Iterable[T], limit_bytes: int = LIST_BYTES) -> list[T]:
     """The first items that fit into ``limit_bytes``."""
     return next(pieces(items, limit_bytes), [])

@@ -239,7 +239,7 @@ async def pass_ticks(count: int = _TICKS) -> None:
         await asyncio.sleep(0)
 
 
-async def uninterrupted(future: asyncio.Future[T]) -> T:
+async def uninterrupted[T](future: asyncio.Future[T]) -> T:
     """Put off the caller's cancellation until its next wait, so that it can register an undo."""
     was_cancelled = False
     while not future.done():
@@ -260,7 +260,7 @@ def put_off_cancellation(task: Any) -> None:
 
 
 def is_cancelled(task: Any) -> bool:
-    """Before Python 3.13, ``cancelling()`` alone stays true after a TaskGroup has failed."""
+    """Whether a cancellation of the task was put off, and has not been withdrawn."""
     return task in _put_off and task.cancelling() > 0
 
 

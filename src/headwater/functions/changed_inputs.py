@@ -74,7 +74,7 @@ def _items_of(value: object) -> list[object]:
 
 def _has_items(value: object, items: list[object]) -> bool:
     now = _items_of(value)
-    return len(now) == len(items) and all(map(is_, now, items))
+    return len(now) == len(items) and all(map(is_, now, items, strict=False))
 
 
 def _message_classes() -> tuple[type, ...]:
@@ -90,4 +90,4 @@ def _without_messages(value: Any, classes: tuple[type, ...], depth: int) -> Any:
         return value
     items = _items_of(value) if type(value) is dict else value
     replaced = [_without_messages(each, classes, depth - 1) for each in items]
-    return value if all(map(is_, replaced, items)) else replaced
+    return value if all(map(is_, replaced, items, strict=False)) else replaced

@@ -58,9 +58,10 @@ def _check(code: OwnCode, frame: FrameType, called: Any) -> None:
     ):
         problem = problem and (_CHANCE if package_of(reader) == "uuid" else problem)
         reader = reader.f_back
-    if problem and code.has_frame(reader) and OwnCode.running() is code:
-        if (line := code.line_of(reader)) and not _fills_struct(frame):
-            code.refuse(f"{line}: the function {problem}, {_ADVICE}")
+    if not (problem and code.has_frame(reader) and OwnCode.running() is code):
+        return
+    if (line := code.line_of(reader)) and not _fills_struct(frame):
+        code.refuse(f"{line}: the function {problem}, {_ADVICE}")
 
 
 def _problem_of(called: Any, frame: FrameType) -> str | None:

@@ -42,7 +42,7 @@ class Fingerprint(NamedTuple):
         return self.of_values + self.of_objects
 
     def is_same_call(self, other: Fingerprint) -> bool:
-        """One object may return to an earlier state, as a client's counter does in a new process."""
+        """An object may return to an earlier state, as a client's counter does after a crash."""
         is_same = [*map(id, self.objects)] == [*map(id, other.objects)]
         return is_same and self.of_values == other.of_values
 

@@ -23,7 +23,7 @@ class KeptCalls:
         self._last: list[SagaScope] = []
         """The blocks that have completed for good since the function's last operation."""
         self._effects: dict[SagaScope, dict[str, tuple[object, ...]]] = {}
-        """The finished effects of each block that no ``undo`` line has followed, with their tasks."""
+        """Each block's finished effects that no ``undo`` line has followed, with their tasks."""
 
     # During the run.
 

@@ -124,8 +124,8 @@ class CallNames:
         return ""
 
     def _by_note(self, function: str, call: partial[Any], mine: CallNote) -> str:
-        """The oldest record with equal arguments; for a model, the oldest of its function. A call that
-        a deploy has given a key prefers a record with its fingerprint.
+        """The oldest record with equal arguments; for a model, the oldest of its function. A call
+        that a deploy has given a key prefers a record with its fingerprint.
         """
 
         def is_own(name: str) -> bool:

@@ -31,19 +31,15 @@ class CallWatch:
             self.end()
 
     def begin(self) -> None:
-        """Before Python 3.12, cProfile has the hook. A profiler that cannot be restored stays."""
-        former: Any = sys.getprofile()
-        self._former = former
-        if former is None or callable(former) or hasattr(former, "enable"):
+        """A profiler in C cannot be restored, so it stays."""
+        self._former = sys.getprofile()
+        if self._former is None or callable(self._former):
             sys.setprofile(self._see)
 
     def end(self) -> None:
         """An exception of ``report`` has removed the hook. A profiler that began since stays."""
         if sys.getprofile() in (None, self._see):
-            if self._former is None or callable(self._former):
-                sys.setprofile(self._former)
-            else:
-                self._former.enable()
+            sys.setprofile(self._former)
 
     def _see(self, frame: FrameType, event: str, called: Any) -> None:
         if event == "c_call" and called.__name__ in self._names:
@@ -52,7 +48,7 @@ class CallWatch:
             self._former(frame, event, called)
 
 
-async def unwatched(work: Coroutine[Any, Any, T]) -> T:
+async def unwatched[T](work: Coroutine[Any, Any, T]) -> T:
     """Make a call of a plain function. ``work`` never yields."""
     if not isinstance(watch := getattr(sys.getprofile(), "__self__", None), CallWatch):
         return await work

@@ -381,7 +381,7 @@ class Replay:
             self.stop(error)
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def at_once[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never yields."""
     try:
         work.send(None)

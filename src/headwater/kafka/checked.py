@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from headwater.config import Config
 
@@ -21,9 +21,6 @@ _START_S = 10.0
 class _Named(Protocol):
     @property
     def name(self) -> str: ...
-
-
-T = TypeVar("T", bound=_Named)
 
 
 @dataclass(slots=True)
@@ -49,7 +46,7 @@ def checking_once() -> Iterator[None]:
 
 
 @contextmanager
-def unchecked(config: Config, specs: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
+def unchecked[T: _Named](config: Config, specs: tuple[T, ...]) -> Iterator[tuple[T, ...]]:
     """The topics that the block must check; they have passed unless it raises."""
     checked = next(reversed(_active), None)
     if checked is None or time.monotonic() > checked.until_s:

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, ClusterMetadata
@@ -33,8 +33,6 @@ from headwater.kafka.resent_ends import EndTxnLog
 from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
 from headwater.kafka.scanner import Scanner
 from headwater.kafka.stranded import StrandedCheck
-
-T = TypeVar("T")
 
 log = logging.getLogger("headwater.kafka")
 _client_log = ClientLog(log)
@@ -135,7 +133,7 @@ def _is_secured(config: Config) -> bool:
     return security_protocol(config.kafka) != "PLAINTEXT"
 
 
-def _create(kind: Callable[..., T], properties: dict[str, Any], logger: Any = _client_log) -> T:
+def _create[T](kind: Callable[..., T], properties: dict[str, Any], logger: Any = _client_log) -> T:
     source = token_source(properties)
     if source is not None:
         return cast("T", with_tokens(kind, properties, source, logger))

@@ -150,7 +150,7 @@ class GroupMember:
         if self.consumer is not _ABANDONED:
             try:
                 answer = self._thread.submit(call, self.consumer)
-            except RuntimeError:  # Python 3.12 starts no thread at exit
+            except RuntimeError:  # Python starts no thread at exit
                 return call(self.consumer)
             with suppress(TimeoutError):
                 return answer.result(_COMMIT_S)

@@ -112,7 +112,7 @@ def overlap(is_distant: bool, *calls: Callable[[], Any]) -> Sequence[Any]:
     return lockstep.run(calls) if (lockstep := current_lockstep()) else together(*calls)
 
 
-def across_partitions(is_distant: bool, *calls: Callable[[], T]) -> Sequence[T]:
+def across_partitions[T](is_distant: bool, *calls: Callable[[], T]) -> Sequence[T]:
     """:func:`overlap` for calls that each read another partition. They share their requests."""
     if not is_distant or len(calls) < 2:
         return [call() for call in calls]
@@ -120,13 +120,13 @@ def across_partitions(is_distant: bool, *calls: Callable[[], T]) -> Sequence[T]:
     return [each for at in firsts for each in lockstep.run(calls[at : at + _MOST_PARTITIONS])]
 
 
-def begun(items: Iterable[T]) -> Iterator[T]:
+def begun[T](items: Iterable[T]) -> Iterator[T]:
     """The same items, of which the first is read now."""
     rest = iter(items)
     return chain(list(islice(rest, 1)), rest)
 
 
-def begun_together(is_distant: bool, parts: Iterable[Iterator[T]]) -> Sequence[Iterator[T]]:
+def begun_together[T](is_distant: bool, parts: Iterable[Iterator[T]]) -> Sequence[Iterator[T]]:
     """The items of several partitions. At a distance, the first of each is read now."""
     if not is_distant:
         return list(parts)

@@ -124,7 +124,7 @@ class _PrefetchedTopic(Topic):
 
     def batches(
         self, partition: int, start: int | None = None, until: int | None = None
-    ) -> Generator[list[Message], None, None]:
+    ) -> Generator[list[Message]]:
         prefetch, span = _current.get(), self._fetched(partition)
         if start is not None:
             _, end = prefetch.ranges.get(_view(self, partition), (0, -1))

@@ -147,7 +147,7 @@ def _fit_into_transaction(merged: dict[str, Any]) -> None:
 def _ms(properties: Mapping[str, Any], name: str) -> int:
     try:
         return int(properties[name])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ConfigError(
             f"kafka property {name} is a number of milliseconds, not {describe(properties[name])}"
         ) from None

@@ -381,7 +381,7 @@ class Topic:
 
     def batches(
         self, partition: int, start: int | None = None, until: int | None = None
-    ) -> Generator[list[Message], None, None]:
+    ) -> Generator[list[Message]]:
         """See :meth:`Reader.scan`."""
         stop = until
         if start is not None and until is None:
@@ -398,7 +398,7 @@ class Topic:
 
     def scan(
         self, partition: int, start: int | None = None, until: int | None = None
-    ) -> Generator[Message, None, None]:
+    ) -> Generator[Message]:
         """The records of :meth:`batches`, one by one."""
         for batch in self.batches(partition, start, until):
             yield from batch

@@ -108,7 +108,7 @@ class Scanner:
 
     def scan(
         self, topic: str, partition: int, start: int | None, until: int | None = None
-    ) -> Generator[list[Message], None, None]:
+    ) -> Generator[list[Message]]:
         """Batches of the records at ``start`` (None: the earliest) and after, in order.
 
         The first batch is empty: from then on the client fetches, whatever the caller does. Ends
@@ -145,7 +145,7 @@ class Scanner:
         topic: str,
         spans: Mapping[int, tuple[int, int | None]],
         straggling_s: float = math.inf,
-    ) -> Generator[tuple[int, list[Message], bool], None, None]:
+    ) -> Generator[tuple[int, list[Message], bool]]:
         """Batches of several partitions that are read side by side, as they come: the partition,
         records, and whether that was all of it. ``spans`` has for each partition the offset to
         begin at and the one to end before; None for the end of what its leader gives: after a
@@ -327,7 +327,7 @@ class Scanner:
                         offset = offset_of(message)
                         if offset in wanted:
                             found[offset] = message.value() or b""
-            except (Unprovable, LogEndsEarlier):  # this is about the first one; others may exist
+            except Unprovable, LogEndsEarlier:  # this is about the first one; others may exist
                 each = {offset: self.get(topic, partition, offset) for offset in run}
                 found.update({at: m.value() or b"" for at, m in each.items() if m is not None})
         return found

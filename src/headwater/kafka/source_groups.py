@@ -63,7 +63,7 @@ def source_lags(
                 ends = told_offsets(admin, topic, offsets, LATEST, timeout_s)
                 lags.update({n: max(0, end - offsets[n]) for n, end in ends.items()})
                 is_complete &= ends.keys() >= numbers
-        except (KafkaException, HeadwaterError):
+        except KafkaException, HeadwaterError:
             is_complete = False
     return SourceLags(found, is_complete, committed)
 

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from confluent_kafka import KafkaError, KafkaException, Message
 from confluent_kafka.admin import (
@@ -131,7 +131,6 @@ __all__ = [
 
 log = logging.getLogger("headwater.topics")
 
-T = TypeVar("T")
 
 DEFAULT_PARTITIONS = 12
 _ASK_S = 3.0
@@ -603,7 +602,7 @@ def _refusal(future: Future[None], doing: str) -> str | None:
     return None
 
 
-def _insist(admin: AdminClient, config: Config, call: Callable[[], T]) -> T:
+def _insist[T](admin: AdminClient, config: Config, call: Callable[[], T]) -> T:
     """Repeat ``call`` while there is no controller or a broker lags, up to the read timeout."""
     deadline = time.monotonic() + config.read_timeout.total_seconds()
     while True:

@@ -325,7 +325,7 @@ class Cancellation:
 
     def _claims(
         self, members: Mapping[str, Recovered], seen: Mapping[str, Head], timeout_s: float
-    ) -> Generator[Taken, None, None]:
+    ) -> Generator[Taken]:
         def objection(head: Head) -> str:
             before = seen[head.agent_id]
             has_moved = head.epoch > before.epoch and head.incarnation != before.incarnation

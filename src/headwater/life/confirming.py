@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 from headwater.agent.context import Context
 from headwater.agent.group_commit import TryAgain, repeat
@@ -18,10 +17,8 @@ from headwater.kafka.reader import LogEndsEarlier
 from headwater.recovery import Failed, Recovered
 from headwater.recovery.bulk import recover_many
 
-T = TypeVar("T")
 
-
-def confirmed(
+def confirmed[T](
     context: Context,
     agent_id: str,
     ask: Callable[[], T],
@@ -35,7 +32,7 @@ def confirmed(
     return ask_again(context, [agent_id], ask, timeout_s)
 
 
-def ask_again(
+def ask_again[T](
     context: Context, agent_ids: Iterable[str], ask: Callable[[], T], timeout_s: float | None = None
 ) -> T:
     """Call ``ask``, whose reads of these agents include all that was acknowledged before now.

@@ -120,7 +120,7 @@ class Deliveries:
         deliver = partial(self._deliver, agent_id, first, [(message, None)])
         try:
             receipt = yield from deliver()
-        except (AgentCancelled, AgentExists):  # nothing was stored
+        except AgentCancelled, AgentExists:  # nothing was stored
             yield from apart()
             try:
                 receipt = ask_again(context, [agent_id], lambda: alone(deliver()))
@@ -362,7 +362,7 @@ class Deliveries:
             try:
                 self._claim_and_reopen(watch, kind, lease_s if is_late else 0)
                 return True
-            except (AgentOwned, AgentNotFound):
+            except AgentOwned, AgentNotFound:
                 if is_late:
                     raise
                 watch.await_record(deadline_s)

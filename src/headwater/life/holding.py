@@ -31,7 +31,6 @@ from headwater.state.spawns import spawns_of
 from headwater.threads import check_cancelled, pause
 from headwater.waves import Staged, apart
 
-T = TypeVar("T")
 R = TypeVar("R")
 
 _BATCH = 512
@@ -288,14 +287,14 @@ def lives_of(recovery: Recovery, agent_ids: Sequence[str]) -> list[LifeEntry]:
     return [found.get(name, NO_LIFE) for name in agent_ids]
 
 
-def batches(items: Sequence[T]) -> Iterable[Sequence[T]]:
+def batches[T](items: Sequence[T]) -> Iterable[Sequence[T]]:
     """As many at a time as one command can name."""
     for first in range(0, len(items), _BATCH):
         check_cancelled()
         yield items[first : first + _BATCH]
 
 
-def beside(call: Callable[[], R]) -> Staged[R]:
+def beside[R](call: Callable[[], R]) -> Staged[R]:
     """A blocking call as a call of a wave."""
     yield from apart()
     return call()

@@ -355,7 +355,7 @@ class Repairer:
         agent_id = derivation.agent_id
         try:
             self._recovery.recover(agent_id)
-        except (AgentNotFound, Unprovable):
+        except AgentNotFound, Unprovable:
             pass
         except HeadwaterError as error:
             return Reconstructed(agent_id=agent_id, lost=False, error=error)
@@ -389,7 +389,7 @@ class Repairer:
         """A state that others derive from; if it is lost, it is derived itself."""
         try:
             return self._recovery.recover(agent_id).state
-        except (AgentNotFound, Unprovable):
+        except AgentNotFound, Unprovable:
             derivation = self._derivations.get(agent_id)
             if derivation is None:
                 raise

@@ -36,7 +36,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain, islice, takewhile
-from typing import Self, TypeVar
+from typing import Self
 
 from confluent_kafka import Message
 from msgspec.structs import replace
@@ -73,8 +73,6 @@ from headwater.recovery.bulk import (
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in
 from headwater.state.inbox import as_topics
-
-T = TypeVar("T")
 
 FIRST_BATCH, _LARGEST_BATCH = 64, 2048
 _MOST_LABELLED = 10_000
@@ -383,7 +381,7 @@ def glanced_life(recovery: Recovery, agent_id: str, until: int) -> tuple[Head, L
     return found
 
 
-def in_batches(items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]]:
+def in_batches[T](items: Iterable[T], first: int = FIRST_BATCH) -> Iterator[list[T]]:
     """In batches that grow, so that a caller who needs few pays for few."""
     left, size = iter(items), first
     while batch := list(islice(left, size)):

@@ -105,6 +105,6 @@ def _ask(path: Path) -> tuple[str, int] | None:
         done = subprocess.run(
             [path, "-version"], capture_output=True, text=True, timeout=30, check=True
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return None
     return parse_version(done.stderr + done.stdout)

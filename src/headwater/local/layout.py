@@ -213,7 +213,7 @@ def write_running(path: Path, processes: Mapping[int, Identity]) -> None:
 def _read_json(path: Path) -> dict[str, Any] | None:
     try:
         data = json.loads(path.read_text(encoding="utf-8"))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError) as error:
         raise LocalKafkaError(f"{path} cannot be read: {error}") from error

@@ -30,7 +30,7 @@ def live_brokers(
                 _ask(connection, _METADATA, _METADATA_VERSION, no_topics)
             )
             return brokers if cluster_id in (None, found) else frozenset()
-    except (OSError, EOFError, struct.error):
+    except OSError, EOFError, struct.error:
         return frozenset()
 
 
@@ -43,7 +43,7 @@ def warm_up(port: int, host: str = LOOPBACK, *, timeout_s: float = 1.0) -> None:
     try:
         with socket.create_connection((host, port), timeout_s) as connection:
             _ask(connection, _INIT_PRODUCER_ID, _INIT_PRODUCER_ID_VERSION, nobody_for_a_minute)
-    except (OSError, EOFError, struct.error):
+    except OSError, EOFError, struct.error:
         pass  # then that producer waits
 
 

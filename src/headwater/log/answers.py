@@ -79,7 +79,9 @@ def _refusal_by_function(document: Document, id_: str, stored: Any, now_ms: int)
 
 def _refusal_by_graph(document: Document, id_: str, stored: Any) -> str | None:
     data: Mapping[str, Any] = document["data"]
-    shown = next((each for each in data.get("interrupts", ()) if each["id"] == id_), {})
+    shown: Mapping[str, Any] = next(
+        (each for each in data.get("interrupts", ()) if each["id"] == id_), {}
+    )
     known = next((each for each in data["questions"] if each["id"] == id_), None)
     if shown or (known and not known["used"]):
         return _misfit(schema_of_published(shown.get("response_schema")), stored)

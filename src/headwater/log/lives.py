@@ -575,7 +575,7 @@ def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
             found = [
                 (SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)
             ]
-        except (TypeError, ValueError, LookupError, AttributeError):
+        except TypeError, ValueError, LookupError, AttributeError:
             continue
         yield from found
 

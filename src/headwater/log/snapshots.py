@@ -54,7 +54,7 @@ def version_in(key: bytes) -> int:
     """The newest version in a record of snapshots, by its key; -1 for a foreign key."""
     try:
         return int(key.split(b"\0")[1].partition(b"-")[2])
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return -1
 
 

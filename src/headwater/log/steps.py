@@ -52,7 +52,7 @@ def decode_failure(header: object) -> StepFailure | None:
     """As :func:`decode_mark`."""
     try:
         return _failures.decode(shallow(header)) if isinstance(header, bytes) else None
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -368,7 +368,7 @@ class CommandExecutor:
             session.release()
         except Unprovable:  # it is stopped nevertheless
             return done(slot)
-        except (AgentNotFound, AgentOwned):
+        except AgentNotFound, AgentOwned:
             return absent(agent_id)
         except HeadwaterError as error:
             return failed(agent_id, str(error), slot)
@@ -671,7 +671,7 @@ def incarnation(arguments: Mapping[str, Any], name: str) -> bytes:
     value = arguments.get(name, "")
     try:
         return bytes.fromhex(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise CommandRefused(f"{name} must be hexadecimal, not {value!r}") from None
 
 

@@ -82,7 +82,7 @@ def _step_debugger() -> type:
     import pdb
 
     class StepDebugger(pdb.Pdb):
-        _last_pdb_instance = None  # from Python 3.14, pdb would reuse an ordinary debugger
+        _last_pdb_instance = None  # else pdb would reuse an ordinary debugger
 
         def set_trace(self, frame: FrameType | None = None, **options: Any) -> None:
             if _prompt.owner is not threading.current_thread():

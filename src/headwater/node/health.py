@@ -180,7 +180,7 @@ class HealthEndpoint:
                 answer = await response.json()
                 # Another node may use its port now.
                 matches = isinstance(answer, dict) and answer.get("node_id") == process.node_id
-        except (ClientError, OSError, TimeoutError, ValueError):
+        except ClientError, OSError, TimeoutError, ValueError:
             matches = False
         if matches:
             peer.answered(suspended_clock() - began_s)

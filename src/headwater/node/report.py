@@ -203,7 +203,7 @@ class _AgentReports:
         while self._bytes < _CHANGED_BYTES and len(self._found) < most:
             try:
                 slot = pool.pop()
-            except (IndexError, KeyError):
+            except IndexError, KeyError:
                 return
             if slot.agent_id not in but:
                 self._add(slot)

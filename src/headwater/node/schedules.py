@@ -75,7 +75,7 @@ class ScheduleAgent(HostedAgent):
         try:
             plan = SchedulePlan.of(SessionControl(agent).document)
             return self._step(agent, plan, name_of(agent.agent_id))
-        except (Fenced, SessionClosed):
+        except Fenced, SessionClosed:
             raise
         except TerminalError as error:
             raise Unavailable(f"schedule {name_of(agent.agent_id)!r}: {error}") from error

@@ -277,7 +277,7 @@ def _from_json(data: bytes) -> Any:
     """Python's parser is slower, but takes byte order marks, UTF-16, NaN and lone surrogates."""
     try:
         return msgspec.json.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         encoding = json.detect_encoding(data)
         if encoding.startswith("utf-8"):
             data = _CUT_EMOJI.sub("\N{REPLACEMENT CHARACTER}".encode(), data)

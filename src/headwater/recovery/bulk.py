@@ -443,7 +443,7 @@ def next_head(head: Head, message: Message, skips: Collection[bytes]) -> Head:
     """The head after an event; the same one unless it is admitted."""
     try:
         change = parse(message.key(), message.value(), skips)
-    except (UndecodableRecord, UnsupportedFormat):
+    except UndecodableRecord, UnsupportedFormat:
         return head
     return advance(head, change) if admit(head, change) is Admission.ADMITTED else head
 
@@ -454,7 +454,7 @@ def next_life(
     """:func:`next_head`, and the life after the event."""
     try:
         change = parse(message.key(), message.value(), recovery.skips)
-    except (UndecodableRecord, UnsupportedFormat):
+    except UndecodableRecord, UnsupportedFormat:
         return head, life
     if change.kind == "BARRIER":
         with suppress(UndecodableRecord, SystemError):  # the name of a header is not UTF-8

@@ -120,7 +120,7 @@ class FollowedAgent:
                 self.next_offset, is_taking = max(self.next_offset, offset + 1), False
                 if not self._wants_more():
                     break
-        except (RetryableError, CallCancelled):
+        except RetryableError, CallCancelled:
             self.is_loaded = not is_taking  # the log raises these before it gives up a record
             raise
         self.is_loaded = True

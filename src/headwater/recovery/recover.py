@@ -353,7 +353,7 @@ class Recovery(LogReader):
             tail = self.submit(self._tail, reads, key, partition, newer, until)
             try:
                 agent = self._from_layers(reads, partition, agent_id, entry, layers)
-            except (Unprovable, SourceUnanswered):
+            except Unprovable, SourceUnanswered:
                 assert entry is not None
                 messages, end = tail.result()
                 agent = Agent(entry.head, new_document())

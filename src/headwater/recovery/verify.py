@@ -145,7 +145,7 @@ class _Check:
             return
         try:
             change = parse(event.key(), event.value(), recovery.skips)
-        except (UndecodableRecord, UnsupportedFormat):
+        except UndecodableRecord, UnsupportedFormat:
             return
         if admit(self.replay.agent.head, change) is Admission.ADMITTED:
             self.problems.append(f"the index entry lacks the {change.kind} at offset {offset}")

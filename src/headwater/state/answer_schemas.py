@@ -118,7 +118,7 @@ def _of_model(cls: Any, depth: int) -> Schema:
     return _PydanticSchemas().of(cls.__pydantic_core_schema__, depth)
 
 
-def _of_converted(info: types.Type, depth: int) -> Schema:
+def _of_converted(info: types.Type, depth: int) -> Schema:  # noqa: PLR0911 - one for each type
     """What ``msgspec.convert`` takes."""
     match info:
         case _ if not depth:
@@ -174,7 +174,7 @@ class _PydanticSchemas:
                 return _of_enum(core["cls"])
         return {}
 
-    def _of_compound(self, core: Mapping[str, Any], depth: int) -> Schema:
+    def _of_compound(self, core: Mapping[str, Any], depth: int) -> Schema:  # noqa: PLR0911
         match core["type"]:
             case "definitions":
                 self._definitions |= {each["ref"]: each for each in core["definitions"]}

@@ -29,7 +29,7 @@ def is_generated(cls: type, name: str, value: Any) -> bool:
 
 
 def is_stamp(cls: type, name: str, value: Any) -> bool:
-    """Whether it is the id that LangChain gives a new message, or the time that Pydantic AI does."""
+    """Whether it is the id of a new LangChain message, or the time of a Pydantic AI one."""
     if cls.__module__.startswith("langchain_core.messages."):
         return name == "id" and isinstance(value, str) and value.startswith("lc_")
     is_time = cls.__module__ == "pydantic_ai.messages" and isinstance(value, date)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import Any, Generic, Protocol, TypeVar, overload
+from typing import Any, Protocol, TypeVar, overload
 
 import msgspec
 
@@ -216,7 +216,7 @@ class Recorder:
                 is_edited = edited is not None
             else:
                 edited, is_edited = None, not loan.has_same_entries()
-        except (UnsupportedValue, TooLarge):
+        except UnsupportedValue, TooLarge:
             if self.loans.place_of(loan, self.document) is None:
                 return
             raise
@@ -540,7 +540,7 @@ class Recorder:
         self.ops.append((SET, path, _Raw(packed)))
 
 
-class _Field(Generic[T]):
+class _Field[T]:
     """A field of the state: read and assigned, containers as views."""
 
     __slots__ = ("name",)

@@ -6,13 +6,11 @@ import sys
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from headwater.state.special import RecordedZone, Refused
-
-_Clock = TypeVar("_Clock", datetime, time)
 
 
 def as_builtin(value: Any) -> Any:
@@ -35,7 +33,7 @@ def as_builtin(value: Any) -> Any:
     return _exact(value, float(value)) if isinstance(item, numpy.floating) else item
 
 
-def in_known_zone(value: _Clock) -> _Clock:
+def in_known_zone[Clock: (datetime, time)](value: Clock) -> Clock:
     """``value``, with a fixed offset in place of a time zone that cannot be stored."""
     zone = value.tzinfo
     if zone is None or type(zone) in (timezone, RecordedZone):

@@ -11,13 +11,11 @@ survives a restore to an earlier version; see `keep_for_calls`.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from headwater.state.model import Document
 from headwater.state.runtime import NEXT, runtime_of
 from headwater.state.values import copy_value
-
-T_co = TypeVar("T_co", covariant=True)
 
 JOURNAL = "headwater.function"
 
@@ -75,7 +73,7 @@ STOP = "stop of the turn"
 comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
 
 
-class Note(str, Generic[T_co]):
+class Note[T_co](str):
     """The key of a note with the type of its value, or the beginning of such keys."""
 
     __slots__ = ()

@@ -56,7 +56,7 @@ class Loan:
         """For a loan with `entries`: whether nothing was added, removed, replaced or moved."""
         assert self.entries is not None
         now = entries_of(self.value)
-        return len(now) == len(self.entries) and all(map(is_, now, self.entries))
+        return len(now) == len(self.entries) and all(map(is_, now, self.entries, strict=False))
 
 
 class Loans:

@@ -182,7 +182,7 @@ class ListView(View):
         """Put the same items in another order: none of them is copied, views of them stay good."""
         path, target, recorder = self._place(), self._target, self._recorder
         size = len(target)
-        if all(map(_identical, target, ordered)):
+        if all(map(_identical, target, ordered, strict=False)):
             return
         packed = pack(ordered, path)
         recorder.undo.append((UNSPLICE, target, 0, size, target.copy(), size))

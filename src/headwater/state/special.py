@@ -143,7 +143,7 @@ def in_installed_zone(value: datetime) -> datetime:
     assert type(recorded) is RecordedZone
     try:
         installed = value.replace(tzinfo=ZoneInfo(recorded.key))
-    except (MemoryError, RecursionError):
+    except MemoryError, RecursionError:
         raise
     except Exception:  # noqa: BLE001 - a missing zone, or whatever a broken database raises
         return value

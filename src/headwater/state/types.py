@@ -204,7 +204,7 @@ class Types:
                     return _decode(packed), packed
             elif kind in FIXED_SIZE or (kind in SCALARS and len(value) <= self._room):
                 return value, _encode(value)
-        except (OverflowError, UnicodeEncodeError):  # a large int, a lone surrogate
+        except OverflowError, UnicodeEncodeError:  # a large int, a lone surrogate
             pass
         self._check_repeats(value)
         try:
@@ -334,7 +334,7 @@ class Types:
             return stored
         try:
             value = family.build(cls, stored)
-        except (MemoryError, RecursionError):
+        except MemoryError, RecursionError:
             raise
         except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
             problem = f"the stored {name} does not fit its class ({error}); migrate the state"

@@ -186,7 +186,7 @@ def decode(data: bytes | memoryview) -> Any:
     """
     try:
         return _decode(data)
-    except (MemoryError, RecursionError):
+    except MemoryError, RecursionError:
         # Bytes that claim a huge size or depth cause these too, on some machines.
         if _is_well_formed(data):
             raise

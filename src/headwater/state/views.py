@@ -98,7 +98,7 @@ class View(Proxy):
         try:
             for item in self._path:
                 node = node[item]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             node = None
         return self._path if node is self._target else self._find()
 
@@ -287,7 +287,11 @@ class MapView(View):
             return self
         target = self._read().copy()
         return dict(
-            zip(self._loaded(target), map(self._show, target.values(), target), strict=True)
+            zip(
+                self._loaded(target),
+                map(self._show, target.values(), target, strict=False),
+                strict=True,
+            )
         )
 
     def __setitem__(self, key: Any, value: Any) -> None:

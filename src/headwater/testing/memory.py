@@ -280,7 +280,7 @@ class _MemoryTakeover(Takeover):
         timeout_s: float,
         replicas: Mapping[str, Recovered],
         **options: Any,
-    ) -> Generator[Taken, None, None]:
+    ) -> Generator[Taken]:
         process: MemoryProcess = self._lease
         left, deadline_s = dict.fromkeys(names), process.now_s() + timeout_s
 

@@ -75,7 +75,7 @@ class BoundedStore:
         )
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12 starts no threads in exit handlers
+        except RuntimeError:  # Python starts no threads in exit handlers
             thread.run()
         try:
             return outcome.result(self._timeout_s)

@@ -223,7 +223,7 @@ def _parse(url: str) -> tuple[URL, str]:
     """Where to connect, and the table."""
     try:
         address = sa.make_url(url)
-    except (ArgumentError, ValueError):
+    except ArgumentError, ValueError:
         # Its text may hold a password.
         raise ConfigError(
             "this is no address of a database: write sqlite:///path or "

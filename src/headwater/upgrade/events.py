@@ -152,7 +152,7 @@ class EventTranslation:
         self._new_offsets.append(self._new.end)
         try:
             change = _parse(record)
-        except (UndecodableRecord, UnsupportedFormat):
+        except UndecodableRecord, UnsupportedFormat:
             self._new.append(record.timestamp, record.key, _unreadable(record.value))
             return
         if change.kind != "PART":

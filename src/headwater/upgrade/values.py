@@ -31,7 +31,7 @@ def convert(packed: bytes) -> bytes:
     """
     try:
         return _rewrite(shallow(packed), _with_offset)
-    except (msgspec.DecodeError, ValueError, TypeError):
+    except msgspec.DecodeError, ValueError, TypeError:
         return packed
 
 

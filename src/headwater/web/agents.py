@@ -241,7 +241,7 @@ class CallerAgents:
         try:
             if not self._hw.client.cancel(name, reason=reason, timeout=_OWNER_S):
                 raise _finished()
-        except (AgentOwned, AuthenticationFailed):  # the role `caller` cannot command a node
+        except AgentOwned, AuthenticationFailed:  # the role `caller` cannot command a node
             life = noted_life(self._life.recovery, name)
             if life.cancel is None and not life.is_cancelled:
                 raise

@@ -152,6 +152,6 @@ async def read_json(request: Request, limits: WebLimits, most_bytes: int) -> byt
             async for chunk in request.stream():
                 check_size(len(body) + len(chunk), most_bytes)
                 body += chunk
-    except (TimeoutError, ClientDisconnect):
+    except TimeoutError, ClientDisconnect:
         raise RequestRefused(408, "RequestTimeout", "body: it did not arrive in time") from None
     return bytes(body)

@@ -90,7 +90,7 @@ class ChatRequest(CallerAgents):
             await self._open()
         try:
             await self._submit_or_close()
-        except (AgentFailed, CallFailed):
+        except AgentFailed, CallFailed:
             if not self._given.resume:
                 raise
             await self._open()  # if the agent has just ended, its questions are now closed
@@ -231,7 +231,7 @@ class ChatRequest(CallerAgents):
         try:
             with suppress(ResultTimeout):
                 await self._in_time(call.wait_async())
-        except (AgentFailed, CallFailed, ReplyExpired):
+        except AgentFailed, CallFailed, ReplyExpired:
             if not call.message_id:
                 raise
         self._note_sent(call.message_id, topic, key, payload._stored())

@@ -61,7 +61,7 @@ class UploadedMessage(msgspec.Struct, gc=False, rename="camel"):
         """Empty if any part is not a text."""
         try:
             content = _CONTENT.decode(self.content)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return ""
         parts = content if isinstance(content, list) else [content]
         return "\n".join(each if isinstance(each, str) else each.text for each in parts)

@@ -120,7 +120,7 @@ class ChatRun:
             for event in client.finish():
                 yield event
             yield self._with_unused(last)
-        except (TimeoutError, RetryableError, SessionClosed, StateTooNew):
+        except TimeoutError, RetryableError, SessionClosed, StateTooNew:
             yield RECONNECT
         except HeadwaterError as error:
             log.error("agent %s cannot be followed: %s", self._agent_id, Content(str(error)))

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 from headwater.errors import ConfigError
 from headwater.state.ids import as_id
 from headwater.state.json_patch import json_value
 from headwater.state.model import FIELDS, Document
 
-_Tree: TypeAlias = "dict[str, _Tree] | None"
+type _Tree = dict[str, _Tree] | None
 """The shown keys of a map; None if all of a value is shown."""
 
 _ROOTS = [name for name in FIELDS if name != "tool_contexts"]

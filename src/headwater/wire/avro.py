@@ -156,7 +156,7 @@ class RecordCodec:
         body.seek(HEADER_BYTES)
         try:
             record = cast(Record, fastavro.schemaless_reader(body, writer, reader))
-        except (MemoryError, RecursionError):
+        except MemoryError, RecursionError:
             raise  # this process lacks something; the record may be good
         except Exception as error:  # fastavro raises whatever its parser trips over
             raise UndecodableRecord(f"broken {self.name} record: {error!r}") from error

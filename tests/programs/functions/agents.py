@@ -42,7 +42,7 @@ class Rejected(Exception):
 
 @dataclass
 class FunctionAccount(Account):
-    parent: "FunctionAccount | None" = None
+    parent: FunctionAccount | None = None
     gather: Gather | None = None
     """The statement that has spawned it."""
     epoch: int = 0

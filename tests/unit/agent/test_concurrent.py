@@ -1,7 +1,6 @@
 """One session, called by several threads and tasks at once."""
 
 import asyncio
-import gc
 import pickle
 import sys
 import threading
@@ -14,7 +13,6 @@ import pytest
 
 from headwater import EVENTUAL, STRONG, WEAK, Conflict, InDoubt, Unavailable, plain
 from headwater.agent.async_session import AsyncSession
-from headwater.agent.before import before_draft
 from headwater.agent.turns import Turn
 from headwater.errors import ChangeRejected, ChangesDropped, SessionClosed
 from tests.support.memory_log import AGENT
@@ -422,28 +420,3 @@ def test_the_whole_state_can_be_copied_and_pickled(session, copied):
 def test_an_expected_version_may_be_text(session):
     with session.change(expected_version=str(session.version)) as state:
         state.step = 1
-
-
-@pytest.mark.parametrize("threshold", range(1, 8))
-def test_a_copy_is_whole_though_a_collection_lets_a_writer_in(threshold):
-    """Before Python 3.12 any allocation can start a collection, and so switch threads."""
-    items = [{str(key): key for key in range(9)} for _ in range(300)]
-    copying = []
-
-    def write(phase, _):
-        if phase == "start":
-            for item in copying:
-                item[str(len(item))] = 0
-
-    before = gc.get_threshold()
-    gc.callbacks.append(write)
-    gc.set_threshold(threshold)
-    try:
-        copies = []
-        for item in items:
-            copying = [item]
-            copies.append(before_draft(item, []))
-    finally:
-        gc.set_threshold(*before)
-        gc.callbacks.remove(write)
-    assert all(len(copy) == sum(1 for _ in copy) for copy in copies)

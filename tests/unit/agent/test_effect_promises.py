@@ -251,7 +251,7 @@ def test_a_call_whose_result_cannot_be_stored_is_recorded(process, tool, idempot
     with pytest.raises(ChangeRejected, match="was made, but"):
         make(session, *call, key="k", idempotent=idempotent)
     session.effect.confirm("k", "found")
-    assert make(session, tool, key="k") == "found"
+    assert make(session, *call, key="k") == "found"
 
 
 @dataclass

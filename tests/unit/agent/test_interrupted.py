@@ -94,7 +94,7 @@ def settle(session: Session | UnclaimedSession) -> None:
     for _ in range(3):
         try:
             session.flush()
-        except (ChangesDropped, Conflict):
+        except ChangesDropped, Conflict:
             continue
         return
     raise AssertionError("the session was never settled")
@@ -202,7 +202,7 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
         try:
             with session.change():
                 pass
-        except (ChangesDropped, Conflict):
+        except ChangesDropped, Conflict:
             assert session.copy() == made[0], where
         else:
             assert was_in_doubt or session.copy() == copied, where

@@ -203,7 +203,7 @@ class CancelAt:
         self._work = work
         self.left = number
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         steps = self._work.__await__()
         go_on, value = steps.send, None
         while True:
@@ -242,7 +242,7 @@ async def settled(agent: AsyncSession) -> None:
     for _ in range(3):
         try:
             await agent.flush()
-        except (ChangesDropped, Conflict):
+        except ChangesDropped, Conflict:
             continue
         return
     raise AssertionError("the session was never settled")

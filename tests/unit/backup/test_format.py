@@ -66,7 +66,7 @@ def test_damage_is_found(data: st.DataObject) -> None:
         damaged = bytes([*whole[:at], whole[at] ^ data.draw(st.integers(1, 255)), *whole[at + 1 :]])
     try:
         found = list(open_segment(damaged).records())
-    except (CorruptData, UnsupportedFormat):
+    except CorruptData, UnsupportedFormat:
         return
     except HeadwaterError as error:
         pytest.fail(f"not as corrupt data: {error!r}")

@@ -175,10 +175,10 @@ class Receipt(BaseModel):
 
 def test_the_error_message_of_a_tool_need_not_fit_its_schema():
     @function_tool(output_type=Receipt)
-    def pay() -> Receipt:
-        raise ValueError("declined")
+    def pay(cents: int) -> Receipt:
+        return Receipt(number=cents)
 
-    steps = [[function_call("pay", {}, call_id="c")], [ANSWER]]
+    steps = [[function_call("pay", {"cents": "many"}, call_id="c")], [ANSWER]]
     assert replayed(Runner.run, lambda: ScriptedModel(steps), [pay])["output"] == "Valid."
 
 

@@ -84,7 +84,7 @@ def test_a_replay_interrupts_a_task_between_the_same_results(shop, by):
         try:
             others = [ctx.run(refused, raises=SoldOut)] if by == "a refusal" else []
             await in_group([interrupted(), slow(), *others])
-        except* (Cancelled, SoldOut):
+        except* Cancelled, SoldOut:
             orders.append(ended)
             await ctx.sleep("1h")
 
@@ -558,7 +558,7 @@ def test_a_cancellation_does_not_interrupt_a_handler_that_also_catches_it(functi
         await ctx.run(shop.book, "a")
         try:
             await ctx.run(shop.book, "sold out", raises=SoldOut)
-        except (SoldOut, headwater.Cancelled):
+        except SoldOut, headwater.Cancelled:
             await ctx.sleep("1m")
             await ctx.run(shop.refund, "a")
             raise

@@ -269,7 +269,7 @@ class Ticket(pydantic.BaseModel):
     seats: list[Seat]
 
 
-def issue(row) -> "Ticket | None":
+def issue(row) -> Ticket | None:
     return Ticket(seats=[Seat(row)])
 
 

@@ -58,7 +58,7 @@ async def in_except(body, clean_up):
 async def in_except_cancelled(body, clean_up):
     try:
         await body()
-    except (SoldOut, Cancelled):
+    except SoldOut, Cancelled:
         await clean_up()
 
 

@@ -82,8 +82,8 @@ def test_a_timer_pauses_the_agent_on_any_node(timer, place, monkeypatch):
 VARYING = {
     "time": lambda: time.time() + 0,
     "monotonic": lambda: time.monotonic_ns() + 0,
-    "now": lambda: datetime.now().year,
-    "today": lambda: date.today().year,
+    "now": lambda: datetime.now().year,  # noqa: DTZ005
+    "today": lambda: date.today().year,  # noqa: DTZ011
     "uuid4": lambda: uuid.uuid4().hex,
     "random": lambda: random.choice("ab"),
     "no seed": lambda: random.Random().random(),
@@ -149,7 +149,7 @@ class Order:
 
 
 class Ticket(pydantic.BaseModel):
-    at: datetime = pydantic.Field(default_factory=lambda: datetime.now())  # noqa: PLW0108
+    at: datetime = pydantic.Field(default_factory=lambda: datetime.now())  # noqa: PLW0108, DTZ005
 
 
 class Entry(msgspec.Struct):

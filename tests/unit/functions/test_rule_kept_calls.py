@@ -95,7 +95,7 @@ def test_the_error_names_a_saga_without_a_return_whose_failure_ends_the_turn(fun
         async with ctx.saga() as saga:
             saga.undo(bank.refund, await ctx.run(bank.charge))
             failure = Failed("no address")
-        return failure
+        return failure  # noqa: RET504
 
     bank = Bank()
     with running(work, function) as h:

@@ -28,7 +28,7 @@ def shipping(bank, ship):
         await ctx.run(bank.charge, idempotent=True)
         try:
             await ship(ctx)
-        except (SoldOut, headwater.Cancelled):
+        except SoldOut, headwater.Cancelled:
             await ctx.run(bank.refund, idempotent=True)
             raise
         await ctx.sleep("30d")

@@ -64,7 +64,7 @@ async def returning_exceptions(*works):
 def test_a_tasks_exception_that_is_caught_makes_the_calls_in_finally(shop, together):
     @headwater.function
     async def trip(ctx):
-        try:
+        try:  # noqa: SIM105
             await together(*(holding(ctx, shop, each, {}.popitem) for each in "ab"))
         except* KeyError:
             pass

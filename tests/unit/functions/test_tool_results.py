@@ -85,7 +85,9 @@ def test_gathered_tool_calls_with_equal_arguments_keep_their_results():
         await asyncio.gather(*(ctx.run(run_tool, each, key=each["id"]) for each in calls[1:]))
 
     texts = results(work, ROOM, ROOM, ROOM)
-    assert all(map(str.__contains__, texts, [UNKNOWN, f"{PAID} call-1", f"{PAID} call-2"]))
+    assert all(
+        map(str.__contains__, texts, [UNKNOWN, f"{PAID} call-1", f"{PAID} call-2"], strict=False)
+    )
 
 
 def test_a_tool_that_raised_may_have_run():

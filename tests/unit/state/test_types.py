@@ -300,7 +300,7 @@ class Later(msgspec.Struct, frozen=True):
         return handler(object)
 
 
-class Box(pydantic.BaseModel, Generic[T]):
+class Box(pydantic.BaseModel, Generic[T]):  # noqa: UP046
     item: T
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from hashlib import sha256
 from typing import Any
 
@@ -400,7 +399,7 @@ def test_bytes_that_are_no_patch_shift_nothing(patches: list[bytes]) -> None:
 
 def test_an_increment_can_be_split_by_a_reader_deep_in_its_own_calls() -> None:
     """Patches nested almost to the recursion limit apply to nothing, and do no harm."""
-    levels = 850 if sys.version_info < (3, 12) else 900_000  # later, C code has its own limit
+    levels = 900_000  # C code has its own limit
     payload = payload_of([b"\x91" * levels + b"\x00", b"\x90"])
 
     def deep(levels: int) -> list[bytes]:

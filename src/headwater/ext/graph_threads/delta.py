@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Delta: TypeAlias = list[bytes | tuple[int, int]]
+type Delta = list[bytes | tuple[int, int]]
 """The parts of a value: new bytes, or start and end of a range of its base."""
 
 _ANCHOR_BYTES = 256  # longer than the boilerplate that serialized messages share

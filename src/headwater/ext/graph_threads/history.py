@@ -10,7 +10,7 @@ import math
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypeAlias
+from typing import Any
 
 from msgspec import Struct, structs
 
@@ -31,7 +31,7 @@ from headwater.state.belongings import LAYOUT_KEY
 LAYOUT = 1
 """In ``state.data`` of threads and pages."""
 
-Located: TypeAlias = tuple[HistorySegment, CheckpointEntry]
+type Located = tuple[HistorySegment, CheckpointEntry]
 
 _PAGE_BYTES = 2 << 20
 _PAGES_IN_MEMORY = 3

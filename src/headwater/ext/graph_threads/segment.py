@@ -10,23 +10,23 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from msgspec import DecodeError, Raw, Struct, msgpack
 
 from headwater import ConfigError, CorruptData
 from headwater.ext.graph_threads.delta import Delta, apply, cost, diff
 
-Serialized: TypeAlias = tuple[str, bytes]
+type Serialized = tuple[str, bytes]
 """A value as LangGraph's serializers return it: type and bytes."""
-CheckpointKey: TypeAlias = tuple[str, str]
+type CheckpointKey = tuple[str, str]
 """Namespace and id."""
-ChannelVersion: TypeAlias = str | int | float | None
-TaskWrite: TypeAlias = tuple[str, str, int, str, Serialized]
+type ChannelVersion = str | int | float | None
+type TaskWrite = tuple[str, str, int, str, Serialized]
 """Task path, task id, index, channel and value; LangGraph orders writes by the first three."""
-TranscriptRow: TypeAlias = tuple[str, Serialized]
+type TranscriptRow = tuple[str, Serialized]
 """A message's id, and the message."""
-ChannelPast: TypeAlias = tuple[Serialized | None, list[tuple[str, Serialized]]]
+type ChannelPast = tuple[Serialized | None, list[tuple[str, Serialized]]]
 """What a delta channel is rebuilt from: its last value, and the writes since, with their tasks."""
 
 _DEFLATED, _ENCRYPTED = 1, 2
@@ -142,7 +142,7 @@ class _TranscriptRowsEntry(Struct, array_like=True, tag=3, gc=False):
     rows: list[int | TranscriptRow]
 
 
-_Entry: TypeAlias = _ValueEntry | CheckpointEntry | _WritesEntry | _TranscriptRowsEntry
+type _Entry = _ValueEntry | CheckpointEntry | _WritesEntry | _TranscriptRowsEntry
 _decode = msgpack.Decoder(list[_Entry]).decode
 _check = msgpack.Decoder(_Entry).decode
 

@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from msgspec import msgpack
@@ -67,7 +67,7 @@ from headwater.state.runtime import runtime_of, set_runtime
 from headwater.state.values import copy_value
 
 T = TypeVar("T")
-ThreadWrite: TypeAlias = Callable[[ThreadHistory], object]
+type ThreadWrite = Callable[[ThreadHistory], object]
 """Adds to a history, or raises before it does. Is called again after a conflict."""
 
 log = logging.getLogger("headwater.langgraph")
@@ -493,7 +493,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
                 history = self._with_room(history, written)
                 history.add(whole)
             unused = self._change(partial(self._begin_edition, history))
-        except (_Outdated, _PageMissing):
+        except _Outdated, _PageMissing:
             # The writer of the next edition erases the loose ones.
             in_use = {page.agent_id for page in _pages_of(self._agent.state.data)}
             for each in set(written) - in_use - self._loose():

@@ -239,9 +239,7 @@ class HostedGraph(HostedAgent, TakesStops):
             output = await self._run(agent, questions, gate, is_repeated, ends_s)
             self._asking_gate = gate if questions.shown else None
             result = None if questions.shown else self.result(output.value)
-            # Without an input, the agent continues a thread whose question may have been seen.
-            is_new = bool(questions.shown) and agent.state.data.get("input") is not None
-            if is_first := is_new and not agent.state.data.get("closed"):
+            if is_first := bool(questions.shown) and _has_never_asked(agent.state.data):
                 await in_thread(agent._session._sync_inbox)
             async with agent.change() as state:
                 if is_first:
@@ -255,15 +253,20 @@ class HostedGraph(HostedAgent, TakesStops):
                 return await self._stop(agent, questions, gate)
             if (gate and gate.is_closed) or not self._gives_up(agent, error):
                 raise
-            if self.follow_up and (effects := agent.effect.pending()):
-                raise unknown_effects(agent.agent_id, effects) from error
-            questions.shown = {}
-            async with agent.change() as state:
-                self._end_run(state, questions)
-                self._fail(state, error)
-                self._take_stale_stops(state)
-                end_work(state)
+            await self._give_up(agent, questions, error)
         return None
+
+    async def _give_up(
+        self, agent: AsyncSession, questions: Questionnaire, error: Exception
+    ) -> None:
+        if self.follow_up and (effects := agent.effect.pending()):
+            raise unknown_effects(agent.agent_id, effects) from error
+        questions.shown = {}
+        async with agent.change() as state:
+            self._end_run(state, questions)
+            self._fail(state, error)
+            self._take_stale_stops(state)
+            end_work(state)
 
     async def _stop(self, agent: AsyncSession, questions: Questionnaire, gate: StopGate) -> None:
         """The stop stays unread until the last change, so a repeated step comes here too."""
@@ -601,6 +604,11 @@ def _note_asked(state: Any) -> bool:
     asked.add("", id_)
     asked.write(state._recorder)
     return asked.answers("", id_)
+
+
+def _has_never_asked(data: Any) -> bool:
+    """Without an input, the agent continues a thread whose question may have been seen."""
+    return data.get("input") is not None and not data.get("closed")
 
 
 def _refuse_unnamed(state: Any, reason: str) -> bool:

@@ -360,7 +360,13 @@ def _with_sets_sorted(data: Any, python: Any) -> Any:
     if isinstance(data, list) and isinstance(python, set | frozenset):
         return sorted(data, key=repr)
     if isinstance(data, list) and isinstance(python, list | tuple) and len(data) == len(python):
-        return list(map(_with_sets_sorted, data, python))
+        return list(map(_with_sets_sorted, data, python, strict=False))
     if isinstance(data, dict) and isinstance(python, dict) and len(data) == len(python):
-        return dict(zip(data, map(_with_sets_sorted, data.values(), python.values()), strict=True))
+        return dict(
+            zip(
+                data,
+                map(_with_sets_sorted, data.values(), python.values(), strict=False),
+                strict=True,
+            )
+        )
     return data

@@ -560,7 +560,7 @@ class _OptionalCoroutine(Coroutine[Any, Any, None]):
     def _started(self) -> Coroutine[Any, Any, None]:
         return self._call()
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         return self._started.__await__()
 
     def send(self, value: Any) -> Any:
@@ -573,7 +573,7 @@ class _OptionalCoroutine(Coroutine[Any, Any, None]):
         self._started.close()
 
 
-async def _result_of(future: Future[T]) -> T:
+async def _result_of[T](future: Future[T]) -> T:
     """As ``asyncio.wrap_future``, but calls that end together wake the event loop once."""
     future.add_done_callback((ended := WakeUp()).set)
     try:

@@ -46,7 +46,7 @@ class OidcClient:
         try:
             answer = json.loads(body)
             return answer["access_token"], _expiry_s(answer), "", extensions
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             raise ConfigError(self._message("its answer has no token with an expiry")) from None
 
     def _post(self) -> bytes:

@@ -114,7 +114,7 @@ def _checked(result: Any, now_s: float) -> BearerToken:
         printable = all(map(_PRINTABLE.fullmatch, (value, *extensions.values())))
         named = all(map(_EXTENSION.fullmatch, extensions)) and str.isprintable(principal)
         well_formed = value and printable and named
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         well_formed = False
     if not well_formed:
         raise ConfigError(
