@@ -3,6 +3,8 @@
 from contextlib import suppress
 from threading import Event, Thread
 
+import pytest
+
 from headwater import HeadwaterError, HostedAgent, Wait
 from headwater.testing import Harness
 from tests.unit.agent.test_effect_promises import make
@@ -27,6 +29,7 @@ def test_an_async_clean_up_waits_for_its_unknown_effect():
         assert (harness.status("a"), seen) == ("cancelled", ["r-1"])
 
 
+@pytest.mark.slow
 def test_a_clean_up_waits_for_a_call_that_is_still_running():
     class Buyer(HostedAgent):
         def step(self, agent):
