@@ -23,7 +23,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { os: ubuntu-24.04, python: "3.11", workers: 4 }
+          - { os: ubuntu-24.04, python: "3.14", workers: 4 }
           - { os: ubuntu-24.04, python: "3.15", workers: 4 }
           - { os: macos-15, python: "3.14", workers: 3 }
     runs-on: ${{ matrix.os }}
@@ -57,7 +57,7 @@ jobs:
       - uses: actions/setup-python@v6
         id: python
         with:
-          python-version: "3.11" # the lowest versions of the dependencies have builds for it
+          python-version-file: .python-version
       - name: Install a Kubernetes control plane
         run: |
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/kubernetes" --override-channels \
@@ -90,7 +90,7 @@ jobs:
       - uses: actions/setup-python@v6
         id: python
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Run the soaks as root, for network namespaces
         run: sudo env PATH="$PATH" PYTHON="$PYTHON" HEADWATER_TEST_STRICT_SKIPS=1 .ci/run --soak
         env:
@@ -106,7 +106,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Replace the locked frameworks and click
         run: >-
           ./dev run python -m pip install --upgrade anthropic click deepagents langchain langchain-core langgraph
