@@ -195,7 +195,7 @@ def test_an_undone_deletion_keeps_the_result_and_later_effects(hw):
     hw.delete("payer")
     hw.restore("payer", 1)
     with hw.agent("payer") as agent, agent.effect("pay", key="invoice") as effect:
-        effect.run(payments.append, 2)
+        effect.run(payments.append, 1)
     assert payments == [1]
 
 

@@ -46,6 +46,7 @@ def test_pip_installs_the_lock_only_if_uv_cannot(tmp_path, status, settings, ins
     (lock := tmp_path / "requirements/click.txt").parent.mkdir()
     lock.write_text(f"locked==1.0 --hash=sha256:{digest.hexdigest()}\n")
     (tmp_path / "pyproject.toml").touch()
+    shutil.copy(ROOT / ".python-version", tmp_path)
     folders = [each for each in os.get_exec_path() if not shutil.which("uv", path=each)]
     env = {"PATH": os.pathsep.join(folders), "PYTHON": sys.executable, **settings}
     env |= {"PIP_CONFIG_FILE": os.devnull, "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path)}

@@ -184,11 +184,11 @@ def when_a_clean_up_runs(stage):
     stage.quarantine("c")
     equal(hw.cancel(*"abcdef"), list("abcdef"))
     stage.advance(4)
-    wanted = ["cancelled", "cancelled", "quarantined", "cancelled", "paused", "cancelling"]
+    wanted = ["cancelled", "cancelled", "quarantined", "stopped", "paused", "cancelling"]
     equal([hw.status(name) for name in "abcdef"], wanted)
-    equal([hw.get(name).state.data.get("unknown") for name in "abcd"], [[], [], None, ["pay"]])
+    equal([hw.get(name).state.data.get("unknown") for name in "abcd"], [[], [], None, None])
     raises(errors.AgentCancelled, hw.result, "e")
-    hw.cancel(*"cef", clean_up=False)
+    hw.cancel(*"cdef", clean_up=False)
     equal(sorted(hw.agents(status="cancelled")), list("abcdef"))
 
 

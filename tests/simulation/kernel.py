@@ -83,7 +83,7 @@ class Thread:
     __slots__ = (
         "__weakref__", "alarm", "blocked", "busy_s", "clock_reads", "greenlet", "hooks", "loop",
         "name", "number", "proc", "recent_reads", "run", "second_ends", "sentinels", "serial",
-        "statements", "woken",
+        "statements", "task", "woken",
     )  # fmt: skip
 
     def __init__(self, number: int, proc: Process, run: Callable[[], object], name: str) -> None:
@@ -102,6 +102,7 @@ class Thread:
         self.sentinels: list[Any] = []
         """Locks that its end releases."""
         self.loop: Any = None
+        self.task: Any = None
         self.hooks: Any = None, None
         """Its loop's for asynchronous generators. Greenlets share those of their real thread."""
         self.alarm: tuple[int, BaseException] | None = None
@@ -353,11 +354,13 @@ class Simulation:
         self.current = thread
         self._deal(thread)
         set_running_loop(thread.loop)
+        swap_task(thread.task)
         sys.set_asyncgen_hooks(*thread.hooks)
         # The first switch to a greenlet starts it with these arguments.
         thread.greenlet.switch(*(() if thread.greenlet else (thread,)))
         self._charge(thread)
         thread.loop, thread.hooks = get_running_loop(), sys.get_asyncgen_hooks()
+        thread.task = swap_task(None)
         set_running_loop(None)
         _left = NEVER
         self.current = None
@@ -425,6 +428,12 @@ def _ignore_loop(loop: Any) -> None:
 # asyncio's, once install() has set them: a thread of the operating system has one running loop.
 get_running_loop: Callable[[], Any] = _no_loop
 set_running_loop: Callable[[Any], None] = _ignore_loop
+
+
+def swap_task(task: Any) -> Any:
+    """Returns the former one. A thread of the operating system also has one current task."""
+    loop = get_running_loop()
+    return loop and sys.modules["asyncio"].tasks._swap_current_task(loop, task)
 
 
 def install() -> None:

@@ -17,7 +17,7 @@ import random
 import threading
 import time
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from tests.simulation import kernel
@@ -161,17 +161,8 @@ def get_ident() -> int:
     return _real_ident() if thread is None else thread.number
 
 
-def start_new_thread(
-    run: Callable[..., object], args: tuple[Any, ...], kwargs: Mapping[str, Any] | None = None
-) -> int:
-    """In place of _thread.start_new_thread."""
-    sim = kernel.sim
-    name = getattr(getattr(run, "__self__", None), "_name", None) or "thread"
-    return sim.spawn(sim.running().proc, lambda: run(*args, **(kwargs or {})), name).number
-
-
 class ThreadHandle:
-    """In place of _thread._ThreadHandle, by which Python 3.13 and later start and join threads."""
+    """In place of _thread._ThreadHandle, by which Python starts and joins threads."""
 
     def __init__(self, ident: int = 0) -> None:
         self.ident = ident
@@ -297,11 +288,10 @@ def _install_threads() -> None:
     names.Lock = names._allocate_lock = Lock
     names.RLock = names._CRLock = names._PyRLock = RLock
     names.get_ident = get_ident
-    names._start_new_thread = start_new_thread
-    names._set_sentinel = _set_sentinel
+    names._DeleteDummyThreadOnDel = lambda _: None  # all threads here share one real thread
     names._start_joinable_thread, names._set_name = start_joinable_thread, None
     names._ThreadHandle = names._make_thread_handle = ThreadHandle
-    names._active_limbo_lock, names._shutdown_locks_lock = RLock(), Lock()
+    names._active_limbo_lock = RLock()
     names.excepthook = _thread_died
     names.Thread.__hash__ = numbered_hash
     local: Any = _threading_local

@@ -16,8 +16,8 @@ from headwater.state.ids import prefixed_id
 from headwater.text import install_hint
 
 _TESTED = {
-    "langgraph": {"langgraph": "1.3.6", "langgraph-checkpoint": "4.4.2"},
-    "langchain": {"langchain": "1.7.1", "langgraph": "1.3.6"},
+    "langgraph": {"langgraph": "1.3.7", "langgraph-checkpoint": "4.4.2"},
+    "langchain": {"langchain": "1.7.2", "langgraph": "1.3.7"},
     "openai-agents": {"openai-agents": "0.30.0"},
     "pydantic-ai": {"pydantic-ai-slim": "2.85.0"},
 }

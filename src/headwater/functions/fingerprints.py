@@ -6,11 +6,12 @@ prompts and tokens do, so only a second call that fits the first one's record pr
 
 from __future__ import annotations
 
+import dis
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
-from types import FunctionType, ModuleType
+from functools import lru_cache, partial
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -64,9 +65,16 @@ def _fingerprint_of(call: partial[Any], kind: str) -> Fingerprint:
     elif "<" in function.__qualname__:
         objects += (each for _, each in captured_by(function) if _has_attributes(each))
         if function.__name__ == "<lambda>":
-            values += sorted(e for e in function.__code__.co_consts if type(e) in (int, float))
+            values += _numbers_in(function.__code__)
     attributes = [value for each in objects for value in _attributes_of(each)]
     return Fingerprint(_digest(values), _digest(attributes), objects)
+
+
+@lru_cache(maxsize=1024)
+def _numbers_in(code: CodeType) -> tuple[float, ...]:
+    """Python keeps small whole numbers in the instructions, and others among the constants."""
+    small = [each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_SMALL_INT"]
+    return tuple(sorted({e for e in (*small, *code.co_consts) if type(e) in (int, float)}))
 
 
 def _digest(values: list[object]) -> str:

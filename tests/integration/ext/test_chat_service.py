@@ -47,7 +47,8 @@ def test_a_conversation_survives_a_crash_at_every_point(monkeypatch):
             harness.send("chat", f"Research {subject}", topic="user")
         expired = open_question(harness)
         harness.advance("1d")
-        harness.send("chat", True, topic=expired)
+        with pytest.raises(headwater.errors.AnswerRefused):
+            harness.send("chat", True, topic=expired)
         assert harness.agents() == ["chat"]
         harness.send("chat", True, topic=open_question(harness))
         assert texts(harness.state("chat").messages) == ["Research vim", "1", "Research tabs", "2"]

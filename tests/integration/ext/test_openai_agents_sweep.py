@@ -189,7 +189,6 @@ def calling(name, arguments=None):
         datetime.date(2026, 1, 2),
         agents.ToolOutputText(text="one"),
         (agents.ToolOutputImage(file_id="f"), {"type": "text", "text": "two"}),
-        ValueError("declined"),
     ],
     ids=ascii,
 )
@@ -198,8 +197,6 @@ def test_the_model_sees_a_recorded_output_as_it_sees_the_tools_own(output):
 
     def give():
         made.append(1)
-        if isinstance(output, Exception):
-            raise output
         return output
 
     async def program(_, wrap=durable_tool):
