@@ -79,6 +79,7 @@ class NextEntry(TypedDict, total=False):
     number: about(int, "Distinguishes a wait from an equal one before it.")
     since: about(int, "The agent's version when the step began.")
     woken: about(int, "The id of the last wake request before the step began.")
+    ending: about(dict[str, Any], "An outcome that waits until the agent's effects are decided.")
 
 
 class CursorEntry(NamedTuple):
@@ -132,6 +133,9 @@ class RuntimeEntries(TypedDict, total=False):
     first_task: about(
         tuple[bytes, bytes, int],
         "Digests of the start's task, without and with its classes, and its state version.",
+    )
+    asked: about(
+        dict[str, str], "By a name's digest: its only question's id, or empty for several."
     )
     spawned: about(int, "In a child: a version of the parent's life that gets the outcome.")
     reported: about(bool, "In a child: the parent has the outcome.")

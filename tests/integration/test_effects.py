@@ -17,6 +17,7 @@ from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.errors import EffectUnknown
 from headwater.fleet.audit import read_audit
+from headwater.state.ledger import recorded_effects
 from tests.support.effects import KEY, Crash, calls, work
 from tests.support.processes import eventually, programs
 from tests.support.sessions import append
@@ -163,12 +164,12 @@ def test_a_restore_keeps_the_ledger_and_a_fork_copies_it(hw: Client) -> None:
             with agent.effect("send", key=key) as effect:
                 effect.run(str, key)
     early = hw.fork("parent", 2, "early", later_effects=False)
-    assert list(early.state.tool_contexts["headwater.effects"]) == ["k"]
+    assert [each.key for each in recorded_effects(early.agent.document["tool_contexts"])] == ["k"]
     assert not hw.restore("parent", 2).changed
     with hw.agent("parent") as agent:
         append(agent, "later")
     assert hw.restore("parent", 2).changed
-    assert len(hw.get("parent").state.tool_contexts["headwater.effects"]) == 2
+    assert len([*recorded_effects(hw.recover("parent").agent.document["tool_contexts"])]) == 2
 
 
 @pytest.mark.parametrize("status", ["STARTED", "FINISHED"])

@@ -23,6 +23,7 @@ from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
 from headwater.node.hosted import kind_of, load_kinds
 from headwater.node.node import Node, NodeSettings
+from tests.support.answers import answer_open
 from tests.support.clusters import fresh_config
 from tests.support.graphs import CHANNELS, chat, on, said
 from tests.support.hosting import hosting, line
@@ -121,10 +122,13 @@ def test_each_answer_reaches_its_own_question(hw, node):
     hw.start("form", kind=Form, task={"messages": ["hi"]})
     first = await_data(hw, "form", asks("name?"))["interrupts"][0]["id"]
     hw.send("form", "river", topic=first)
-    hw.send("form", 99, topic=first)
-    hw.send("form", "not a number")
-    await_data(hw, "form", lambda data: "refused" in data and asks("age?")(data))
-    hw.send("form", 7)
+    await_data(hw, "form", asks("age?"))
+    for topic in (first, ""):
+        with pytest.raises(headwater.errors.AnswerRefused):
+            hw.send("form", 99, topic=topic)
+    with pytest.raises(headwater.errors.AnswerRefused, match="must be a number"):
+        answer_open(hw, "form", "not a number")
+    answer_open(hw, "form", 7)
     assert contents(hw.result("form", timeout=100)) == ["hi", "river", "7"]
 
 
@@ -215,9 +219,9 @@ def test_a_repeated_step_gives_the_graph_no_input_or_answer_twice(hw, api):
             raise ConnectionError
 
     begin(hw, api)
-    for answer in ("5", 7):
-        hw.send(api, answer)
-    for _ in range(3):
+    for answer in (None, "5", 7):
+        if answer is not None:
+            answer_open(hw, api, answer)
         with pytest.raises(ConnectionError):
             step(hw, api, Crashing)
         step(hw, api, Steady)

@@ -20,6 +20,7 @@ from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.recovery.thread_marks import MARK, ThreadMark
 from headwater.state.belongings import attached_to
+from tests.support.answers import answer_open
 from tests.support.clusters import fresh_config
 from tests.support.graphs import CHANNELS, chat, on, said
 from tests.support.hosting import hosting
@@ -69,7 +70,7 @@ class Run:
         return agent.version
 
     def answer(self, *answers):
-        return [(self.hw.send(self.id, each), self.step())[1] for each in answers]
+        return [(answer_open(self.hw, self.id, each), self.step())[1] for each in answers]
 
     def say(self, text):
         self.hw.send(self.id, {"messages": [text]}, topic="input")

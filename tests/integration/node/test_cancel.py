@@ -35,11 +35,15 @@ class Caller(HostedAgent):
             finally:
                 cancelled.set()
 
+    async def decide_effects(self, agent, effects):
+        async with agent.change() as state:
+            state.data["unknown"] = [each.name for each in effects]
+        for each in effects:
+            await agent.effect.withdraw(each.key)
+
     async def on_cancel(self, agent):
         async with agent.effect("undo") as effect:
             await effect.run(asyncio.sleep, 0)
-        async with agent.change() as state:
-            state.data["unknown"] = [each.name for each in agent.effect.pending()]
 
 
 class Blocked(HostedAgent):
