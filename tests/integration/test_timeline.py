@@ -1,6 +1,7 @@
 """An agent's timeline from real nodes, on the command line and in the console."""
 
 import json
+import re
 import threading
 from contextlib import closing, contextmanager
 
@@ -148,7 +149,8 @@ def test_all_views_show_a_refusal_a_question_and_a_cancellation(config, hw, addr
         text = fetch(f"{url.replace('timeline', tab)}&at={asking}").text
         assert part in text and "LookupError: &lt;script" in text and 'class="good"' not in text
         assert "For an answer on <b>approval</b>" in text and "At <code" in text
-        assert not any(each in text for each in ("<script>al", "\x1b", ".question-", "ctx.uuid"))
+        assert not re.findall(r".{,80}(?:<script>al|\x1b|ctx\.uuid).{,80}", text)
+        assert text.count(".question-") == text.count("--topic headwater.question-") == 1
 
     hw.cancel("trip", clean_up=False)
     text = fetch(url).text

@@ -247,7 +247,7 @@ class EveryFeature(World):
         with open_tier("memory:backup", config) as tier:
             run_once(config, tier)
             copy = config.with_(prefix="restored.")
-            restore(Archive(tier), copy, plan_restore(Archive(tier)))
+            restore(Archive(tier), copy, plan_restore(Archive(tier)), doubts_effects=True)
         self.sim.process("compactor", lambda: Compactor(copy).run(threading.Event()))
         self.sim.sleep(10)
         self._kill("compactor")

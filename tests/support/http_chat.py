@@ -85,7 +85,7 @@ async def cashier(ctx):
         ctx.messages.append({"role": "system", "content": PROMPT})
     ctx.messages.append({"role": "user", "content": message.payload})
     while True:
-        ctx.messages.append(reply := await ctx.run(ask_model, ctx, ctx.messages, idempotent=True))
+        ctx.messages.append(reply := await ctx.model(ask_model, ctx, ctx.messages))
         if "tool_calls" not in reply:
             ctx.reply(message, reply["content"])
             return headwater.AGAIN
