@@ -157,6 +157,30 @@ def test_a_large_result_is_stored_and_a_person_supplies_a_lost_one(hw, other, co
         assert [agent.effect.find(key).result for key in ("large", "lost")] == [page, 7]
 
 
+def test_an_effect_of_a_paused_fork_is_withdrawn(config):
+    bank = Bank()
+
+    async def old(ctx):
+        await ctx.run(bank.charge)
+        await ctx.sleep("1d")
+
+    with headwater.host(order_of(old), config=config) as hw:
+        hw.start("original", kind="order")
+        hw.send("original", "go", topic="user")
+        eventually(lambda: bank.books and hw.status("original") == "waiting", 30, "no wait")
+        hw.fork("original", hw.get("original").version, "paused-fork")
+        hw.delete("original")
+    with headwater.host(order_of(lambda ctx: ctx.sleep("1d")), config=config) as hw:
+        run(config, "start", "paused-fork", "--kind", "order")
+        run(config, "wake", "paused-fork")
+        eventually(lambda: hw.status("paused-fork") == "paused", 30, "no pause")
+        (effect,) = run_json(config, "effects", "--agent", "paused-fork", "--all")
+        assert "`headwater start paused-fork` instead" in hw.locate("paused-fork").reason
+        run(config, "effects", "withdraw", "paused-fork", effect["key"])
+        run(config, "start", "paused-fork")
+        eventually(lambda: hw.status("paused-fork") == "waiting", 30, "it does not continue")
+
+
 def test_a_restore_keeps_the_ledger_and_a_fork_copies_it(hw: Client) -> None:
     """Of the version that is copied. To the restore, a state with another ledger is the same."""
     with hw.agent("parent") as agent:

@@ -19,6 +19,7 @@ from tests.programs.language import (
     Look,
     Parallel,
     Saga,
+    Try,
 )
 from tests.programs.on_harness import play
 
@@ -55,6 +56,9 @@ STOPPED = {
 FINISHED = {
     "undo lines follow a gather": late(Parallel(((PAY,), (REFUSED,)))),
     "undo lines follow a further call": late(PAY, REFUSED),
+    "a saga in a handler has late undo lines": case(
+        Try((Call("first", refusals=9),), handler=(Saga((Belated((PAY, REFUSED)),)),))
+    ),
     "an undo line follows a wait": late(PAY, Await("sleep", days=30), script=(Act("cancel"),)),
     "an answer is repeated": case(FIRST, SECOND, PAY),
     "an answer comes late": case(Await("first", "ask", days=2, topic="approval"), SECOND, PAY),

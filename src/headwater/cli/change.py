@@ -218,7 +218,7 @@ def fork(
 ) -> None:
     """Create an agent from another one's state.
 
-    The state and the agent's own conversation are copied: neither agent affects the other. MOMENT
+    The state and the agent's own conversation are copied, and the original stays as it is. MOMENT
     is a version (42), a time (2026-03-01T09:00, or "10m ago"), or the id of a checkpoint or
     snapshot.
     """

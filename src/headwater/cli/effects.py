@@ -235,7 +235,7 @@ def _decide(
             what += ", which is recorded as made"
         left: int | None = None
         if ask(what, yes=yes, dry_run=dry_run):
-            if _is_paused(client, agent_id, document):  # so that its node releases it
+            if _is_paused(client, agent_id):  # so that its node releases it
                 client.stop(agent_id, reason=f"to {verb} effect {key!r}")
             with _owned(client, agent_id) as session:
                 now = _find(session._document, key)
@@ -265,10 +265,11 @@ def _find(document: Document, key: str) -> RecordedEffect | None:
     return next((e for e in _effects_of(document) if e.key == key and e.decidable), None)
 
 
-def _is_paused(client: Client, agent_id: str, document: Document) -> bool:
-    from headwater.state.life import start_of
-
-    return start_of(document) is not None and client.status(agent_id) == "paused"
+def _is_paused(client: Client, agent_id: str) -> bool:
+    try:
+        return client.status(agent_id) == "paused"
+    except AgentNotFound:  # it was never started
+        return False
 
 
 @contextmanager

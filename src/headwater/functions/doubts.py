@@ -54,7 +54,7 @@ class TurnDoubts:
 
     def is_doubted(self, call: PlannedCall) -> bool:
         """For a call that the ledger lacks. Each is doubted only once."""
-        if self._undoes_inherited(call) and self._journal.get(MAY_UNDO.of(call.name)) is None:
+        if call.is_inherited and self._journal.get(MAY_UNDO.of(call.name)) is None:
             return True
         if call.kind is CallKind.READ or self._journal.get(DOUBTED.of(call.name)) is not None:
             return False
@@ -77,12 +77,6 @@ class TurnDoubts:
             is_child or self._values.drawn_after >= self._doubt.restored_at
         )
 
-    def _undoes_inherited(self, call: PlannedCall) -> bool:
-        """Whether an undo could take effect twice if both a fork and its original make it."""
-        if not call.is_inherited:
-            return False
-        return not call.idempotent or not self._values.uuids.issubset(self._inherited or ())
-
     def _may_have_expired(self, call: PlannedCall) -> bool:
         """The ledger doubts the calls of a freed turn itself, but not in a clean-up's own round."""
         if self._replay.mode is Mode.RUNNING or call.idempotent:
@@ -93,10 +87,10 @@ class TurnDoubts:
     def record(self, call: PlannedCall, entries: LedgerEntries, state: StateView) -> None:
         """The edit that makes an unknown effect of a call."""
         journal, intent = self._journal, self._replay.intent_of(call.name)
-        has_other_cause = self._has_other_cause(call) or self._undoes_inherited(call)
+        has_other_cause = self._has_other_cause(call) or call.is_inherited
         if self._may_follow_backup(call) and not has_other_cause:
             entries.doubt(intent, self._doubt.restored_at)
-        if self._undoes_inherited(call):
+        if call.is_inherited:
             journal.put(MAY_UNDO.of(call.name), False)
         journal.put_call_note(call.name, call.note)
         journal.put(DOUBTED.of(call.name), list(intent.token))
@@ -114,7 +108,7 @@ class TurnDoubts:
     def require_person(self, call: PlannedCall, intent: RecordedEffect) -> None:
         """Raises for an unknown effect of which no check can prove that it was not made."""
         agent_id = self._replay.session.agent_id
-        if self._undoes_inherited(call) and not self._journal.get(MAY_UNDO.of(call.name)):
+        if call.is_inherited and not self._journal.get(MAY_UNDO.of(call.name)):
             raise EffectUnknown(
                 f"agent {agent_id!r} is a fork, and {intent.key!r} would undo a call of its "
                 "original. Confirm it to leave that to the original, or withdraw it to let the "

@@ -240,23 +240,24 @@ class Replay:
             if len(skipped) > _MOST_NAMED:
                 names += ", ..."
             if function_in(what) in map(function_in, (*skipped, *self.unused.spare)):
-                names += " (only the arguments differ, or the function's object or module)"
+                what += " (only the arguments differ from its record, or its object or module)"
             how = f"it came to {what}, and skipped the recorded {names}"
             self.diverge(site, how, effects=[*filter(self.unused.is_effect, skipped)])
 
     def diverge(self, site: CallSite, how: str, *, effects: Sequence[str] = ()) -> NoReturn:
         """Have the agent paused. ``effects`` are the recorded ones that are in the way."""
-        text = (
-            f"the function has diverged at {site.where}: {how}. After a deploy, roll it back, or "
-            "keep the old code under `if not ctx.since(NAME)`. Otherwise it depends on a value "
-            "that is not recorded: use ctx.now(), ctx.uuid(), ctx.read() and sorted()"
-        )
+        text = f"the function has diverged at {site.where}: {how}. "
         if LATER in self.journal.stored or self.journal.was_freed:
             text += (
-                ". This turn was restored, and a clean-up may have undone its work since. If so, "
-                "stop its turn and resume it, cancel the agent, or restore a version from between "
-                "two turns"
+                "This turn was restored or forked, and a clean-up may have undone its work since. "
+                "If so, cancel the agent, restore a version from between two turns, or, in a "
+                "chat, stop its turn and resume it. "
             )
+        text += (
+            "After a deploy, roll it back, or keep the old code under `if not ctx.since(NAME)`. "
+            "Otherwise it depends on a value that is not recorded: use ctx.now(), ctx.uuid(), "
+            "ctx.read() and sorted()"
+        )
         if not effects:
             self.pause(text)
         key = self.journal.key(effects[0])

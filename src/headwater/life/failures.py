@@ -14,7 +14,7 @@ from headwater.log import causes
 from headwater.log.causes import Cause
 from headwater.text import clean_text, error_text
 
-_LONGEST_REASON = 600
+_LONGEST_REASON = 1200
 _MOST_TERMINAL_STEPS = 3
 _MOST_BLOCKS = 3
 

@@ -1,5 +1,5 @@
-"""The calls that a function's fork shares with its original. The original may undo them at any
-time, so the fork needs a decision for an undo that could take effect twice.
+"""The calls that a function's fork shares with its original. The original may keep or undo them, so
+the fork needs a decision for each undo.
 """
 
 from __future__ import annotations

@@ -188,8 +188,9 @@ class FunctionJudge(Judge):
         account = self.bank.accounts[name]
         function, gather = account.program, account.gather
         require(not account.has_diverged, f"{name} has diverged, and was not paused")
-        if account.is_abandoned or (status == "cancelled" and not account.epoch):
-            return  # a copy that never ran has no clean-up
+        is_orphan = account.parent is not None and account.parent.is_abandoned
+        if account.is_abandoned or (status == "cancelled" and (is_orphan or not account.epoch)):
+            return  # these have no clean-up, nor has a copy that never ran
         if status == "done":
             maker, turns = self.hw.result(name, timeout=60)
             turns = [each for each in turns if each != ALTERED]

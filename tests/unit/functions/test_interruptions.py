@@ -299,7 +299,7 @@ def test_a_restore_and_a_fork_remember_a_booking_without_a_reply(function, shop,
             h.start(name, kind=trip)
         shop.is_down.clear()
         h.cancel(name)
-        if name == "copy":  # only the refund of "a" is not idempotent
+        for _ in "ab" if name == "copy" else ():
             decide(h, trip, "withdraw")
         assert (h.status(name), shop.log) == ("cancelled", UNDONE)
 

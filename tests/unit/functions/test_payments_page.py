@@ -174,20 +174,17 @@ def test_a_fork_inside_the_saga_does_not_refund_the_originals_charge(load, answe
         assert (harness.status("fork"), bank.balance()) == expected
 
 
-def test_a_fork_inside_the_saga_refunds_once_with_an_idempotency_key(load):
+def test_a_fork_from_before_the_saga_does_not_refund_with_an_idempotency_key(load):
     bank = load(UNDO, "saga.undo(refund, receipt, ctx.uuid(), idempotent=True)")
     refunds = {}
     bank.refund = lambda receipt, key: refunds.setdefault(key, receipt)
-    with Harness(bank.purchase) as harness:
+    with Harness(bank.purchase, retry=True) as harness:
         harness.start("p", kind=bank.purchase, task=30)
-        harness.hw.fork("p", harness.hw.get("p").version, "fork")
+        harness.send("p", True, topic="approval")
+        harness.hw.fork("p", 1, "fork")
         harness.start("fork", kind=bank.purchase)
         harness.advance("2d")
-        assert (harness.status("p"), harness.status("fork"), len(refunds)) == (
-            "failed",
-            "failed",
-            1,
-        )
+        assert (harness.status("p"), harness.status("fork"), refunds) == ("done", "stopped", {})
 
 
 def test_a_fork_after_a_clean_up_charges_again_once_that_is_withdrawn(load):

@@ -209,16 +209,9 @@ def test_after_a_new_uuid_a_freed_turns_child_is_unknown():
         assert bank.books == ["charge", "charge"]
 
 
-@pytest.mark.parametrize(
-    ("idempotent", "draws", "status"),
-    [
-        (False, "never", "stopped"),
-        (True, "never", "cancelled"),
-        (True, "before the fork", "cancelled"),
-        (True, "in the fork", "stopped"),
-    ],
-)
-def test_a_fork_doubts_an_inherited_undo_that_could_refund_twice(idempotent, draws, status):
+@pytest.mark.parametrize("idempotent", [False, True])
+@pytest.mark.parametrize("draws", ["never", "before the fork", "in the fork"])
+def test_a_fork_doubts_an_inherited_undo(idempotent, draws):
     async def work(ctx):
         async with ctx.saga() as saga:
             key = hash(ctx.uuid()) if draws == "before the fork" else 1
@@ -235,7 +228,7 @@ def test_a_fork_doubts_an_inherited_undo_that_could_refund_twice(idempotent, dra
         for name in ("o", "copy"):
             h.send(name, None, topic="more")
             h.cancel(name)
-        assert (h.status("copy"), bank.books) == (status, ["charge", "refund"])
+        assert (h.status("copy"), bank.books) == ("stopped", ["charge", "refund"])
 
 
 def test_a_check_cannot_withdraw_a_refund_that_may_have_had_a_skipped_uuid():

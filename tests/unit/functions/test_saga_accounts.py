@@ -75,28 +75,6 @@ def test_a_fork_asks_about_each_undo_of_an_inherited_saga(function, shop, option
         assert (h.status("copy"), shop.log[3:]) == ("failed", refunds)
 
 
-@pytest.mark.parametrize(("draws", "status"), [(False, "cancelled"), (True, "stopped")])
-def test_a_forks_idempotent_undo_stops_only_after_a_uuid_of_its_own(function, shop, draws, status):
-    def refund(key):
-        shop.refund("a")
-
-    @function
-    async def trip(ctx, task):
-        async with ctx.saga() as saga:
-            key = ctx.uuid()
-            await ctx.run(shop.book, "a")
-            await ctx.receive()
-            saga.undo(refund, ctx.uuid() if draws else key, idempotent=True)
-            await ctx.sleep("1d")
-
-    with Harness(trip, retry=True) as h:
-        h.start("t", kind=trip)
-        fork(h, trip)
-        h.send("copy", "go")
-        h.cancel("copy")
-        assert (h.status("copy"), "refund a" in shop.log) == (status, status == "cancelled")
-
-
 def test_a_forks_check_finds_the_originals_refund(function, shop):
     def scenario(h):
         shop.log.clear()
