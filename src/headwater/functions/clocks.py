@@ -32,7 +32,7 @@ _ADVICE = (
     "or move the line into a function that you pass to ctx.read(). If turns are already past this "
     "line, add either only under ctx.since()"
 )
-_CLOCKS = ("time", "monotonic", "perf_counter", "process_time", "thread_time", "clock_gettime")
+_CLOCKS = ("time", "monotonic", "perf_counter", "clock_gettime")
 _OF_TIME = frozenset({*_CLOCKS, *(f"{each}_ns" for each in _CLOCKS)})
 _OF_DATE = frozenset({"now", "utcnow", "today"})
 _OF_OS = frozenset({"urandom", "getrandom"})

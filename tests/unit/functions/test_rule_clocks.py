@@ -178,6 +178,14 @@ def test_libraries_factories_and_calls_may_use_the_clock(function, caplog):
     assert "another" in caplog.messages
 
 
+def test_a_function_may_measure_its_cpu_time():
+    async def work(ctx):
+        ctx.log.info("%s s, %s s", time.thread_time(), time.process_time())
+
+    with running(work) as h:
+        assert h.status("o") == "done"
+
+
 def test_calls_and_limits_may_use_timers():
     async def fetch():
         async with asyncio.timeout(5):
