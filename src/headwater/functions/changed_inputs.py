@@ -28,10 +28,10 @@ class InputWatch:
 
     def __init__(self, call: PlannedCall, replay: Replay, copies: TurnCopies) -> None:
         self._replay, self._copies, self._resumptions = replay, copies, replay.resumptions
-        self._items = {name: _items_of(each) for name, each in copies.in_use().items()}
+        self._items = {name: _outline_of(each) for name, each in copies.in_use().items()}
         self._data_digest = ""
         given = [each for each in call.inputs if type(each) not in _IMMUTABLE]
-        self._lists = [(each, _items_of(each)) for each in given if call.is_model]
+        self._lists = [(each, _outline_of(each)) for each in given if call.is_model]
         self._inputs = call.inputs if given and not call.is_model else []
         self._before = call.note.arguments, call.note.essence
         inputs = _without_messages(self._inputs, _message_classes(), _DEEPEST)
@@ -42,7 +42,7 @@ class InputWatch:
     def note_use(self, name: str) -> None:
         """The call is about to read or set ``ctx.data`` or ``ctx.messages``."""
         value = getattr(self._copies, name)
-        self._items.setdefault(name, _items_of(value))
+        self._items.setdefault(name, _outline_of(value))
         if name == "data" and not self._data_digest:
             self._data_digest = digest_of(value)
 
@@ -65,15 +65,22 @@ class InputWatch:
         return not inputs or digest_of(*inputs) == exact or digests_of(inputs)[1] == essence
 
 
+def _outline_of(value: object) -> list[object]:
+    """Its items, and those of its first and last item. Comparing these costs far less than
+    encoding a long conversation.
+    """
+    items = _items_of(value)
+    return [*items, *_items_of(items[0]), *_items_of(items[-1])] if items else []
+
+
 def _items_of(value: object) -> list[object]:
-    """Comparing these costs far less than encoding a long conversation."""
     if isinstance(value, dict):
         return [*value, *value.values()]
     return list(value) if isinstance(value, list) else []
 
 
 def _has_items(value: object, items: list[object]) -> bool:
-    now = _items_of(value)
+    now = _outline_of(value)
     return len(now) == len(items) and all(map(is_, now, items, strict=False))
 
 

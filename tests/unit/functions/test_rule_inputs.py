@@ -33,6 +33,7 @@ def ends_as(work, *options):
         (list, lambda each: each.append(1)),
         (lambda: [1, 2], list.reverse),
         (lambda: {"cents": 49}, lambda each: each.update(cents=39)),
+        (lambda: [{}, {}, {"content": "a"}], lambda each: each[-1].update(content="b")),
     ],
 )
 def test_a_changed_argument_pauses(function, method, make, change):
