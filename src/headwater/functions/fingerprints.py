@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dis
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, ModuleType
@@ -57,9 +57,10 @@ def fingerprint_of(call: partial[Any], kind: str) -> Fingerprint:
 
 def _fingerprint_of(call: partial[Any], kind: str) -> Fingerprint:
     function: Any = call.func
-    leaves = [*_leaves_of(dict(enumerate(call.args)) | call.keywords, _DEEPEST)]
-    values = leaves if kind == MODEL else []
-    objects = [*filter(_has_attributes, leaves)]
+    scalars: list[object] = []
+    objects: list[object] = []
+    _collect((*call.args, *call.keywords.values()), scalars, objects, _DEEPEST)
+    values = scalars if kind == MODEL else []
     if not isinstance(function, FunctionType):
         objects += filter(_has_attributes, [getattr(function, "__self__", function)])
     elif "<" in function.__qualname__:
@@ -82,22 +83,25 @@ def _digest(values: list[object]) -> str:
     return digest_of("\0".join(texts)) if texts else ""
 
 
-def _leaves_of(value: Any, depth: int) -> Iterator[object]:
-    """The values and objects at the ends of its lists, in its dicts, and in its fields."""
-    cls: Any = type(value)
-    if isinstance(value, list | tuple):
-        items = [value[0], value[-1]] if value else []
-    elif isinstance(value, dict):
-        items = [*value.values()]
-    else:
-        yield value
-        fields = family.fields(value).values() if (family := family_of(cls)) else ()
-        items = [each for each in fields if not isinstance(each, _SCALARS)]
-    for each in items if depth else ():
-        if isinstance(each, _SCALARS):
-            yield each
+def _collect(
+    values: Iterable[Any], scalars: list[object], objects: list[object], depth: int
+) -> None:
+    """Add these values, and those at the ends of their lists, in their dicts and their fields."""
+    for value in values:
+        if isinstance(value, _SCALARS):
+            scalars.append(value)
+            continue
+        parts: Iterable[Any] = ()
+        if isinstance(value, dict):
+            parts = value.values()
+        elif isinstance(value, list | tuple):
+            parts = (value[0], value[-1]) if value else ()
         else:
-            yield from _leaves_of(each, depth - 1)
+            objects += filter(_has_attributes, [value])
+            if family := family_of(type(value)):
+                parts = [e for e in family.fields(value).values() if not isinstance(e, _SCALARS)]
+        if depth > 1:
+            _collect(parts, scalars, objects, depth - 1)
 
 
 def _has_attributes(value: object) -> bool:

@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 from urllib.parse import quote
@@ -89,7 +89,13 @@ def captured_digest(call: partial[Any], frame: FrameType) -> str:
 
 
 def identify(
-    call: partial[Any], inputs: list[Any], kind: str, key: str | None, *, in_main: bool
+    call: partial[Any],
+    inputs: list[Any],
+    kind: str,
+    key: str | None,
+    fingerprint: str,
+    *,
+    in_main: bool,
 ) -> CallNote:
     """The note of a call with these `inputs_of`."""
     function: Any = call.func
@@ -98,7 +104,13 @@ def identify(
         names = sorted({*function.__code__.co_freevars, *_names_in(function.__code__)})
     arguments, essence = ("", "") if kind == MODEL else digests_of(inputs)
     module = str(getattr(function, "__module__", ""))
-    return CallNote(kind, key, module, digest_of(*names), arguments, essence, in_main)
+    code = _digest_of_names(*names)
+    return CallNote(kind, key, module, code, arguments, essence, in_main, fingerprint=fingerprint)
+
+
+@lru_cache(1024)
+def _digest_of_names(*names: str) -> str:
+    return digest_of(*names)
 
 
 def _owner_of(function: Any) -> list[str]:

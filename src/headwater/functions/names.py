@@ -110,6 +110,8 @@ class CallNames:
     def _updated(self, name: str, mine: CallNote) -> CallNote:
         """A record that may be another call's does not get this call's key."""
         noted = self._notes[name]
+        if (noted.kind, noted.key, noted.fingerprint) == (mine.kind, mine.key, mine.fingerprint):
+            return noted
         if name not in self._replay.unused.calls:
             noted = noted._replace(fingerprint=mine.fingerprint)
         fits = noted.fingerprint in ("", mine.fingerprint)

@@ -66,8 +66,8 @@ class UnusedRecords:
 
     # Loading.
 
-    def load(self, entries: LedgerEntries) -> None:
-        """Before the function runs."""
+    def load(self, entries: LedgerEntries, effects: list[RecordedEffect]) -> None:
+        """Before the function runs, with the effects of its turn."""
         journal = self._journal
         stored = journal.stored
         self.notes = {name: journal.call_note(name) for name in notes_like(stored, CALL)}
@@ -75,7 +75,7 @@ class UnusedRecords:
         self.required.pop(STOP, None)
         self.shown = set(notes_like(stored, SHOWN))
         later_keys = set(stored.get(LATER, ()))
-        for effect in journal.effects():
+        for effect in effects:
             name, is_nested, _ = effect.name.partition("/")
             journal.last_ms = max(journal.last_ms, effect.ended_at or effect.began_at)
             self.spare.add(name)

@@ -17,8 +17,7 @@ from headwater.state.objects import classes_in
 
 def check_options(call: partial[Any], options: list[str]) -> None:
     """Refuse an option of ``ctx.run`` that could be meant for the called function."""
-    target = target_of(call.func)
-    if options and (code := getattr(target, "__code__", None)) is not None:
+    if options and (code := getattr(target_of(call.func), "__code__", None)) is not None:
         given = min(len(call.args) + inspect.ismethod(call.func), code.co_argcount)
         free = code.co_varnames[given : code.co_argcount + code.co_kwonlyargcount]
         for name in (each for each in options if each in free and each not in call.keywords):

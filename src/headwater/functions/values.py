@@ -24,6 +24,7 @@ from headwater.state.journal import (
     UUID_VALUE,
     VALUE,
 )
+from headwater.state.ledger import RecordedEffect
 
 
 class TurnValues:
@@ -40,9 +41,9 @@ class TurnValues:
         """Whether the function is past a UUID that may replace a freed one (rule 6). Deriving the
         old one would be unsafe: the turn may now make another payment, or repeat a refunded one."""
 
-    def load(self) -> None:
+    def load(self, effects: list[RecordedEffect]) -> None:
         """Before the function runs. An earlier turn may have passed a UUID on in ``ctx.data``."""
-        found = {e.name: e.result for e in self._journal.effects() if e.name.startswith(UUID_VALUE)}
+        found = {e.name: e.result for e in effects if e.name.startswith(UUID_VALUE)}
         self.uuids, self._redrawn = set(found), set(self._journal.stored.get(REDRAWN, ()))
         self.has_new_uuid = bool(self._redrawn - {each.time_low for each in found.values()})
 

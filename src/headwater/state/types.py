@@ -105,9 +105,7 @@ class Types:
 
     def strict(self) -> Types:
         """These types, whose `load` raises `CodeMismatch` in place of a `StoredObject`."""
-        types = copy(self)
-        types._is_strict = True
-        return types
+        return _strict(self)
 
     def _set_limit(self, max_bytes: int, what: str) -> None:
         self.max_bytes, self._what = max_bytes, what
@@ -621,3 +619,11 @@ _WRITERS: dict[type, Callable[[_ValueWriter, Any, int], Any]] = {
     Decimal: _ValueWriter._unchanged,
     StoredObject: _ValueWriter._object,
 }
+
+
+@lru_cache(1024)
+def _strict(given: Types) -> Types:
+    """Each call of a rerun asks for it."""
+    types = copy(given)
+    types._is_strict = True
+    return types
