@@ -68,7 +68,7 @@ def _fingerprint_of(call: partial[Any], kind: str) -> Fingerprint:
         if function.__name__ == "<lambda>":
             values += _numbers_in(function.__code__)
     attributes = [value for each in objects for value in _attributes_of(each)]
-    return Fingerprint(_digest(values), _digest(attributes), objects)
+    return Fingerprint(_digest(values), _digest(attributes) if objects else "", objects)
 
 
 @lru_cache(maxsize=1024)

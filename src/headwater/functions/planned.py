@@ -65,11 +65,14 @@ class StatedCall:
     """See `READ_MAX_ATTEMPTS`."""
 
 
+_CALL_OPTIONS, _READ_OPTIONS = ([*each.__annotations__] for each in (CallOptions, ReadOptions))
+
+
 def state_call(
     method: str, function: Any, args: Any, keywords: dict[str, Any], *, is_async: bool
 ) -> StatedCall:
     """Separate a call from its options. Raises :class:`ConfigError` for wrong ones."""
-    known = (CallOptions if method == EFFECT else ReadOptions).__annotations__
+    known = _CALL_OPTIONS if method == EFFECT else _READ_OPTIONS
     options = {name: keywords.pop(name) for name in known if name in keywords}
     raises, check = options.get("raises") or (), options.get("check")
     for each in (function, check or function):

@@ -123,11 +123,21 @@ class RecordedEffect:
     @classmethod
     def of(cls, key: str, entry: Any) -> Self:
         """The inverse of :meth:`entry`; :class:`InvalidState` for anything else."""
-        fields = dict(zip(_ENTRY, _checked(key, entry), strict=True))
-        match entry[_ENDED_AT:]:
-            case (None, (ended_at, lost)):
-                fields.update(ended_at=ended_at, lost=lost, result=None)
-        return cls(key=key, **fields)
+        name, epoch, version, began_at, step, ended_at, result = _checked(key, entry)
+        lost = None
+        if ended_at is None and isinstance(result, tuple | list) and len(result) == 2:
+            (ended_at, lost), result = result, None
+        return cls(
+            key=key,
+            name=name,
+            epoch=epoch,
+            version=version,
+            began_at=began_at,
+            step=step,
+            ended_at=ended_at,
+            result=result,
+            lost=lost,
+        )
 
 
 def _checked(key: str, entry: Any) -> tuple[Any, ...]:
