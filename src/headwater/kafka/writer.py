@@ -139,7 +139,7 @@ class Writer:
     def _clean_up(self, call: Callable[[], object], what: str) -> bool:
         """Abort or close, and return whether it succeeded. Both can fail on a fenced producer.
 
-        On Python 3.11 the client never frees a callback's error, nor the exception that is being
+        The client may never free a callback's error, nor the exception that is being
         handled when it raises. Their frames would keep the producer, and a process can have only
         about a thousand. So the call runs in the handler of an exception without frames.
         """

@@ -70,14 +70,16 @@ def a_successor_aborts_what_was_open_and_fences_its_writer(kafka: Kafka) -> Any:
 
 
 def a_fenced_writer_learns_it_while_it_flushes(kafka: Kafka) -> Any:
-    """The flush raises, and the callback of the record is of no use."""
+    """The client runs the record's callback while the fatal error is set. Whether the interpreter
+    notices that depends on the callback's code, so the flush raises either error.
+    """
     topic = kafka.topic()
-    found: list[Any] = []
     old = begun(kafka, topic)
     send(old, topic, "open")
     kafka.producer(transactional_id=topic).init_transactions(PATIENCE_S)
-    old.produce(topic, "late", partition=0, on_delivery=note(found))
-    return outcome(lambda: old.flush(5)), found, outcome(lambda: old.commit_transaction(PATIENCE_S))
+    old.produce(topic, "late", partition=0, on_delivery=note([]))
+    has_raised = outcome(lambda: old.flush(5)) in ("SystemError", ["_FENCED", "fatal"])
+    return has_raised, outcome(lambda: old.commit_transaction(PATIENCE_S))
 
 
 def a_writer_that_was_fenced_while_idle_can_still_begin(kafka: Kafka) -> Any:
