@@ -98,7 +98,8 @@ def _collect(
             parts = (value[0], value[-1]) if value else ()
         else:
             objects += filter(_has_attributes, [value])
-            if family := family_of(type(value)):
+            cls: Any = type(value)
+            if family := family_of(cls):
                 parts = [e for e in family.fields(value).values() if not isinstance(e, _SCALARS)]
         if depth > 1:
             _collect(parts, scalars, objects, depth - 1)
