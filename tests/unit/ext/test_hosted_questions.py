@@ -17,6 +17,7 @@ from langgraph.types import Command, Interrupt, RetryPolicy, Send, interrupt
 
 from examples.mock_chat_model import MockChatModel
 from headwater import Wait
+from headwater.errors import AnswerRefused
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph._questions import comparable
 from headwater.testing import Harness, crash_at_every_point
@@ -110,10 +111,11 @@ def test_equal_questions_get_an_answer_each_wherever_the_node_dies(shape):
         harness.start(ID, kind=kind, task={"n": 1})
         first = shown(harness)["next?"]
         answer(harness, "next?", "a")
-        harness.send(ID, "again", topic=first)
+        with pytest.raises(AnswerRefused):
+            harness.send(ID, "again", topic=first)
         answer(harness, "next?", "a")
         answer(harness, "next?", "b")
-        assert (harness.result(ID), unused(harness)) == ({"said": ["a", "a", "b"]}, ["again"])
+        assert (harness.result(ID), unused(harness)) == ({"said": ["a", "a", "b"]}, [])
 
     crash_at_every_point(scenario, kind)
 
