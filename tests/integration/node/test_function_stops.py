@@ -34,7 +34,7 @@ def chat_of(function, kind, is_under_way):
     async def chat(ctx, _):
         ctx.messages.append(text := (await ctx.receive("user")).payload)
         if text == "stream":
-            await ctx.run(stream, ctx, idempotent=True, key="model")
+            await ctx.model(stream, ctx, key="model")
         elif text == "fail":
             await ctx.model(fail)
         elif text == "sleep":
