@@ -30,13 +30,14 @@ class InputWatch:
         self._replay, self._copies, self._resumptions = replay, copies, replay.resumptions
         self._items = {name: _outline_of(each) for name, each in copies.in_use().items()}
         self._data_digest = ""
-        given = [each for each in call.inputs if type(each) not in _IMMUTABLE]
+        watched = [*call.inputs, *call.variables]
+        given = [each for each in watched if type(each) not in _IMMUTABLE]
         self._lists = [(each, _outline_of(each)) for each in given if call.is_model]
-        self._inputs = call.inputs if given and not call.is_model else []
+        self._inputs = watched if given and not call.is_model else []
         self._before = call.note.arguments, call.note.essence
         inputs = _without_messages(self._inputs, _message_classes(), _DEEPEST)
         may_be_later = call.is_undo or replay.branches.is_parallel  # than the call's note
-        if inputs and (may_be_later or inputs is not self._inputs):
+        if inputs and (may_be_later or call.variables or inputs is not self._inputs):
             self._before = digests_of(inputs)
 
     def note_use(self, name: str) -> None:
@@ -57,7 +58,7 @@ class InputWatch:
         if self._data_digest and digest_of(copies["data"]) != self._data_digest:
             return "ctx.data"
         is_same = all(_has_items(*each) for each in self._lists) and self._has_same_inputs()
-        return "" if is_same else "an argument"
+        return "" if is_same else "an argument or captured variable"
 
     def _has_same_inputs(self) -> bool:
         inputs, (exact, essence) = self._inputs, self._before

@@ -10,6 +10,7 @@ from headwater.errors import EffectUnknown
 from headwater.functions.actions import CallKind, Mode
 from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
+from headwater.functions.sites import CallSite
 from headwater.functions.values import TurnValues
 from headwater.state.draft import StateView
 from headwater.state.journal import ATTEMPTS, DOUBTED, INHERITED, MAY_UNDO
@@ -31,6 +32,7 @@ class TurnDoubts:
         names = replay.journal.stored.get(INHERITED, {}).get(str(replay.journal.turn), ())
         self._inherited: set[str] | None = None if names is True else set(names)
         """In a fork, the original's records; None if they are unknown."""
+        self._has_inherited_effect = self._inherited is None
 
     def is_in_inherited_part(self) -> bool:
         """Whether the original of this fork may have been past the running line."""
@@ -38,6 +40,12 @@ class TurnDoubts:
         if not self._inherited:
             return self._inherited is None
         return not self._inherited.isdisjoint((*unused.required, *unused.spare, *unused.starts))
+
+    def may_undo_inherited(self, name: str, site: CallSite) -> bool:
+        """For each effect, in order: whether it is clean-up code after one of the original's."""
+        may_undo = site.cleans_up and self._has_inherited_effect
+        self._has_inherited_effect |= name in (self._inherited or ())
+        return may_undo
 
     def may_get_uuid(self, call: PlannedCall) -> bool:
         """Whether it is an effect in a turn that has drawn one. No argument is searched."""
@@ -110,7 +118,7 @@ class TurnDoubts:
         agent_id = self._replay.session.agent_id
         if call.is_inherited and not self._journal.get(MAY_UNDO.of(call.name)):
             raise EffectUnknown(
-                f"agent {agent_id!r} is a fork, and {intent.key!r} would undo a call of its "
+                f"agent {agent_id!r} is a fork, and {intent.key!r} may undo a call of its "
                 "original. Confirm it to leave that to the original, or withdraw it to let the "
                 "fork undo the call; see `headwater effects`",
                 [intent],

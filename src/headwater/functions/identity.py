@@ -81,11 +81,11 @@ def inputs_of(call: partial[Any], frame: FrameType, *, in_main: bool) -> list[An
     return inputs
 
 
-def captured_digest(call: partial[Any], frame: FrameType) -> str:
-    """Of the variables that `inputs_of` leaves out in the function's own task."""
+def variables_of(call: partial[Any], frame: FrameType) -> list[Any]:
+    """Those that `inputs_of` leaves out in the function's own task."""
     if not isinstance(call.func, FunctionType) or _is_lambda(call) or not call.func.__closure__:
-        return ""
-    return digests_of(_captured(call.func, frame))[1]
+        return []
+    return _captured(call.func, frame)
 
 
 def identify(

@@ -121,6 +121,8 @@ class PlannedCall:
     bound: partial[Any]
     inputs: list[Any]
     """See `inputs_of`."""
+    variables: list[Any]
+    """See `variables_of`."""
     is_model: bool
     """Also in a parallel task, where its note is that of a read."""
     idempotent: bool
@@ -133,7 +135,7 @@ class PlannedCall:
     max_attempts: int | None
     is_last_attempt: bool = False
     is_inherited: bool = False
-    """In a fork: whether it undoes a saga that the original may undo too."""
+    """In a fork: whether it may undo a call of the original."""
     errors: list[Exception] = field(default_factory=list)
     """What its own code has raised in this run, as ``ctx.hw.call`` may."""
 

@@ -209,6 +209,30 @@ def test_after_a_new_uuid_a_freed_turns_child_is_unknown():
         assert bank.books == ["charge", "charge"]
 
 
+@pytest.mark.parametrize(("how", "refunds"), [("confirm", []), ("withdraw", ["refund"])])
+@pytest.mark.parametrize("is_before_charge", [False, True])
+def test_a_forks_handler_asks_before_it_refunds_the_original(is_before_charge, how, refunds):
+    async def work(ctx):
+        await ctx.run(bank.charge, idempotent=True)
+        try:
+            await ctx.sleep("1d")
+        except headwater.Cancelled:
+            await ctx.run(bank.refund, idempotent=True)
+            raise
+
+    bank = Bank()
+    with running(work) as h:
+        h.hw.fork("o", 1 if is_before_charge else h.hw.get("o").version, "copy")
+        h.start("copy", kind="order")
+        if is_before_charge:
+            h.send("copy", "go", topic="user")
+        h.cancel("copy")
+        assert (h.status("copy"), bank.books) == ("stopped", ["charge"])
+        h.call("copy", lambda agent: getattr(agent.effect, how)(agent.effect.pending()[0].key))
+        h.start("copy", kind="order")
+        assert (h.status("copy"), bank.books) == ("cancelled", ["charge", *refunds])
+
+
 @pytest.mark.parametrize("idempotent", [False, True])
 @pytest.mark.parametrize("draws", ["never", "before the fork", "in the fork"])
 def test_a_fork_doubts_an_inherited_undo(idempotent, draws):

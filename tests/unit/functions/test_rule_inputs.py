@@ -70,6 +70,20 @@ def test_an_effect_is_watched_in_depth(make, change, spelling):
     assert "has changed an argument" in ends_as(work)[1]
 
 
+@pytest.mark.parametrize("method", ["run", "read", "model"])
+@pytest.mark.parametrize(("edits", "status"), [(True, "paused"), (False, "done")])
+def test_a_local_function_must_not_edit_what_it_captures(function, method, edits, status):
+    async def work(ctx):
+        receipts = ["r-1"]
+
+        def collect():
+            (receipts if edits else [*receipts]).append("r-2")
+
+        await getattr(ctx, method)(collect)
+
+    assert ends_as(work, function)[0] == status
+
+
 @pytest.mark.parametrize("is_read_before", [False, True])
 @pytest.mark.parametrize(
     ("name", "change"),
