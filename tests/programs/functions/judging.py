@@ -139,6 +139,7 @@ class FunctionJudge(Judge):
         if "_unchecked" in asked[1]:
             return super()._decide(name, account)
         self.story.append(f"{name} may make {asked[1]}")
+        account.allowed.add(asked[1])
         with self.hw.agent(name) as agent:
             if any(each.key == asked[1] for each in agent.effect.pending()):
                 self.stage.check_alert(name, [asked[1]])
