@@ -365,9 +365,13 @@ class Shop:
         return self.find(*given)
 
     def work(self, name):
-        self.account.errors += 1
+        """An error after a swallowed `Cancelled` undoes the sagas, which a rerun may then enter."""
+        account, had_erred = self.account, self.account.has_erred
+        account.errors += 1
+        account.has_erred |= account.is_cancelled and account.swallows
         self.bank.may_fail(name, is_after=False)
-        self.account.errors -= 1
+        account.errors -= 1
+        account.has_erred = had_erred
 
     def kinds(self, name):
         return map(self.functions.kind, self.parts[name].children)

@@ -133,18 +133,11 @@ class FunctionJudge(Judge):
 
     def _decide(self, name, account):
         """A copy has its own account, so the operator lets it undo the original's calls."""
-        if not (asked := re.search(r"is a fork, and '(.+?)'", self.hw.locate(name).reason)):
-            return super()._decide(name, account)
-        require(name in self.roots[1:], f"{name} is no copy, and asks about {asked[1]}")
-        if "_unchecked" in asked[1]:
-            return super()._decide(name, account)
-        self.story.append(f"{name} may make {asked[1]}")
-        account.allowed.add(asked[1])
-        with self.hw.agent(name) as agent:
-            if any(each.key == asked[1] for each in agent.effect.pending()):
-                self.stage.check_alert(name, [asked[1]])
-                agent.effect.withdraw(asked[1])
-        return self.hw.start(name, kind=self.kind)
+        if "is a fork, and" in self.hw.locate(name).reason:
+            require(name in self.roots[1:], f"{name} is no copy, and stops as one")
+            if any(each.varies for each in parts_of(account.program, Call)):
+                return self._abandon(name, "may ask about another call in each run")
+        return super()._decide(name, account)
 
     def _has_bug_in_clean_up(self, name, account):
         has_bug = account.swallows and Fail("raises") in parts_of(account.program, Fail)
