@@ -65,6 +65,15 @@ def test_a_restore_into_an_ended_turn_tells_the_methods_of_two_objects_apart():
     assert run(case)[0] is None, report(case)
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(60)
+def test_a_leftover_task_that_waits_for_skipped_records_lets_its_agent_pause():
+    case = draw_function(14004146, spelling=None)
+    error, story = run(case)
+    assert error is None, report(case)
+    assert "trip is paused, so its deploy is rolled back" in story
+
+
 def test_a_start_without_a_result_pauses_a_payment_with_a_redrawn_uuid():
     restores = language.Act("restore", amount=1.0), language.Act("restore", amount=0.86)
     error, story = run(Case(Function((Call("pay1", how="idempotent"),), turns=2), script=restores))

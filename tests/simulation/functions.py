@@ -22,7 +22,11 @@ class FunctionWorld(ProgramWorld):
 
 
 class FunctionNodeJudge(FunctionJudge, NodeJudge):
-    pass
+    def _cancel(self, name, _=0):
+        """A partial rebuild may have lost the agent, which it reports."""
+        disaster = self.stage.world.disaster
+        if not (disaster and name in disaster.rewound and name not in self.hw.agents()):
+            super()._cancel(name)
 
 
 class FunctionStage(NodeStage):

@@ -25,9 +25,12 @@ async def await_leftovers(replay: Replay, limits: TurnLimits, *, after_refusal: 
     if not tasks:
         return False
     idle_s, unreached = 0.0, len(replay.unused.required)
+    # A replay comes to the records of their clean-ups only after it has cancelled them again. Once
+    # it has, a task that waits for other records must give up, or this would wait for it in turn.
+    may_clean_up = any(not (each.cancelling() or awaits_in(each, Clause.FINALLY)) for each in tasks)
     while idle_s <= replay.writer.wait_s:
-        # A replay comes to the records of their clean-ups only after it has cancelled them again.
-        replay.branches.excused_until_s = time.monotonic() + _GRACE_S
+        if may_clean_up:
+            replay.branches.excused_until_s = time.monotonic() + _GRACE_S
         ended, _ = await asyncio.wait(tasks, timeout=_SAMPLE_S)
         if ended or replay.halt is not None or len(replay.unused.required) < unreached:
             return True
