@@ -74,6 +74,11 @@ def test_a_leftover_task_that_waits_for_skipped_records_lets_its_agent_pause():
     assert "trip is paused, so its deploy is rolled back" in story
 
 
+def test_a_line_after_a_swallowed_cancellation_takes_no_value_of_a_skipped_line():
+    case = draw_function(14201366, spelling=None)
+    assert run(case)[0] is None, report(case)
+
+
 def test_a_start_without_a_result_pauses_a_payment_with_a_redrawn_uuid():
     restores = language.Act("restore", amount=1.0), language.Act("restore", amount=0.86)
     error, story = run(Case(Function((Call("pay1", how="idempotent"),), turns=2), script=restores))

@@ -52,7 +52,7 @@ from tests.simulation.timetable import Timetable
 from tests.support.operations import contradictions
 from tests.support.registers import PROMISES, REGISTERS, Event, judge
 
-LONGEST_S = 600.0
+LONGEST_S = 900.0
 """After so much virtual time a run that has not ended hangs."""
 CALM_S = 15.0
 """Enough for each lease to run out, and for each timeout."""

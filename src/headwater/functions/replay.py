@@ -280,9 +280,10 @@ class Replay:
 
     def check_handler(self, name: str, site: CallSite) -> None:
         """Waits, values and models are identified by their order. If `Cancelled` came at a changed
-        call, its handler must not take the record of a line that it has skipped.
+        call, no later line may take the record of one that it has skipped.
         """
-        if name in self.unused.required and self.handles_cancelled():
+        is_past_cancelled = self.was_cancelled and not self.branches.is_parallel
+        if name in self.unused.required and (is_past_cancelled or self.handles_cancelled()):
             value = self.journal.call(name)
             if value is None or self._precedes_clean_up(value):
                 self.check_reached("its clean-up", site)
