@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from operator import is_
+from types import CellType
 from typing import Any
 from uuid import UUID
 
@@ -30,6 +31,7 @@ class InputWatch:
         self._replay, self._copies, self._resumptions = replay, copies, replay.resumptions
         self._items = {name: _outline_of(each) for name, each in copies.in_use().items()}
         self._data_digest = ""
+        self._cells = [(each, _content_of(each)) for each in call.cells]
         watched = [*call.inputs, *call.variables]
         given = [each for each in watched if type(each) not in _IMMUTABLE]
         self._lists = [(each, _outline_of(each)) for each in given if call.is_model]
@@ -58,12 +60,27 @@ class InputWatch:
         if self._data_digest and digest_of(copies["data"]) != self._data_digest:
             return "ctx.data"
         is_same = all(_has_items(*each) for each in self._lists) and self._has_same_inputs()
+        is_same = is_same and all(_still_holds(*each) for each in self._cells)
         return "" if is_same else "an argument or captured variable"
 
     def _has_same_inputs(self) -> bool:
         inputs, (exact, essence) = self._inputs, self._before
         inputs = _without_messages(inputs, _message_classes(), _DEEPEST)
         return not inputs or digest_of(*inputs) == exact or digests_of(inputs)[1] == essence
+
+
+def _content_of(cell: CellType) -> object:
+    try:
+        return cell.cell_contents
+    except ValueError:  # not assigned yet
+        return None
+
+
+def _still_holds(cell: CellType, before: object) -> bool:
+    now = _content_of(cell)
+    return now is before or (
+        type(now) is type(before) and type(now) in _IMMUTABLE and now == before
+    )
 
 
 def _outline_of(value: object) -> list[object]:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
-from types import CodeType, FrameType, FunctionType
+from types import CellType, CodeType, FrameType, FunctionType
 from typing import Any
 from urllib.parse import quote
 
@@ -82,10 +82,30 @@ def inputs_of(call: partial[Any], frame: FrameType, *, in_main: bool) -> list[An
 
 
 def variables_of(call: partial[Any], frame: FrameType) -> list[Any]:
-    """Those that `inputs_of` leaves out in the function's own task."""
-    if not isinstance(call.func, FunctionType) or _is_lambda(call) or not call.func.__closure__:
+    """The values that a local function captures. In the main task, they do not identify it."""
+    function: Any = call.func
+    return _captured(function, frame) if _is_closure(call) else []
+
+
+def cells_of(call: partial[Any], frame: FrameType) -> list[CellType]:
+    """The caller's variables that a local function could assign with ``nonlocal``."""
+    if not _is_closure(call):
         return []
-    return _captured(call.func, frame)
+    function: Any = call.func
+    cells = zip(function.__code__.co_freevars, function.__closure__, strict=True)
+    own = _cell_names(frame)
+    return [cell for name, cell in cells if name in own]
+
+
+def _is_closure(call: partial[Any]) -> bool:
+    function = call.func
+    return (
+        isinstance(function, FunctionType) and not _is_lambda(call) and bool(function.__closure__)
+    )
+
+
+def _cell_names(frame: FrameType) -> set[str]:
+    return {name for each in users_frames(frame) for name in each.f_code.co_cellvars}
 
 
 def identify(
@@ -154,8 +174,7 @@ def _texts_in(item: object) -> Iterator[str]:
 
 def _captured(function: FunctionType, frame: FrameType) -> list[Any]:
     """Its defaults, and the variables that it takes from the functions that led to the call."""
-    own = {name for each in users_frames(frame) for name in each.f_code.co_cellvars}
-    own.intersection_update(function.__code__.co_freevars)
+    own = _cell_names(frame).intersection(function.__code__.co_freevars)
     values = [value for name, value in captured_by(function) if name in own]
     return values + list(function.__defaults__ or ()) if "<" in function.__qualname__ else []
 

@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from types import CellType
 from typing import Any, TypedDict
 
 from headwater.agent.effect_blocks import check_arguments
@@ -123,6 +124,8 @@ class PlannedCall:
     """See `inputs_of`."""
     variables: list[Any]
     """See `variables_of`."""
+    cells: list[CellType]
+    """See `cells_of`."""
     is_model: bool
     """Also in a parallel task, where its note is that of a read."""
     idempotent: bool

@@ -84,6 +84,25 @@ def test_a_local_function_must_not_edit_what_it_captures(function, method, edits
     assert ends_as(work, function)[0] == status
 
 
+@pytest.mark.parametrize("method", ["run", "read", "model"])
+@pytest.mark.parametrize("in_task", [False, True])
+@pytest.mark.parametrize(("cents", "status"), [(49, "paused"), (0, "done")])
+def test_a_local_function_must_not_assign_what_it_captures(method, in_task, cents, status):
+    async def work(ctx):
+        total, client = 1000, openai.AsyncOpenAI(api_key="none")
+
+        def add():
+            nonlocal total, calls
+            total, calls = total + cents, calls + 1
+            return ctx.agent_id, client.max_retries
+
+        call = getattr(ctx, method)(add)
+        await (asyncio.gather(call) if in_task else call)
+
+    calls = 0  # the test's own, and not the function's
+    assert ends_as(work)[0] == status
+
+
 @pytest.mark.parametrize("is_read_before", [False, True])
 @pytest.mark.parametrize(
     ("name", "change"),
