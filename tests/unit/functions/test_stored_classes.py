@@ -1,0 +1,34 @@
+"""Stored data names Headwater's own classes, so those names must survive a move or a renaming."""
+
+import json
+
+import pytest
+
+from headwater.agent.call_errors import load_error
+from headwater.functions.identity import digests_of
+from tests.support.stored_classes import ERRORS, INSTANCES, describe_instance, stored_lineage
+from tools.write_fixture import FIXTURES
+
+STORED = json.loads((FIXTURES / "classes-0.12.0.json").read_text())
+
+WITH_NEW_FIELDS = {"CheckpointPolicies", "CheckpointPolicy", "Config", "RecordedEffect"}
+"""These, or a part of them, have gained a field with a default since 0.12.0. That changes the exact
+digest, and a call finds its record by the digest of the essence."""
+
+
+@pytest.mark.parametrize("name", STORED["instances"])
+def test_an_instance_keeps_its_stored_name_and_its_call_digests(name):
+    stored = STORED["instances"][name]
+    found = describe_instance(INSTANCES[name], digests_of)
+    assert found["name"] == stored["name"]
+    assert found["essence"] == stored["essence"]
+    if name not in WITH_NEW_FIELDS:
+        assert found["exact"] == stored["exact"]
+
+
+@pytest.mark.parametrize("name", STORED["errors"])
+def test_an_error_keeps_its_lineage_and_is_rebuilt_from_it(name):
+    lineage = STORED["errors"][name]
+    assert stored_lineage(ERRORS[name]) == lineage
+    record = json.dumps({"classes": lineage, "attributes": {}, "args": []})
+    assert type(load_error(record)) is ERRORS[name]
