@@ -114,7 +114,7 @@ def test_the_watchdog_traces_its_crash(capfd: pytest.CaptureFixture[str]) -> Non
 
 
 SUBREAPER = """
-import ctypes, os, signal, subprocess, sys
+import ctypes, os, signal, subprocess, sys, time
 from headwater import Config
 from headwater.process.startup import prepare_process
 ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
@@ -124,7 +124,7 @@ own = subprocess.Popen(["sh", "-c", "exit 7"])
 orphan = subprocess.check_output("sleep 0.05 & echo $!", shell=True, text=True)
 print(os.getpid(), orphan.strip(), Config(bootstrap_servers="b:1").node_id, flush=True)
 while True:
-    signal.pause()
+    time.sleep(0.05)  # signal.pause() would sleep through a signal that just precedes it
 """
 
 
