@@ -39,24 +39,27 @@ TASKS = {
     "StoredObject WatchedState Update WatchOutcome | STRONG BOUNDED CAUSAL EVENTUAL WEAK",
     "Serve HTTP": "app Exposed Caller WebAction WebLimits bearer owner_of",
     "Test agents": "Harness crash_at_every_point | SentRecord",
-    "Change your code": "Migrations | .rehearse Rehearsed",
+    "Change your code": "Migrations | .rehearse Rehearsed | RecordedEvent",
     "Schedule and limit work": ".schedule Limit RetryAfter Source | .schedules .pause_schedule "
     ".resume_schedule .delete_schedule Schedule SourceRecord",
-    "Share state and use transactions": ".shared SharedState Transaction | .transaction Resolution",
+    "Share state and use transactions": ".shared SharedState Transaction | .transaction Resolution "
+    "| AsyncTransaction",
     "Write a class": "HostedAgent Wait Done StateView Inbox EffectLedger Effect | DONE .wake "
-    "RecordedEffect current_agent",
-    "Run your own loop": ".agent Session | AsyncSession .open .open_many Opened Change Settled",
+    "RecordedEffect current_agent | AsyncEffect AsyncEffectLedger",
+    "Run your own loop": ".agent Session | AsyncSession .open .open_many Opened Change Settled "
+    "| AsyncOpened UnclaimedSession",
     "Use LangGraph and LangChain": "HeadwaterSaver HostedGraph HeadwaterMiddleware | copy_threads "
     "acopy_threads",
     "Use OpenAI Agents and Pydantic AI": "HeadwaterSession DurableModel durable_tool "
     "HeadwaterDurability HeadwaterConversationStore",
     "Return to past versions": ".at .fork .restore | .undo_restore .before_restore .diff "
-    ".snapshots Restored Difference SnapshotInfo",
+    ".snapshots Restored Difference SnapshotInfo | Moment",
     "Keep checkpoints": ".checkpoint | .checkpoints .delete_checkpoint .checkpoint_policy "
     ".set_checkpoint_policy .export_checkpoint .import_checkpoint .emergency checkpoint_on_signals "
-    "Checkpoint Emergency",
+    "Checkpoint Emergency | CheckpointType",
     "Delete, recover and repair agents": ".delete | .recover .recover_many .predict .predict_fleet "
-    ".repair .derive .reconstruct Recovered Prediction FleetPrediction Repaired Reconstructed",
+    ".repair .derive .reconstruct Recovered Prediction FleetPrediction Repaired Reconstructed "
+    "| Attempt Dependencies",
     "Store states elsewhere": "| open_states StateStore open_tier Tier TierEntry ByteStore "
     "MAX_VALUE_BYTES",
     "Run a local Kafka": "| LocalKafka kafka_or_existing | ExistingKafka NodeStatus Status SIZES "
@@ -72,7 +75,7 @@ TASKS = {
 
 PACKAGES = (
     *("", ".testing", ".web", ".states", ".tiers", ".local", ".checking"),
-    *(".consumers.strategies", ".consumers.detectors"),
+    *(".consumers.strategies", ".consumers.detectors", ".types"),
 )
 """Where users import from, below `headwater`. The first with a name counts."""
 
@@ -90,16 +93,13 @@ VARIABLES = {
 HIDDEN = {
     "*": "encode from_document from_record of to_document to_message to_record",
     "Client": "client lease",
-    "Client.get": "upgrade",
     "FailureEvent": "decode",
     "Migrations": "apply needed upgraded upgraded_or_failed",
     "RecordedEffect": "entry",
     "Recovered": "agent head types",
-    "Restored": "by_reference",
     "Route": "decode is_of_life",
-    "Session": "wait",
 }
-"""Former or internal members and keywords, in addition to what a class's async twin lacks."""
+"""Internal members and keywords, in addition to what a class's async twin lacks."""
 
 SHOWN = {
     **dict.fromkeys(("Config", "DurableModel", "FleetView", "RecoveryContext"), ""),

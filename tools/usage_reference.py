@@ -91,7 +91,7 @@ def entry(name: str, text: str, default: object) -> str:
 
 
 def setting_lines(cls: type[Config | CheckpointPolicy]) -> Iterator[str]:
-    """A line for each field that is not deprecated, from the docstring below it."""
+    """A line for each setting, from the docstring below it."""
     tree = defined_in(tree_of(cls.__module__))[cls.__name__].node
     texts = {name: each.docstring for name, each in defined_in(tree).items() if each.docstring}
     for setting in fields(cls):
@@ -112,7 +112,7 @@ def variable_lines() -> Iterator[str]:
         assert isinstance(option, click.Option)
         meaning = str(option.help).replace("repeat for more", "separate several with spaces")
         text = f"`{option.opts[0]}` of {' and '.join(users)}. {meaning}"
-        yield entry(variable, text, option.default)
+        yield entry(variable, text, option.to_info_dict()["default"])
 
 
 def main(arguments: list[str], folder: Path = ROOT / "docs") -> str | None:

@@ -1,6 +1,6 @@
 """The backup: copies snapshots, index and checkpoints to a storage tier, exactly once.
 
-``python -m consumers.backup --to URL`` runs one instance. Several instances share the partitions.
+``headwater backup run`` runs one instance. Several instances share the partitions.
 
 It is safe for two instances to copy the same partition. In a process of its own, the backup runs at
 nice 10. A recovery tries the ``--replica`` before it reads the backup of the agent's whole

@@ -31,8 +31,8 @@ class LogCut(NamedTuple):
 
 
 class RecentEvent(NamedTuple):
-    """A committed record near the cut. ``transaction`` is its transactional id and attempt, which
-    format 3 does not name. ``past`` has offsets that its writer had seen, by partition.
+    """A committed record near the cut. ``transaction`` is its transactional id and attempt.
+    ``past`` has offsets that its writer had seen, by partition.
     """
 
     partition: int
@@ -65,12 +65,8 @@ def find_cut(source: Source) -> LogCut:
         if any(each.transaction for each in events):
             # They are decided now, so all their records are below the present ends.
             events += _read(source, high, source.event_ends())
-        if (cut := choose_cut(events, low, high)) is not None:
-            return cut
-    raise Unavailable(
-        "no consistent cut of the log was found: programs of format 3 always had a transaction "
-        "open, or leaders changed; trying again"
-    )
+        return choose_cut(events, low, high)
+    raise Unavailable("no consistent cut of the log was found, as leaders changed; trying again")
 
 
 def _read(source: Source, starts: Sequence[int], ends: Sequence[int]) -> list[RecentEvent]:
@@ -90,10 +86,10 @@ def _recent(partition: int, message: Message) -> RecentEvent:
     )
 
 
-def choose_cut(events: Sequence[RecentEvent], low: list[int], high: list[int]) -> LogCut | None:
-    """A cut between two successive readings of the ends; None if it may divide a transaction of
-    format 3. ``events`` begin at stable offsets that were read before ``low``, are in the order of
-    their partitions' offsets, and have each transaction below ``high`` to its end.
+def choose_cut(events: Sequence[RecentEvent], low: list[int], high: list[int]) -> LogCut:
+    """A cut between two successive readings of the ends. ``events`` begin at stable offsets that
+    were read before ``low``, are in the order of their partitions' offsets, and have each
+    transaction below ``high`` to its end.
     """
     time_ms = max((each.timestamp for each in _below(events, low)), default=-1)
     ends = list(high)
@@ -104,8 +100,6 @@ def choose_cut(events: Sequence[RecentEvent], low: list[int], high: list[int]) -
     included = [each for each in _below(events, ends) if each.transaction]
     later = {each.transaction for each in events if each.offset >= ends[each.partition]}
     dropped = _with_dependents(included, later)
-    if any(each.transaction and each.transaction[1] is None for each in dropped):
-        return None
     return LogCut(ends, [[e.offset for e in dropped if e.partition == p] for p in range(len(ends))])
 
 

@@ -1,6 +1,6 @@
 """Detectors: find failures, and report them to the ``recovery`` topic.
 
-``headwater detect`` and ``python -m consumers.detectors`` run one instance; several share the work,
+``headwater detect`` runs one instance; several share the work,
 and one of them reports each failure.
 """
 

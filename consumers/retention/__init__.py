@@ -1,6 +1,6 @@
 """Retention: the only job that deletes records, by a policy that says what is kept.
 
-``python -m consumers.retention`` makes a pass every few minutes, ``headwater prune`` a single one.
+``headwater retain`` makes a pass every few minutes, ``headwater prune`` a single one.
 
 ``prune`` may run beside ``retain``: each pass fences the other process, which makes its pass later.
 A killed instance leaves no partial deletions, but its open transaction can hide newer snapshots for

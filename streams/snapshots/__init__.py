@@ -1,6 +1,6 @@
 """The compactor: makes full and incremental snapshots, and their index, from the events.
 
-``python -m streams.snapshots`` runs one instance. Several instances share the partitions.
+``headwater compact`` runs one instance. Several instances share the partitions.
 """
 
 from headwater.log.snapshots import Pointer

@@ -3,7 +3,6 @@ other tests have ``disk_sync`` off: their topics are like those of earlier relea
 """
 
 import json
-from contextlib import closing
 
 import pytest
 from click.testing import CliRunner
@@ -22,7 +21,6 @@ from headwater.kafka.topics import (
     partition_counts,
 )
 from headwater.local import LocalKafka, data_dir
-from headwater.tiers.kafka import KafkaStore
 from headwater.upgrade.cluster import upgrade_cluster
 from headwater.upgrade.topic_set import TopicSet, TopicShape
 from tests.fault.conftest import CALM
@@ -175,14 +173,6 @@ def test_up_changes_no_other_broker(headwater_kafka):
     done = CliRunner().invoke(cli, ["up", "--compactors", "0"], env=variables)
     assert done.exit_code != 0 and "doctor --fix" in done.output
     assert values(config, FLUSH, [config.topic("events")]) != {"1"}
-
-
-def test_a_kafka_tier_corrects_its_own_topics(headwater_kafka):
-    config = fresh_config(headwater_kafka, replication=1)
-    for each in (config, strict(config)):
-        with closing(KafkaStore("kafka:tier?partitions=1", each)) as store:
-            store.put("key", b"value")
-    assert values(config, FLUSH) == {"1"}
 
 
 @pytest.mark.long

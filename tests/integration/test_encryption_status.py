@@ -140,15 +140,6 @@ def test_from_plain_text_through_a_rotation(headwater_kafka, tmp_path, monkeypat
     assert status("--fail-on", "master-key", HEADWATER_BACKUP=backup)[0] == 0
 
 
-@pytest.mark.long
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
-def test_the_kafka_tier_is_encrypted(headwater_kafka):
-    config = fresh_config(headwater_kafka, encryption_key=(key := new_key()))
-    with open_tier("kafka:values?partitions=1", config) as tier:
-        tier.save("a", b"value")
-        assert (tier.load("a"), tier.master_key_of("a")) == (b"value", id_of(key))
-
-
 def test_tiers_without_a_cluster(tmp_path):
     old, new = new_key(), new_key()
     config = headwater.Config(bootstrap_servers="unused:9092", encryption_key=old)

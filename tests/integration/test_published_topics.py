@@ -8,7 +8,6 @@ from headwater.clock import wall_ms
 from headwater.kafka import clients
 from headwater.kafka.reader import Reader
 from headwater.kafka.topics import connect_fleet, partition_counts
-from headwater.tiers import open_tier
 from headwater.upgrade import cluster
 from tests.integration.test_insights import ARGUMENTS, PATIENCE_S, inputs, write
 from tests.support.clusters import fresh_config
@@ -40,7 +39,7 @@ def test_the_topics_of_insights_are_published(headwater_kafka, tmp_path):
         return kinds == {"pane", "memory", "settled"} and newest(config, "metrics")
 
     with programs(config, tmp_path) as under:
-        under.start("insights", "streams.insights", ARGUMENTS)
+        under.start("insights", "headwater", ["insights", *ARGUMENTS])
         eventually(has_all, PATIENCE_S, "insights writes its table and metrics")
     assert newest(config, "samples")[""][0] in ("node", "commit", "outcome", "tick")
 
@@ -54,10 +53,7 @@ def test_the_records_of_an_upgrade_are_published(headwater_kafka, monkeypatch):
     assert "chat" in newest(config, "index")
 
 
-@pytest.mark.filterwarnings("ignore:the Kafka tier")
 def test_the_topics_of_the_kafka_tier_are_published(headwater_kafka):
-    config = fresh_config(headwater_kafka)
-    with open_tier("kafka:tier?partitions=1", config) as tier:
-        tier.save("name", b"value")
-    (chunk,) = newest(config, "tier.chunks").values()
-    assert newest(config, "tier.manifests")["name"][-1] == len(chunk)
+    config = installed(headwater_kafka, read_fixture(1)["backup"]["topics"])
+    sizes = [manifest[-1] for manifest in newest(config, "tier.manifests").values()]
+    assert sum(sizes) == sum(map(len, newest(config, "tier.chunks").values())) > 0

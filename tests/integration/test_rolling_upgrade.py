@@ -1,158 +1,34 @@
-"""Earlier releases beside this one, while agents of both change their states."""
+"""Upgrades of whole fleets: the last release is replaced under load, and an older one stops."""
 
 from __future__ import annotations
 
-import json
 import shutil
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 import headwater
 from benchmarks.cluster import make_topic
-from headwater.errors import AgentNotFound, OutdatedService
+from headwater.errors import AgentNotFound
 from headwater.fleet.processes import read_processes
 from headwater.kafka import clients
 from headwater.log.lives import LIFE_KEY, NO_LIFE, decode_life
 from headwater.recovery.index import read_newest
 from tests.support import chatting, ordering
 from tests.support.clusters import fresh_config
+from tests.support.earlier import LAST_RELEASE, releases
 from tests.support.fleet import await_compacted
 from tests.support.processes import count_down, environment, eventually, programs
-from tests.support.progress import STARTUP
-from tests.support.typed_values import TYPES, VALUES
 
 pytestmark = [pytest.mark.kafka, pytest.mark.long, pytest.mark.timeout(400)]
 
-ROOT = Path(__file__).parents[2]
-FORMAT_2, FORMAT_3, FORMAT_4 = "78f022e", "eb01b89", "70ec7dc"
+FORMAT_3 = "eb01b89"
 PROCESSES = {
     "compactor": ["compact"],
     "detector": ["detect", "--audit-after", "1s"],
     "strategies": ["heal"],
-    "node": ["node", "run", "counting:Counter"],
 }
-COUNTING = """
-import dataclasses, datetime, headwater
-
-@dataclasses.dataclass
-class Total:
-    count: int
-
-class Counter(headwater.HostedAgent):
-    pause = datetime.timedelta(milliseconds=20)
-    types = [Total]
-
-    def step(self, agent):
-        with agent.change() as state:
-            state.messages.append(state.step)
-            state.step += 1
-            if hasattr(headwater, "StoredObject"):
-                state.metadata.setdefault("total", Total(0)).count += 1
-"""
-
-
-def checkout(commit, tmp_path):
-    command = ["git", "archive", commit, "src", "streams", "consumers", "schemas"]
-    try:
-        archive = subprocess.check_output(command, cwd=ROOT)
-    except OSError, subprocess.CalledProcessError:
-        pytest.skip(f"needs git and commit {commit}")
-    (tree := tmp_path / "old").mkdir()
-    subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
-    return tree
-
-
-def releases(commit, tmp_path, **variables):
-    """The variables that select that commit, and those for this tree."""
-    common = {"PYTHONSAFEPATH": "1", "XDG_DATA_HOME": str(tmp_path), **variables}
-    trees = checkout(commit, tmp_path), ROOT
-    return [
-        common | {"PYTHONPATH": f"{tree / 'src'}:{tree}:{tmp_path}:{STARTUP}"} for tree in trees
-    ]
-
-
-@contextmanager
-def load(hw):
-    """Changes of plain values, of which none may fail or be lost."""
-    stop = threading.Event()
-
-    def write():
-        count = 0
-        with hw.agent("plain") as agent:
-            while not stop.wait(0.01):
-                with agent.change() as state:
-                    state.messages.append(count)
-                count += 1
-        return count
-
-    with ThreadPoolExecutor(1) as pool:
-        written = pool.submit(write)
-        try:
-            yield
-        finally:
-            stop.set()
-    assert hw.recover("plain").state.messages == list(range(written.result()))
-
-
-def refusal(hw):
-    """Why format 3 cannot be written; empty once it was."""
-    try:
-        with hw.agent("typed") as agent, agent.change() as state:
-            state.task = VALUES
-    except OutdatedService as error:
-        return str(error)
-    return ""
-
-
-def test_a_rolling_upgrade_under_load(headwater_kafka, tmp_path):
-    config = fresh_config(headwater_kafka, partitions=2, lease="20s", profile="default")
-    (tmp_path / "counting.py").write_text(COUNTING)
-    old, new = releases(FORMAT_2, tmp_path)
-
-    def cli(release, *arguments):
-        command = [sys.executable, "-m", "headwater", *arguments]
-        return subprocess.check_output(command, env=environment(config) | release)
-
-    def hosted():
-        return hw.recover("hosted").state
-
-    with headwater.connect(config, types=TYPES) as hw, programs(config, tmp_path) as started:
-        # The older processes meet format 3 all the same, as after a downgrade.
-        with hw.agent("hosted") as agent, agent.change() as state:
-            state.data = VALUES
-        running = {n: started.start(n, "headwater", task, **old) for n, task in PROCESSES.items()}
-        eventually(lambda: all(n in refusal(hw) for n in running), 90, "all are named", 1)
-        # Before the load: a node of that release claims nothing until it has seen the index idle.
-        cli(old, "start", "hosted", "--kind", "Counter")
-        with load(hw):
-            count_down(lambda: max(0, 201 - hosted().step), 90, "the older node runs the agent", 1)
-            for name, task in PROCESSES.items():
-                assert f"'{name}'" in refusal(hw)
-                running[name].end()
-                running[name] = started.start(name, "headwater", task, **new)
-                assert f"'{name}'" not in refusal(hw)
-            assert not refusal(hw)
-            eventually(lambda: "total" in hosted().metadata, 90, "the new node continues", 1)
-        running["node"].end()
-        await_compacted(config, hw.partitions)
-
-        found = hw.recover("hosted")
-        assert found.state.data == VALUES
-        assert found.state.messages == list(range(found.state.step))
-        assert found.version == found.state.step + 1  # it was never restored
-        assert found.state.metadata["total"].fields["count"] > 0
-        shown = json.loads(cli(old, "show", "hosted", "--json"))
-        assert (shown["state_hash"], shown["inapplicable"]) == (found.state_hash.hex(), 0)
-        for release in (old, new):
-            cli(release, "verify")
-        assert b"STATE_CORRUPTION" not in cli(new, "failures", "--all", "--json")
-
 
 BY_FORMAT_3 = """
 import sys, time, headwater, ordering
@@ -169,7 +45,7 @@ with headwater.connect() as hw:
 
 
 @pytest.mark.timeout(600)
-def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, tmp_path):
+def test_lives_of_format_3_continue_after_a_stop(headwater_kafka, tmp_path):
     config = fresh_config(headwater_kafka, partitions=2, lease="10s", profile="default")
     shutil.copy(ordering.__file__, tmp_path)
     old, new = releases(FORMAT_3, tmp_path)
@@ -202,17 +78,18 @@ def test_lives_of_format_3_continue_through_a_rolling_upgrade(headwater_kafka, t
     by_format_3("early")
     with headwater.connect(config) as hw, programs(config, tmp_path) as started:
         running = {n: started.start(n, "headwater", task, **old) for n, task in words.items()}
-        started.start("sender", "ordering", [str(count), str(progress)], **old)
-        eventually(lambda: sent() >= 5, 90, "format 3 works", 0.2)
+        sender = started.start("sender", "ordering", [str(count), str(progress)], **old)
+        count_down(lambda: count - sent(), 120, "all is sent", 0.2)
+        sender.await_status(0)
+        running["node"].await_logged(" started at ")  # before that, SIGTERM is not handled
+        for each in running.values():
+            each.end()
+        by_format_3("late")  # no compactor has seen these
+        for name, task in words.items():
+            started.start(name, "headwater", task, **new)
         hw.start("by-format-4", kind=ordering.Order, labels={"first": "yes"})
         hw.set_labels("by-format-4", {"by": "format 4"})
         hw.stop("by-format-4")
-        running["node"].await_logged(" started at ")  # before that, SIGTERM is not handled
-        for name, task in words.items():
-            running[name].end()
-            running[name] = started.start(name, "headwater", task, **new)
-        by_format_3("late")
-        count_down(lambda: count - sent(), 120, "all is sent", 1)
         ordering.check_orders(hw, count, 180)
 
         def is_in_the_log():
@@ -239,12 +116,12 @@ def life_in_index(hw, agent_id):
 
 
 @pytest.mark.timeout(900)
-def test_a_fleet_of_format_4_is_replaced_under_load(headwater_kafka, tmp_path):
+def test_a_fleet_of_the_last_release_is_replaced_under_load(headwater_kafka, tmp_path):
     config = fresh_config(headwater_kafka, partitions=4, lease="10s", profile="default")
     make_topic(config, topic := f"chats-{config.prefix}in", 3)
     for module in (chatting, ordering):
         shutil.copy(module.__file__, tmp_path)
-    old, new = releases(FORMAT_4, tmp_path, CHATS=str(tmp_path), CHATS_TOPIC=topic)
+    old, new = releases(LAST_RELEASE, tmp_path, CHATS=str(tmp_path), CHATS_TOPIC=topic)
     words = fleet_commands(tmp_path)
     orders, calls = 20, tmp_path / "calls"
 

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 import headwater
+from headwater.fleet.components import SERVICES as COMMANDS
 from headwater.fleet.processes import read_processes
 from headwater.kafka.topics import connect_fleet
 from headwater.kafka.writer import take_over_id
@@ -42,7 +43,7 @@ WORKING = ("healthy", "slow")
 
 BLOCKS = {f"{what}-{how}": ("tests.support.leaving", [what, how]) for what, how in WAYS}
 MEMBERS = {
-    **{name: (service.package, []) for name, service in SERVICES.items()},
+    **{role.lower(): ("headwater", ["-v", *verb.split()]) for role, verb in COMMANDS.items()},
     "services": ("headwater", ["-v", "services", "compactor", "detector"]),
     "console": ("headwater", ["-v", "console", "--listen", "127.0.0.1:0"]),
     "node": ("headwater", ["node", "run", "tests.support.leaving:Busy", "--grace", f"{GRACE_S}s"]),

@@ -136,6 +136,17 @@ def test_a_backup_in_the_former_kafka_tier_is_restored(headwater_kafka, url):
     assert_whole(config, backup)
 
 
+def test_the_kafka_tier_is_read_and_never_written(headwater_kafka):
+    config = installed(headwater_kafka, read_fixture(1)["backup"]["topics"])
+    with open_tier("kafka:tier", config) as tier:
+        before = {entry.key: tier.load(entry.key) for entry in tier.list()}
+        assert MANIFEST_KEY in before
+        for write in (lambda: tier.save("a", b""), lambda: tier.delete(MANIFEST_KEY), tier.sweep):
+            with pytest.raises(headwater.ConfigError, match="can only be read"):
+                write()
+        assert {entry.key: tier.load(entry.key) for entry in tier.list()} == before
+
+
 def test_a_backup_without_a_format_is_continued(hw, config):
     with open_tier("memory:") as tier:
         run_once(config, tier)

@@ -37,7 +37,7 @@ OF_KAFKA = (
     ),
     Mutation(
         name="failed-writer-kept",
-        # After a fatal error, a tier saves nothing until its process restarts.
+        # After a fatal error, a writer fails until its process restarts.
         module="headwater.kafka.writer",
         replace={"BaseException:\n            self.close()\n": "BaseException:\n"},
         seeds=10,

@@ -1,23 +1,26 @@
-"""Tiers that cannot be reached, the check that a repair waits for them, and a tier in Kafka."""
+"""Tiers that cannot be reached, the check that a repair waits for them, and a lasting writer."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 import headwater
 from headwater.backup import Archive
 from headwater.backup.restore import plan_restore, restore
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, Unavailable, Unprovable
+from headwater.kafka import clients
+from headwater.kafka.topics import TopicSpec, create_missing
+from headwater.kafka.writer import OnDemandWriter, open_writer
 from headwater.recovery.layers import BACKUP
 from headwater.tiers import open_tier
-from headwater.tiers.kafka import KafkaStore
 from headwater.tiers.memory import MemoryStore
 from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.ledger import BrokenPromise
 
 ARCHIVE = "archive"
-"""The prefix of the topics of the tier in Kafka."""
+"""The prefix of the topic of `run_archivist`."""
 _CALLS = {name: getattr(MemoryStore, name) for name in ("put", "get", "remove", "scan")}
 
 
@@ -73,16 +76,24 @@ class TierOutages:
 
 
 def run_archivist(world):
-    """Saves values through one store, which must work again once the faults have ended."""
-    store = KafkaStore(f"kafka://simulated:9092/{ARCHIVE}?partitions=1", world.config("archivist"))
+    """Writes through one writer, as the backup writes its pins. It must work again once the faults
+    have ended.
+    """
+    config = world.config("archivist").with_(prefix=f"{ARCHIVE}.")
+    spec = TopicSpec(name="values", partitions=1, settings={}, checked=())
+
+    def connect():
+        create_missing(clients.admin(config), config, (spec,))
+        return open_writer(config, "writing", linger_ms=0)
+
+    writer = OnDemandWriter(connect)
+    write = partial(writer.write, config.topic(spec.name), 0, [(b"key", b"value")])
     while not world.closing:
         with suppress(HeadwaterError):
-            store.put("value", b"%d" % world.count())
+            write()
         kernel.sim.sleep(0.2 * kernel.sim.rnd() if brokers.cluster.risks else 5)
     try:
-        store.put("value", b"last")
+        write()
     except HeadwaterError as error:
-        raise BrokenPromise(f"a tier saves nothing though faults have ended: {error!r}") from error
-    if (found := store.get("value")) != b"last":
-        raise BrokenPromise(f"a tier has {found!r} in place of the value that was saved last")
-    store.close()
+        raise BrokenPromise(f"a writer fails though faults have ended: {error!r}") from error
+    writer.close()

@@ -55,7 +55,7 @@ def work(hw):
         state.step = 1
     print("in the block, until SIGTERM", flush=True)
     stop.wait()
-    with agent.change(wait=False) as state:
+    with agent.change(level=headwater.WEAK) as state:
         state.step = 2
     return agent
 

@@ -110,8 +110,7 @@ class Programs(ChildProcesses):
 
     def compactor(self, name: str = "compactor", *, commit_ms: str = "250", **env: str) -> Program:
         """Start an instance of the compactor."""
-        options = ["--commit-interval-ms", commit_ms]
-        return self.start(name, "streams.snapshots", options, **env)
+        return self.start(name, "headwater", ["compact", "--commit-interval-ms", commit_ms], **env)
 
 
 @contextmanager

@@ -85,8 +85,8 @@ def test_a_users_packages_of_the_same_names_stay_apart(tmp_path, path):
 
 @pytest.mark.parametrize("prefix", ["", "headwater."])
 def test_both_spellings_run_as_programs(prefix):
-    said = python("-m", f"{prefix}consumers.strategies", "--help", cwd=ROOT, path=ONLY_SRC)
-    assert "Repair failures." in said
+    said = python("-m", f"{prefix}streams.insights.worker", "--help", cwd=ROOT, path=ONLY_SRC)
+    assert "--scratch" in said
 
 
 def test_the_worker_of_insights_finds_the_package_of_its_supervisor(tmp_path):

@@ -81,7 +81,26 @@ def test_the_variables_of_other_programs_are_ignored():
     assert Config.load(SERVERS | dict.fromkeys(names, "1")) == Config.load(SERVERS)
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize(
+    ("former", "remedy"),
+    [
+        ("CHECKPOINT_TRIGGER", "HEADWATER_CHECKPOINTS_TRIGGER"),
+        ("CHECKPOINT_INTERVAL", "HEADWATER_CHECKPOINTS_INTERVAL"),
+        ("CHECKPOINT_STEPS", "HEADWATER_CHECKPOINTS_EVERY_STEPS"),
+        ("MAX_CHANGE_BYTES", "unset it"),
+    ],
+)
+def test_a_former_variable_is_refused(former, remedy):
+    with pytest.raises(ConfigError, match=f"HEADWATER_{former}.*{remedy}"):
+        Config.load(SERVERS | {f"HEADWATER_{former}": "2048"})
+
+
+@pytest.mark.parametrize("setting", [{"max_change_bytes": 2048}, {"max_state_bytes": "81MiB"}])
+def test_a_former_setting_is_refused(setting):
+    with pytest.raises(ConfigError, match=next(iter(setting))):
+        Config.load(SERVERS, **setting)
+
+
 def test_no_variable_of_this_project_is_refused():
     folders = "src consumers streams compose examples benchmarks tests tools docs .ci .github"
     files = [ROOT / "dev", *(each for name in folders.split() for each in (ROOT / name).rglob("*"))]
@@ -94,6 +113,7 @@ def test_no_variable_of_this_project_is_refused():
     }
     # HEADWATER_BOOTSTRAP is the beginning of a name, and the other one would be read as a path.
     used -= {"HEADWATER_BOOTSTRAP", "HEADWATER_CONFIG"}
-    used -= {f"HEADWATER_{name}" for name in KEY_NAMES}  # Compose passes them on, to be refused
+    # Compose passes these on, to be refused.
+    used -= {f"HEADWATER_{name}" for name in (*KEY_NAMES, "MAX_CHANGE_BYTES")}
     assert "HEADWATER_CRASH_AT" in used
     stored_settings(dict.fromkeys(used, "1"), Settings.__annotations__)

@@ -43,7 +43,7 @@ def run(code: str, *words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("module", ["headwater", "streams.snapshots", "streams.insights.worker"])
+@pytest.mark.parametrize("module", ["headwater", "streams.insights.worker"])
 def test_a_program_has_more_files_and_traces_its_crash(module: str) -> None:
     done = run(LIKE_A_MAC + HELP + CRASH, module, "--help")
     assert done.stdout.split()[-1] == "512"

@@ -2,7 +2,7 @@
 
 A refused record puts its connection at the end of a queue, and an admitted one removes it. All
 writers read the same log, so they agree on the queue without a request. It only saves collisions:
-a writer that ignores it, as earlier releases do, is still admitted or refused by compare-and-set.
+a writer that ignores it is still admitted or refused by compare-and-set.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from headwater.cli import apps
+from headwater.cli import apps, service_options
 from headwater.cli.connection import (
     NO_SERVER,
     check_topics,
@@ -21,8 +21,6 @@ from headwater.cli.losses import print_losses
 from headwater.cli.options import (
     dry_run_option,
     json_option,
-    service_option,
-    service_options,
     yes_option,
 )
 from headwater.cli.output import (
@@ -37,8 +35,8 @@ from headwater.cli.output import (
     size,
 )
 from headwater.cli.services import bind
-from headwater.config import services
 from headwater.errors import ConfigError, CorruptData, HeadwaterError, Unavailable
+from headwater.process.services import NO_BACKUP
 
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
@@ -58,7 +56,7 @@ _LOST = "the backup does not have all of its snapshots; it is restored as delete
 _MAX_LISTED = 10
 _EMPTY = "the backup is EMPTY: it has no agents; run `headwater backup once`"
 
-_to_option = service_option(services.BACKUP_TO, "url")
+_to_option = click.option("--to", "url", metavar="URL", help=service_options.BACKUP_LOCATION_HELP)
 
 
 @click.group()
@@ -66,8 +64,7 @@ def backup() -> None:
     """Back up all agents to a storage tier."""
 
 
-@backup.command()
-@service_options(services.BACKUP)
+@backup.command(params=[*service_options.BACKUP])
 def run(**options: Any) -> None:
     """Back up continuously.
 
@@ -76,23 +73,23 @@ def run(**options: Any) -> None:
     bind("backup", options)()
 
 
-@backup.command()
-@service_options(services.BACKUP_ONCE)
+@backup.command(params=[*service_options.BACKUP_ONCE])
 @json_option
 def once(
     to: str | None, replica: str | None, hold: timedelta, segment_bytes: int, as_json: bool
 ) -> None:
     """Copy what the backup does not have yet, then exit."""
-    from headwater.tiers import open_tier
+    from headwater.tiers.urls import check_writable, open_tier
 
     silence_client_logs()
     config = load_config()
     app = apps.backup
-    second = replica or config.replica
+    first, second = _location(config, to), replica or config.replica
+    check_writable(first, second)
     with ExitStack() as stack:
         copied = app.run_once(
             config,
-            stack.enter_context(open_tier(_location(config, to), config)),
+            stack.enter_context(open_tier(first, config)),
             segment_bytes=segment_bytes,
             hold=hold,
             replica=stack.enter_context(open_tier(second, config)) if second else None,
@@ -348,7 +345,7 @@ def release(yes: bool) -> None:
 def _location(config: Config, url: str | None) -> str:
     found = url or config.backup
     if found is None:
-        raise click.UsageError(services.NO_BACKUP)
+        raise click.UsageError(NO_BACKUP)
     return found
 
 

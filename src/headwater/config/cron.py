@@ -157,8 +157,8 @@ class Cron(NamedTuple):
 
 
 def portable(expression: str) -> str:
-    """Without ``?``, full names and ranges that wrap, so that cronsim reads it, also on nodes of
-    earlier releases. Everything else stays as it is, including mistakes.
+    """Without ``?``, full names and ranges that wrap, so that cronsim reads it. Everything else
+    stays as it is, including mistakes.
     """
     fields = expression.split()
     if len(fields) in (5, 6):

@@ -1,7 +1,7 @@
 """Conditions: what needs a person for as long as it lasts, and no strategy can repair.
 
 A service or node reports its conditions in a header of its heartbeats. Without the header they are
-unknown: the service is starting, or of an older release.
+unknown: the service is starting.
 """
 
 from __future__ import annotations

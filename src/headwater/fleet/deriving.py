@@ -27,9 +27,6 @@ DERIVED_HEADERS: Headers = [(DERIVED, b"")]
 FAILED_REASON = "it has failed"
 """The reason in the route, which says DONE, of an agent that returned ``Failed``."""
 
-_NO_LEASE_MS = 2**31 - 1
-"""Detectors of format 2 report a route's node as failed only after its lease."""
-
 
 def route_without_node(
     key: str, kind: str, status: RouteStatus, epoch: int, reason: str, cause: Cause | None = None
@@ -44,7 +41,6 @@ def route_without_node(
         reason=reason,
         cause=cause,
         updated_at=wall_ms(),
-        lease_ms=_NO_LEASE_MS,
     )
 
 

@@ -28,7 +28,6 @@ class DrillStanding(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     problem: str = ""
-    # Always encoded: older releases would take an object of texts alone for labels.
     every_ms: int = 0
     due_at: int = 0
 
@@ -50,7 +49,7 @@ class DrillRun(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """Its key in ``routes``. Older releases see the standing of a drill that has passed."""
+        """Its key in ``routes``."""
         return f"{DRILLS}{self.kind}/{self.drill_id}"
 
     def record(self) -> Route:

@@ -38,9 +38,7 @@ DERIVED = "derived"
 LABELS = "!labels/"
 """A route with this before an agent's id is none: its ``reason`` holds the labels, in JSON."""
 SET_ASIDE = f"{LABELS}!aside/"
-"""A route with this before an agent's id says that a message of it is set aside. Older releases
-take it for the labels of no agent.
-"""
+"""A route with this before an agent's id says that a message of it is set aside."""
 DRILLS = f"{LABELS}!drill/"
 """Before the name of a drill: the key of its standing."""
 

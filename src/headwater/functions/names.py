@@ -1,7 +1,7 @@
 """Which record a call takes (rule 3), and the name that a new call gets.
 
 A name is ``FUNCTION#DIGEST.COUNT`` or ``FUNCTION#KEY``, with ``~`` if the call was a read or
-idempotent. Names are stored data, by which 0.11.0 finds the same records.
+idempotent. Names are stored data, by which a later release finds the same records.
 """
 
 from __future__ import annotations

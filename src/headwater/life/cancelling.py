@@ -35,8 +35,7 @@ Notes:
 - If a node does not answer, the call waits. Each node of the selected kinds must confirm the hold,
   or be silent for its lease. If a live node has not confirmed within ``timeout`` (at least one
   lease), the call raises ``AgentOwned`` with that node's name. The agents stay held, and the
-  compactor cancels them once the node answers or ends. Nodes before 0.7.0 ignore holds, and may
-  begin a step of an agent that is not cancelled yet.
+  compactor cancels them once the node answers or ends.
 - If a step is just beginning, it may still run. The node checks the hold and its lease right before
   it calls ``step``. From then on, the step counts as running, even if its thread stalls before the
   first line. Its changes and effects are refused once the agent is cancelled.

@@ -17,8 +17,8 @@ Notes:
     yet.
 - ``waiting_for`` reads the index's list for each topic. If the index lacks an agent's wait, such as
   a wait for more than 128 topics, the listing reads that agent's state. It reads the states of all
-  unfinished agents if no compactor has run yet, while a compactor older than 0.10.0 runs, and
-  briefly after an upgrade, a restore or a rebuild.
+  unfinished agents if no compactor has run yet, and briefly after an upgrade, a restore or a
+  rebuild.
 - Label names and values are text of up to 1,024 characters. UUIDs and integers are converted to
   text. You can label an id before its first change. ``hw.agents(labels=)`` then lists the id,
   although it has no state or status yet, and does not expire.

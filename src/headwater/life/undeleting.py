@@ -12,7 +12,6 @@ from headwater.agent.context import Context
 from headwater.errors import (
     AgentNotFound,
     InDoubt,
-    OutdatedService,
     PointNotFound,
     Unavailable,
     UndecodableRecord,
@@ -53,7 +52,7 @@ def keep_labels(context: Context, agent_id: str, document: Document, version: in
     if not document["session_id"] or agent_id.startswith(PAGE_PREFIX):
         return
     # None of these may prevent a deletion, and a sender would get the same error.
-    with suppress(UndecodableRecord, Unprovable, AgentNotFound, OutdatedService):
+    with suppress(UndecodableRecord, Unprovable, AgentNotFound):
         life = noted_life(context.recovery, agent_id)
         are_unknown = bool(life.damage) and not life.labels
         implied = thread_labels(agent_id, document) or _start_labels(document)

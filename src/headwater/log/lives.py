@@ -224,7 +224,7 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     finished agent no row for it: the rows of a stored entry must never change.
 
     ``waits_for`` names the topics of its stored wait, and is None if only the state tells. It can
-    be outdated while a compactor before 0.10.0 has the partition, and for a moment afterwards.
+    be outdated if a compactor before 0.10.0 wrote the entry, until the compactor has reviewed it.
     """
 
     born_version: int = 0

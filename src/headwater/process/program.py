@@ -31,7 +31,7 @@ from contextlib import ExitStack, contextmanager
 from headwater.agent.lease import HeartbeatCarrier, Heartbeats
 from headwater.clock import PolledTimeout
 from headwater.config import Config
-from headwater.errors import HeadwaterError, RetryableError
+from headwater.errors import RetryableError
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
 from headwater.kafka.guard import guard_of
@@ -42,7 +42,7 @@ from headwater.process.endpoint import Monitor
 from headwater.process.logs import shown_error, withholding_content
 from headwater.process.signals import STOPS, SignalEvent, exit_now, handling, noticing_stops
 from headwater.process.startup import is_own_program
-from headwater.text import Throttle, log_to_stderr
+from headwater.text import Throttle
 
 log = logging.getLogger("headwater")
 
@@ -51,18 +51,6 @@ _AGAIN_S = 2.0
 _EXIT_POLL_S = 0.1
 _carriers: list[HeartbeatCarrier] = []
 _trims = Throttle(interval_s=15.0)
-
-
-def run_program(name: str, run: Callable[[], object]) -> int:
-    """Call ``run`` with logging to stderr. Exit code 1 if it raised one of Headwater's errors."""
-    log_to_stderr()
-    logging.getLogger("headwater").setLevel(logging.INFO)
-    try:
-        run()
-    except HeadwaterError as error:
-        logging.getLogger(f"headwater.{name}").error("%s", str(error))  # as a command shows it
-        return 1
-    return 0
 
 
 def end_forked_process(parent: int, problem: BaseException | None) -> None:

@@ -1,4 +1,4 @@
-"""The table of services, from which every form of command line starts them."""
+"""The table of services, from which the commands start them."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from importlib.util import find_spec
 from typing import Any
 
 from headwater.config import Config
-from headwater.config import services as tables
 from headwater.errors import ConfigError
 from headwater.loader import load_app
-from headwater.process.startup import prepare_process
 from headwater.text import install_hint
 
 Environment = Mapping[str, str]
 Arguments = dict[str, Any]
+
+NO_BACKUP = "no backup location: pass --to URL, or set HEADWATER_BACKUP"
 
 
 class WrongOptions(ConfigError):
@@ -26,12 +26,10 @@ class WrongOptions(ConfigError):
 @dataclass(frozen=True, slots=True)
 class Service:
     """A service whose ``run`` is in ``module`` of ``package``. ``arguments`` turns the environment
-    and the values of its ``options`` into those of ``run``.
+    and the values of its options into those of ``run``.
     """
 
     package: str
-    description: str
-    options: tables.OptionTable
     arguments: Callable[[Environment, Arguments], Arguments]
     module: str = "app"
 
@@ -45,16 +43,29 @@ def _plain(environ: Environment, options: Arguments) -> Arguments:
     return {"config": Config.load(environ), **options}
 
 
+def take_strategy(options: Arguments) -> Arguments:
+    """Remove the snapshot strategy from the compactor's options; returns it as ``run`` expects."""
+    strategy, rto_ms = options.pop("strategy"), options.pop("rto_ms")
+    if (strategy == "budget") != (rto_ms is not None):
+        raise ConfigError("--strategy budget and --rto-ms require each other")
+    chain = {name: options.pop(f"chain_{name}") for name in ("longest", "share", "counted")}
+    return {"strategy": strategy, "rto_ms": rto_ms, "chain": chain}
+
+
 def _compactor(environ: Environment, options: Arguments) -> Arguments:
-    chosen = tables.take_strategy(options)
+    chosen = take_strategy(options)
     return _plain(environ, chosen | options)
 
 
 def _backup(environ: Environment, options: Arguments) -> Arguments:
+    from headwater.tiers.urls import check_writable
+
     config = Config.load(environ)
     if (to := options["to"] or config.backup) is None:
-        raise WrongOptions(tables.NO_BACKUP)
-    return options | {"config": config, "to": to, "replica": options["replica"] or config.replica}
+        raise WrongOptions(NO_BACKUP)
+    replica = options["replica"] or config.replica
+    check_writable(to, replica)
+    return options | {"config": config, "to": to, "replica": replica}
 
 
 def _insights(environ: Environment, options: Arguments) -> Arguments:
@@ -66,14 +77,12 @@ def _insights(environ: Environment, options: Arguments) -> Arguments:
 
 
 SERVICES = {
-    "compactor": Service("streams.snapshots", "Run the compactor.", tables.COMPACTOR, _compactor),
-    "retention": Service("consumers.retention", "Run retention.", tables.RETENTION, _plain),
-    "detector": Service("consumers.detectors", "Detect failures.", tables.DETECTORS, _plain),
-    "strategies": Service("consumers.strategies", "Repair failures.", tables.STRATEGIES, _plain),
-    "backup": Service("consumers.backup", "Run the backup.", tables.BACKUP, _backup),
-    "insights": Service(
-        "streams.insights", "Run insights.", tables.INSIGHTS, _insights, "supervisor"
-    ),
+    "compactor": Service("streams.snapshots", _compactor),
+    "retention": Service("consumers.retention", _plain),
+    "detector": Service("consumers.detectors", _plain),
+    "strategies": Service("consumers.strategies", _plain),
+    "backup": Service("consumers.backup", _backup),
+    "insights": Service("streams.insights", _insights, "supervisor"),
 }
 """By the role in their heartbeats."""
 
@@ -99,22 +108,3 @@ def missing_services(config: Config) -> dict[str, str]:
     if config.backup is None:
         missing.setdefault("backup", "set HEADWATER_BACKUP to a place that all machines can reach")
     return missing
-
-
-def run_module(name: str) -> int:
-    """A service under ``python -m``: parse the command line, and run until SIGTERM or SIGINT."""
-    prepare_process()
-    from headwater.config.command_line import ServiceParser
-    from headwater.process.program import run_program
-
-    service = SERVICES[name]
-    parser = ServiceParser(service.package, service.description, service.options)
-
-    def work() -> None:
-        try:
-            run = service.bind(*parser.read())
-        except WrongOptions as error:
-            parser.error(str(error))
-        run()
-
-    return run_program(name, work)

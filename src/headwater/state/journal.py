@@ -1,7 +1,7 @@
 """The journal of a function's turn: a map in ``tool_contexts``. Its calls are in the effect ledger.
 
-This module alone spells the stored keys. Release 0.11.0 continues the same turns, so a key keeps
-its meaning, and no further note may have an integer as its value; see `ATTEMPTS`.
+This module alone spells the stored keys. Turns continue across releases, so a key keeps its
+meaning, and no further note may have an integer as its value; see `ATTEMPTS`.
 
 A run of the function writes each field, unless its docstring names another writer. A restore
 rewinds the journal, but not the ledger, and a fork copies both. A field that is *kept* also
@@ -69,8 +69,7 @@ STOPPED = "turn_stopped"
 a stopped turn to the start of the next."""
 
 STOP = "stop of the turn"
-"""A record with a time between the turn's calls and those of its clean-up. An older release never
-comes to it, and so pauses the agent instead of continuing a turn that may be half undone."""
+"""A record with a time between the turn's calls and those of its clean-up."""
 
 
 class Note[T_co](str):
@@ -115,7 +114,7 @@ HANDLER, CLEAN_UP = "handler", "clean-up"
 
 CALL = Note[list[Any]]("block of call ")
 """A `CallNote`, also for a call that is only planned. Their order is the order of the calls. It is
-kept, by 0.11.0 too, since it begins like `BLOCK_OF`."""
+kept, since it begins like `BLOCK_OF`."""
 ATTEMPTS = Note[int]("")
 """The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
 failures. It is 0 once the effect is known not to have been made, or a stop has interrupted it. It
@@ -124,8 +123,6 @@ FAILURES = Note[list[int]]("failures of ")
 """How often a read with ``attempts`` has raised. The failed step writes it."""
 BOOKS = Note[list[int]]("books ")
 """The time at which an idempotent effect in a saga began, outside of clean-up code."""
-UNDO_BEGUN = Note[bool]("begun ")
-"""An idempotent undo call has begun. 0.11.0 reads this in place of `ATTEMPTS`."""
 DOUBTED = Note[list[int] | bool]("doubted ")
 """The token of the unknown effect that rule 6 has made of a call. 0.11.0 wrote True."""
 MAY_UNDO = Note[bool]("may undo ")
@@ -133,7 +130,7 @@ MAY_UNDO = Note[bool]("may undo ")
 A fork removes it."""
 VOID = Note[list[str]]("void replies")
 """The `LATER` calls that were unused when the restored turn passed a wait or got `Cancelled`."""
-_OLD_STARTS = "uuids of ", "under way ", UNDO_BEGUN
+_OLD_STARTS = "uuids of ", "under way ", "begun "
 """Begin the notes with which 0.11.0 marked a start that has no `ATTEMPTS`."""
 
 # The notes on values, waits, children and sagas.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Protocol
 
-from headwater.errors import Unavailable
+from headwater.errors import ConfigError, Unavailable
 
 TIMEOUT_S = 30.0
 """How long a call may take, unless the tier's address has a ``call_timeout``."""
@@ -18,6 +18,14 @@ def vanished(name: str, part: object) -> Unavailable:
     return Unavailable(
         f"the tier at {name} is gone: {part} is missing; check the address and mount its disk, or "
         "restart the process that writes it to begin an empty one"
+    )
+
+
+def read_only_kafka() -> ConfigError:
+    """The error for a write to the Kafka tier."""
+    return ConfigError(
+        "a `kafka:` location can only be read; write to a directory, an s3:// bucket or a database "
+        "instead, and then delete its topics NAME.chunks and NAME.manifests"
     )
 
 

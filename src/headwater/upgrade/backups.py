@@ -14,10 +14,8 @@ from headwater.backup.archive import Archive, Builder
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Kept
 from headwater.backup.names import START
 from headwater.config import Config
-from headwater.encryption import keyring_of
 from headwater.errors import CorruptData
 from headwater.tiers import Tier, open_tier
-from headwater.tiers.kafka import KafkaStore
 from headwater.upgrade.spool import LogRecord, Spool, open_spool
 from headwater.upgrade.translate import Advance, translate
 from headwater.wire import FORMAT, is_outdated
@@ -35,10 +33,7 @@ def open_backup(
     Raises :class:`CorruptData` for such damage unless ``partial``.
     """
     with ExitStack() as stack:
-        if url.lower().startswith("kafka:"):
-            tier = Tier(KafkaStore(url, config), keyring=keyring_of(config))
-        else:
-            tier = open_tier(url, config)
+        tier = open_tier(url, config)
         archive, damaged = Archive(stack.enter_context(closing(tier))), list[str]()
         if _is_outdated(archive):
             tier = stack.enter_context(open_tier(stack.enter_context(TemporaryDirectory()), config))

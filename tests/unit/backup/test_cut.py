@@ -72,9 +72,3 @@ def test_no_transaction_is_divided_and_with_equal_clocks_no_cause_is_missing(ske
 def test_a_cause_that_a_record_names_is_included_although_its_clock_is_ahead():
     cause, effect = RecentEvent(0, 0, 900, b"a"), RecentEvent(1, 0, 5, b"b", past=((0, 1),))
     assert choose_cut([cause, effect], [0, 1], [1, 1]).ends == [1, 1]
-
-
-def test_a_transaction_of_format_3_that_may_be_divided_needs_another_cut():
-    first, second = (RecentEvent(p, 0, 5 + p, b"%d" % p, ("id", None)) for p in range(2))
-    assert choose_cut([first, second], [1, 0], [1, 0]) is None
-    assert choose_cut([first, second], [1, 1], [1, 1]) == ([1, 1], [[], []])

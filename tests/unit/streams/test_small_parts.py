@@ -7,7 +7,6 @@ import pytest
 from headwater.config import Config
 from headwater.text import Throttle
 from streams.snapshots import Compactor
-from streams.snapshots.__main__ import main
 from streams.snapshots.commit import Counts
 from streams.snapshots.lag import Lag
 from tests.unit.streams.test_partition import Now
@@ -45,20 +44,3 @@ def test_counts_add_up() -> None:
     counts = Counts(events=2, longest_chain=7)
     counts.add(Counts(events=3, longest_chain=4, merges=1))
     assert (counts.events, counts.longest_chain, counts.merges) == (5, 7, 1)
-
-
-def test_a_wrong_option_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`python -m streams.snapshots` says what it takes."""
-    monkeypatch.setattr("sys.argv", ["streams.snapshots", "--rto-ms", "short"])
-    with pytest.raises(SystemExit, match="2"):
-        main()
-
-
-def test_without_a_kafka_it_says_what_to_do(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    """A wrong configuration ends it with a message, not a traceback."""
-    monkeypatch.setattr("sys.argv", ["streams.snapshots"])
-    monkeypatch.setenv("HEADWATER_CONFIG", "/nowhere/headwater.toml")
-    assert main() == 1
-    assert "cannot read the configuration file" in caplog.text
