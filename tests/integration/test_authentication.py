@@ -221,7 +221,7 @@ def test_insights_outlasts_its_tokens(secured, tmp_path):
     config = secured.config(OIDC | {ENDPOINT: "https://PROVIDER/token/9"})
     feed = Feed(secured.config({}), "samples")
     with programs(config, tmp_path) as started:
-        insights = started.start("insights", "headwater", ["insights"], **variables(config))
+        insights = started.start("insights", "headwater", ["-v", "insights"], **variables(config))
         eventually(lambda: tokens.issued.count("9") >= 10, 120, "renewals in both processes")
         list(feed.read_all())
         eventually(lambda: bool(feed.read(0.5)), 60, "a sample that was sent with a later token")

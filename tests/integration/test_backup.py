@@ -75,7 +75,9 @@ def test_killed_again_and_again_it_copies_everything_once(
                     HEADWATER_CRASH_AT=f"{point}:3",
                 )
                 dying.await_crash()
-            last = started.start("b-last", "headwater", ["backup", "run", *task, "--json-stats"])
+            last = started.start(
+                "b-last", "headwater", ["-v", "backup", "run", *task, "--json-stats"]
+            )
             eventually(lambda: counter[0] > 150, 30, "enough was written")
         await_compacted(config, stage.partitions)
         count_down(lambda: _behind(config, url), 60, "all is copied", step_s=0.2)

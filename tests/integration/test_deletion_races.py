@@ -31,8 +31,8 @@ def before_the_next_claim(monkeypatch, rival):
         rival()
         return own(*arguments, **options)
 
-    for module in ("deleting", "lives", "sync"):
-        monkeypatch.setattr(f"headwater.client.{module}.own", own_later)
+    for module in ("life.deleting", "life.lives", "client.sync"):
+        monkeypatch.setattr(f"headwater.{module}.own", own_later)
 
 
 def test_rival_erasures_of_a_deleted_family_leave_no_agent(hw, monkeypatch):

@@ -67,7 +67,7 @@ def heart(fleet: Config) -> Iterator[Heart]:
 
 def detector(started: Programs, name: str = "watcher", *options: str, **env: str) -> Program:
     """A detector that owns its partitions."""
-    program = started.start(name, "headwater", ["detect", *options], **env)
+    program = started.start(name, "headwater", ["-v", "detect", *options], **env)
     program.await_logged("has partitions")
     return program
 

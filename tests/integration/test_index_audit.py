@@ -74,7 +74,7 @@ def test_sleepers_with_damaged_life_entries_wake_and_are_reported(headwater_kafk
             hw.send("mail", "bye")
             assert hw.result("mail", timeout=60) == ["bye"]
             with healing(config, StateCorruptionStrategy()), programs(config, tmp_path) as started:
-                started.start("detector", "headwater", ["detect", "--audit-after", "1s"])
+                started.start("detector", "headwater", ["-v", "detect", "--audit-after", "1s"])
                 wanted = {f"agent:{key.decode()}" for key in keys}
                 eventually(lambda: repaired() == wanted, 90, "the repairs", step_s=1)
                 eventually(lambda: load_sweeps(config, [0]), 60, "a saved position", step_s=1)

@@ -39,7 +39,7 @@ def test_the_topics_of_insights_are_published(headwater_kafka, tmp_path):
         return kinds == {"pane", "memory", "settled"} and newest(config, "metrics")
 
     with programs(config, tmp_path) as under:
-        under.start("insights", "headwater", ["insights", *ARGUMENTS])
+        under.start("insights", "headwater", ["-v", "insights", *ARGUMENTS])
         eventually(has_all, PATIENCE_S, "insights writes its table and metrics")
     assert newest(config, "samples")[""][0] in ("node", "commit", "outcome", "tick")
 

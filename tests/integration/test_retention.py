@@ -158,7 +158,7 @@ def test_one_that_dies_midway_is_completed_by_the_next(
             "HEADWATER_SNAPSHOTS_KEEP": "1",
             "HEADWATER_CHECKPOINTS_COMPRESS_AFTER": "500ms",
         }
-        started.start(point, "headwater", ["retain", *options], **environ).await_crash()
+        started.start(point, "headwater", ["-v", "retain", *options], **environ).await_crash()
         began = time.monotonic()
         assert not job.run(now_ms()).failed
         assert time.monotonic() - began < 5

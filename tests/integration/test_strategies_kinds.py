@@ -551,7 +551,7 @@ def test_a_state_is_restored_wherever_the_instance_is_killed(
         programs(config, tmp_path) as started,
     ):
         env = {"HEADWATER_CRASH_AT": f"strategy.{crash}"}
-        first = started.start("first", "headwater", ["heal"], **env)
+        first = started.start("first", "headwater", ["-v", "heal"], **env)
         eventually(lambda: "assigned" in first.tail(), 60, "the first handler has partitions")
         a.has_many([name], kind=name)
         bad = failure(FailureType.STATE_CORRUPTION, f"agent:{name}", check="snapshots")

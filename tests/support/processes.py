@@ -110,7 +110,9 @@ class Programs(ChildProcesses):
 
     def compactor(self, name: str = "compactor", *, commit_ms: str = "250", **env: str) -> Program:
         """Start an instance of the compactor."""
-        return self.start(name, "headwater", ["compact", "--commit-interval-ms", commit_ms], **env)
+        return self.start(
+            name, "headwater", ["-v", "compact", "--commit-interval-ms", commit_ms], **env
+        )
 
 
 @contextmanager
