@@ -7,8 +7,7 @@ brokers delete and compact closed segments only, and close one only when a recor
 
 docs/backup.md#what-an-erasure-leaves lists what stays. The *margin* is ``erase_within`` minus
 ``snapshots_keep``, which is 48 hours by default. Records are redacted if they are written within
-``snapshots_keep`` + 1/4 margin (36 hours) of the erasure, and a ``kafka:`` tier's segment closes
-with a record that comes 1/8 margin (6 hours) later.
+``snapshots_keep`` + 1/4 margin (36 hours) of the erasure.
 
 All other content is removed within these times. The rest of ``erase_within`` is left for the
 brokers, which by default delete a file within six minutes.

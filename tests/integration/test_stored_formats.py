@@ -9,8 +9,11 @@ import headwater
 from consumers.backup import run_once
 from headwater.backup.archive import Archive
 from headwater.backup.names import MANIFEST_KEY, encode_manifest
+from headwater.cli.doctor import diagnose
 from headwater.errors import UnsupportedFormat
+from headwater.kafka.access import OPERATOR
 from headwater.kafka.layout import read_layout, recorded_format
+from headwater.kafka.topics import connect_fleet
 from headwater.state.life import wait_of
 from headwater.tiers import open_tier
 from headwater.upgrade.cluster import upgrade_cluster
@@ -145,6 +148,14 @@ def test_the_kafka_tier_is_read_and_never_written(headwater_kafka):
             with pytest.raises(headwater.ConfigError, match="can only be read"):
                 write()
         assert {entry.key: tier.load(entry.key) for entry in tier.list()} == before
+
+
+@pytest.mark.parametrize("setting", ["backup", "replica"])
+def test_doctor_reports_a_backup_that_is_left_in_the_kafka_tier(headwater_kafka, setting):
+    connect_fleet(config := fresh_config(headwater_kafka, partitions=1))
+    found = diagnose(config.with_(**{setting: "kafka:tier"}), OPERATOR)
+    (result,) = (each for each in found if each.check == "backup")
+    assert result.level == "problem" and "can only be read" in result.message
 
 
 def test_a_backup_without_a_format_is_continued(hw, config):

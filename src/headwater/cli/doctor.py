@@ -25,6 +25,7 @@ from headwater.cli.versions import installed_versions
 from headwater.clock import wall_ms
 from headwater.errors import (
     AuthenticationFailed,
+    ConfigError,
     HeadwaterError,
     KeyUnavailable,
     TopicMismatch,
@@ -747,9 +748,15 @@ def _backup(config: Config, partitions: int, *, runs: bool) -> CheckResult:
     """Whether the backup is complete. If not, retention keeps records for it for a limited time."""
     from headwater.backup.discover import why_unreadable
     from headwater.backup.pin import read_pins
+    from headwater.tiers.urls import check_writable
 
     pins = read_pins(config, range(partitions))
     place = config.backup or next((pin.address for pin in pins if pin.address and not runs), None)
+    try:
+        check_writable(place, config.replica)
+    except ConfigError as error:
+        advice = "change HEADWATER_BACKUP or HEADWATER_REPLICA, then start the backup"
+        return _problem("backup", str(error), advice)
     if conflict := apps.backup.location_conflict(config.with_(backup=place), partitions):
         return _problem("backup", conflict, "change HEADWATER_BACKUP, then start the backup")
     if not pins:

@@ -24,8 +24,8 @@ def vanished(name: str, part: object) -> Unavailable:
 def read_only_kafka() -> ConfigError:
     """The error for a write to the Kafka tier."""
     return ConfigError(
-        "a `kafka:` location can only be read; write to a directory, an s3:// bucket or a database "
-        "instead, and then delete its topics NAME.chunks and NAME.manifests"
+        "a `kafka:` location can only be read; move it to a directory, an s3:// bucket or a "
+        "database, as the changelog's upgrade steps describe"
     )
 
 
