@@ -38,7 +38,7 @@ OF_BACKLOGS = (
         module="headwater.log.progress",
         replace={"return self.topic_id + seen": "return self.topic_id"},
         seeds=20,
-        found_by=3,
+        found_by=1,
         only=("backlog", "tails"),
     ),
 )

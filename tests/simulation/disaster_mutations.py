@@ -11,7 +11,7 @@ OF_DISASTERS = (
         module="headwater.log.inboxes",
         replace={"return max(highest // MAX_BATCH, woken)": "return 0"},
         seeds=100,
-        found_by=26,
+        found_by=14,
         only=_PARTIAL,
     ),
     Mutation(

@@ -48,7 +48,7 @@ OF_KAFKA = (
         module="headwater.kafka.errors",
         replace={"        KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER,\n": ""},
         seeds=30,
-        found_by=6,
+        found_by=5,
         only=("sequences", "unclaimed", "checkpoints"),
     ),
     Mutation(

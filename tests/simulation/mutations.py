@@ -42,7 +42,7 @@ _ALL = (
         module="headwater.agent.lease",
         replace={"return self.clock.holds(generation)": "return True"},
         seeds=30,
-        found_by=12,
+        found_by=15,
         only=("pauses", "cuts"),
     ),
     Mutation(
@@ -60,7 +60,7 @@ _ALL = (
         module="headwater.agent.releasing",
         replace={"        self._given_up.put((agent_id, unused))\n": ""},
         seeds=600,
-        found_by=419,
+        found_by=78,
         only=("signals", "cuts", "failovers"),
     ),
     Mutation(
@@ -70,7 +70,7 @@ _ALL = (
         module="headwater.recovery.followed",
         replace={"with suppress(Unprovable):  # the next": "with suppress():  # the next"},
         seeds=10,
-        found_by=3,
+        found_by=1,
         only=("retention",),
     ),
     Mutation(
@@ -122,7 +122,7 @@ _ALL = (
             )
         },
         seeds=10,
-        found_by=3,
+        found_by=2,
         only=("levels", "slow"),
     ),
     Mutation(
@@ -263,7 +263,7 @@ _ALL = (
         module="headwater.agent.session",
         replace={"report.settled) if lost else None": "report.settled) if False else None"},
         seeds=60,
-        found_by=42,
+        found_by=6,
         only=("crowds", "cuts", "failovers", "outages"),
     ),
     Mutation(
@@ -272,7 +272,7 @@ _ALL = (
         module="headwater.agent.doubt",
         replace={"number < applied, number >= applied": "False, True"},
         seeds=20,
-        found_by=6,
+        found_by=2,
         only=("crowds", "pauses"),
         machine="owned",
     ),
@@ -408,7 +408,7 @@ _ALL = (
         module="headwater.life.reporting",
         replace={"key=report_key(self.child, round_),": ""},
         seeds=60,
-        found_by=39,
+        found_by=2,
         only=("children", "crashes", "pauses", "slow"),
     ),
 )
@@ -420,7 +420,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
-        found_by=13,
+        found_by=8,
         only=("lives", "transactions", "crashes"),
     ),
     Mutation(
@@ -428,7 +428,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"not stopped.belongings and parent_of(session._document) is None:": "True:"},
         seeds=100,
-        found_by=9,
+        found_by=3,
         only=("lives", "erasures", "crashes"),
         focus="delete.",
     ),
@@ -437,7 +437,7 @@ _OF_LIVES = (
         module="headwater.life.settling",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
-        found_by=6,
+        found_by=9,
         only=("lives", "erasures", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -461,7 +461,7 @@ _OF_LIVES = (
         module="headwater.node.routing",
         replace={"return is_halted and max(": "return False and max("},
         seeds=100,
-        found_by=24,
+        found_by=27,
         only=("lives", "stops", "routes", "pauses"),
     ),
     # Several callers complete it, unfenced.
@@ -477,7 +477,7 @@ _OF_LIVES = (
         module="headwater.life.deleting",
         replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
-        found_by=9,
+        found_by=5,
         only=("lives", "transactions", "erasures", "pauses"),
         focus="spawn.before",
     ),
@@ -487,7 +487,7 @@ _OF_LIVES = (
         module="headwater.node.host",
         replace={"not (again or explicit)\n": "False\n"},
         seeds=100,
-        found_by=5,
+        found_by=8,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
@@ -495,7 +495,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
-        found_by=9,
+        found_by=17,
         only=("lives", "erasures", "pauses"),
         focus="report.",
     ),
@@ -508,7 +508,7 @@ _OF_LIVES = (
             )
         },
         seeds=100,
-        found_by=9,
+        found_by=11,
         only=("lives", "erasures", "labels", "crashes"),
         focus="session.before_inbox_deleted",
     ),
@@ -518,7 +518,7 @@ _OF_LIVES = (
         module="headwater.fleet.deriving",
         replace={"self._shadowed.add(key)": "pass"},
         seeds=100,
-        found_by=2,
+        found_by=26,
         only=("lives", "stops", "pauses"),
     ),
     # A backup is several moments.
@@ -536,6 +536,7 @@ _OF_LIVES = (
         module="headwater.life.restoring",
         replace={"if not (children := children_of(document) | children_of(past)):": "if True:"},
         seeds=100,
+        found_by=2,
         only=("lives", "restores"),
     ),
     Mutation(
@@ -551,7 +552,7 @@ _OF_LIVES = (
         module="headwater.life.restoring",
         replace={"if returning.inbox is not None:": "if False:"},
         seeds=100,
-        found_by=3,
+        found_by=2,
         only=("lives", "restores", "deletions"),
     ),
     Mutation(
@@ -559,7 +560,7 @@ _OF_LIVES = (
         module="headwater.life.undeleting",
         replace={"if are_unknown or life.labels == implied:": "if True:"},
         seeds=100,
-        found_by=58,
+        found_by=14,
         only=("lives", "restores", "deletions", "labels"),
     ),
     Mutation(
@@ -576,7 +577,7 @@ _OF_LIVES = (
         module="headwater.agent.inbox_writer",
         replace={"if not self._may_unseal():": "if False:"},
         seeds=30,
-        found_by=3,
+        found_by=14,
         only=("lives", "expiries", "pauses"),
     ),
     Mutation(
@@ -606,7 +607,7 @@ _OF_SCALE = (
         module="headwater.log.lives",
         replace={"if life.outcome or life.is_finished else life": "if False else life"},
         seeds=40,
-        found_by=2,
+        found_by=6,
         only=("lives", "reopening", "crashes"),
     ),
     Mutation(

@@ -24,7 +24,7 @@ OF_SILENCE = (
         module="headwater.fleet.overdue",
         replace={"is None or node.all_listed:": "is None:"},
         seeds=10,
-        found_by=5,
+        found_by=6,
         only=("silence", "no-kind"),
     ),
 )
