@@ -99,7 +99,7 @@ HIDDEN = {
     "Recovered": "agent head types",
     "Route": "decode is_of_life",
 }
-"""Internal members and keywords, in addition to what a class's async twin lacks."""
+"""Internal members, in addition to what a class's async twin lacks."""
 
 SHOWN = {
     **dict.fromkeys(("Config", "DurableModel", "FleetView", "RecoveryContext"), ""),
@@ -209,8 +209,8 @@ def twins(name: str) -> dict[str, Definition]:
 
 
 def hidden(name: str) -> list[str]:
-    """The members or keywords to leave out."""
-    return " ".join(HIDDEN.get(key, "") for key in ("*", name, name.partition(".")[0])).split()
+    """The members of a class to leave out."""
+    return " ".join(HIDDEN.get(key, "") for key in ("*", name)).split()
 
 
 def public_members(name: str) -> dict[str, Definition]:
@@ -242,13 +242,12 @@ def prose(docstring: str, *, brief: bool = False) -> str:
     return text + ("\n\n†" if text.rpartition("\n")[2].startswith("    ") else " †")
 
 
-def parameters(name: str, function: Definition) -> str:
-    """Without `self`, annotations and hidden keywords, and with durations as text."""
+def parameters(function: Definition) -> str:
+    """Without `self` and annotations, and with durations as text."""
     args = deepcopy(function.node.args)
     for arg in ast.walk(args):
         arg.annotation = None
-    keywords = zip(args.kwonlyargs, args.kw_defaults, strict=True)
-    shown = {arg: value for arg, value in keywords if arg.arg not in hidden(name)}
+    shown = dict(zip(args.kwonlyargs, args.kw_defaults, strict=True))
     for arg in shown if inspect.isfunction(function.value) else ():
         value = inspect.signature(function.value).parameters[arg.arg].default
         if isinstance(value, timedelta):
@@ -290,14 +289,14 @@ def signature(name: str, title: str) -> str:
     found = lookup(name)[1]
     if not is_method(found.node):
         init = (name in CONSTRUCTED or name in adapters()) and members(name).get("__init__")
-        return f"`{title}({parameters(name, init)})`" if init else ""
+        return f"`{title}({parameters(init)})`" if init else ""
     note = async_note(twins(owner)[member].node if member else found.node)
     if member and f"a{member}" in members(owner):
         note = f" (await `a{member}`)"
     result = ast.unparse(found.node.returns)
     is_block = "contextmanager" in map(ast.unparse, found.node.decorator_list)
     arrow = "" if is_block or result in ("None", "Any", "T") else f" -> {result}"
-    return f"`{'with ' * is_block}{title}({parameters(name, found)}){arrow}`{note}"
+    return f"`{'with ' * is_block}{title}({parameters(found)}){arrow}`{note}"
 
 
 def listed(label: str, names: list[str]) -> str:

@@ -34,6 +34,7 @@ from headwater.cli.output import (
     say,
     size,
 )
+from headwater.cli.service_options import with_options
 from headwater.cli.services import bind
 from headwater.errors import ConfigError, CorruptData, HeadwaterError, Unavailable
 from headwater.process.services import NO_BACKUP
@@ -64,7 +65,8 @@ def backup() -> None:
     """Back up all agents to a storage tier."""
 
 
-@backup.command(params=[*service_options.BACKUP])
+@backup.command()
+@with_options(service_options.BACKUP)
 def run(**options: Any) -> None:
     """Back up continuously.
 
@@ -73,7 +75,8 @@ def run(**options: Any) -> None:
     bind("backup", options)()
 
 
-@backup.command(params=[*service_options.BACKUP_ONCE])
+@backup.command()
+@with_options(service_options.BACKUP_ONCE)
 @json_option
 def once(
     to: str | None, replica: str | None, hold: timedelta, segment_bytes: int, as_json: bool
@@ -84,15 +87,15 @@ def once(
     silence_client_logs()
     config = load_config()
     app = apps.backup
-    first, second = _location(config, to), replica or config.replica
-    check_writable(first, second)
+    to, replica = _location(config, to), replica or config.replica
+    check_writable(to, replica)
     with ExitStack() as stack:
         copied = app.run_once(
             config,
-            stack.enter_context(open_tier(first, config)),
+            stack.enter_context(open_tier(to, config)),
             segment_bytes=segment_bytes,
             hold=hold,
-            replica=stack.enter_context(open_tier(second, config)) if second else None,
+            replica=stack.enter_context(open_tier(replica, config)) if replica else None,
             advance=stack.enter_context(progress()),
         )
     total = app.Copies()

@@ -2,19 +2,38 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import click
-from click import Option
 
-from headwater.cli.options import DURATION, Duration
+from headwater.cli.options import Duration, duration_option, number_option
 from headwater.config.convert import as_size
 from headwater.config.services import COMPACTOR_CACHE, PUBLISHING_STRATEGIES
 from headwater.errors import ConfigError
 
+Decorator = Callable[[Any], Any]
+
+
+def with_options(options: Sequence[Decorator]) -> Decorator:
+    """A decorator that gives a command these options, in this order."""
+
+    def decorate(command: Any) -> Any:
+        for option in reversed(options):
+            command = option(command)
+        return command
+
+    return decorate
+
+
+def options_only(service: str) -> click.Command:
+    """A command that has the options of a service, and runs nothing."""
+    command: click.Command = with_options(BY_SERVICE[service])(click.Command(service))
+    return command
+
 
 def _share(text: str) -> float:
-    """Unlike `click.FloatRange`, this refuses ``nan``."""
+    """Parse a number from 0 to 1. `click.FloatRange` would accept ``nan``."""
     if not 0 <= (share := float(text)) <= 1:
         raise click.BadParameter(f"{text!r} is not a number from 0 to 1")
     return share
@@ -30,69 +49,68 @@ def _size_bytes(text: str) -> int:
     return size_bytes
 
 
-_duration = partial(Option, type=DURATION, metavar="DURATION")
-
-_JSON_STATS = Option(["--json-stats"], is_flag=True, help="Print statistics as JSON at the end.")
+_JSON_STATS = click.option(
+    "--json-stats", is_flag=True, help="Print statistics as JSON at the end."
+)
 
 COMPACTOR = (
-    Option(
-        ["--commit-interval-ms"],
-        type=click.IntRange(1, 60_000),
-        metavar="N",
-        help="Longest time between commits of a partition that has new events. By default it "
+    number_option(
+        "--commit-interval-ms",
+        None,
+        "Longest time between commits of a partition that has new events. By default it "
         "adapts to the load.",
+        most=60_000,
     ),
-    Option(
-        ["--cache-bytes"],
+    click.option(
+        "--cache-bytes",
         type=_size_bytes,
         metavar="SIZE",
         default=COMPACTOR_CACHE,
         envvar="HEADWATER_COMPACTOR_CACHE_BYTES",
         help="Memory for all caches of this instance together.",
     ),
-    Option(
-        ["--strategy"],
+    click.option(
+        "--strategy",
         metavar="NAME",
         default="outweigh",
         envvar="HEADWATER_SNAPSHOT_STRATEGY",
         help="How to choose between full snapshots, increments and merging them: outweigh, "
         "chain-length, budget, or the name of an installed one.",
     ),
-    Option(
-        ["--rto-ms"],
+    click.option(
+        "--rto-ms",
         type=click.FloatRange(0, min_open=True),
         metavar="N",
         envvar="HEADWATER_RTO_MS",
         help="For --strategy budget: the longest recovery time.",
     ),
-    Option(
-        ["--chain-longest"],
-        type=click.IntRange(0),
-        metavar="N",
+    number_option(
+        "--chain-longest",
+        None,
+        "For --strategy chain-length: the most increments per full snapshot, 10 by default.",
+        least=0,
         envvar="HEADWATER_CHAIN_LONGEST",
-        help="For --strategy chain-length: the most increments per full snapshot, 10 by default.",
     ),
-    Option(
-        ["--chain-share"],
+    click.option(
+        "--chain-share",
         type=_share,
         metavar="SHARE",
         envvar="HEADWATER_CHAIN_SHARE",
         help="For chain-length: the largest share of fields changed on average, 0.5 by default.",
     ),
-    Option(
-        ["--chain-counted"],
-        type=click.IntRange(1),
-        metavar="N",
+    number_option(
+        "--chain-counted",
+        None,
+        "For chain-length: how many increments to average over, 5 by default.",
         envvar="HEADWATER_CHAIN_COUNTED",
-        help="For chain-length: how many increments to average over, 5 by default.",
     ),
     _JSON_STATS,
 )
 
 RETENTION = (
-    _duration(["--interval"], default="5m", help="Time between two passes."),
-    Option(
-        ["--grace"],
+    duration_option("--interval", "5m", "Time between two passes."),
+    click.option(
+        "--grace",
         type=Duration(allows_zero=True),
         metavar="DURATION",
         default="10m",
@@ -101,21 +119,24 @@ RETENTION = (
 )
 
 _NOTIFIERS = (
-    Option(
-        ["--webhook", "webhooks"],
+    click.option(
+        "--webhook",
+        "webhooks",
         multiple=True,
         metavar="URL",
         envvar="HEADWATER_WEBHOOK",
         help="Post alerts to this URL, in Alertmanager's format; repeat for more.",
     ),
-    Option(
-        ["--notify-command", "commands"],
+    click.option(
+        "--notify-command",
+        "commands",
         multiple=True,
         metavar="COMMAND",
         help="Run this command for each alert, with its JSON on stdin; repeat for more.",
     ),
-    Option(
-        ["--slack-webhook", "slack_webhooks"],
+    click.option(
+        "--slack-webhook",
+        "slack_webhooks",
         multiple=True,
         metavar="URL",
         envvar="HEADWATER_SLACK_WEBHOOK",
@@ -124,47 +145,34 @@ _NOTIFIERS = (
 )
 
 DETECTORS = (
-    _duration(
-        ["--audit-after"],
-        default="10s",
-        help="When to check the agents' states for the first time.",
-    ),
+    duration_option("--audit-after", "10s", "When to check the agents' states for the first time."),
     *_NOTIFIERS,
 )
 
 STRATEGIES = (
     *_NOTIFIERS,
-    Option(
-        ["--attempts"],
-        type=click.IntRange(1),
-        metavar="N",
-        default=3,
-        help="Attempts before a failure is escalated.",
+    number_option("--attempts", 3, "Attempts before a failure is escalated."),
+    number_option(
+        "--quarantine-after",
+        3,
+        "Quarantine an agent that crashed N nodes in a row; 0: never.",
+        least=0,
     ),
-    Option(
-        ["--quarantine-after"],
-        type=click.IntRange(0),
-        metavar="N",
-        default=3,
-        help="Quarantine an agent that crashed N nodes in a row; 0: never.",
-    ),
-    _duration(
-        ["--partition-patience"],
-        default="30s",
+    duration_option(
+        "--partition-patience",
+        "30s",
+        "Move agents from nodes that the others cannot reach for this long.",
         envvar="HEADWATER_PARTITION_PATIENCE",
-        help="Move agents from nodes that the others cannot reach for this long.",
     ),
 )
 
 INSIGHTS = (
-    _duration(["--window"], default="5s", help="Length of the tumbling windows."),
-    _duration(
-        ["--sliding"],
-        default="1m",
-        help="Length of the sliding windows; one starts with each window.",
+    duration_option("--window", "5s", "Length of the tumbling windows."),
+    duration_option(
+        "--sliding", "1m", "Length of the sliding windows; one starts with each window."
     ),
-    Option(
-        ["--strategy"],
+    click.option(
+        "--strategy",
         type=click.Choice(PUBLISHING_STRATEGIES),
         metavar="NAME",
         default="periodic",
@@ -177,28 +185,26 @@ INSIGHTS = (
 
 BACKUP_LOCATION_HELP = "Location of the backup. Default: HEADWATER_BACKUP."
 BACKUP_ONCE = (
-    Option(["--to"], metavar="URL", help=BACKUP_LOCATION_HELP),
-    Option(
-        ["--replica"],
+    click.option("--to", metavar="URL", help=BACKUP_LOCATION_HELP),
+    click.option(
+        "--replica",
         metavar="URL",
         help="Also keep each agent's newest full snapshot here. Default: HEADWATER_REPLICA.",
     ),
-    _duration(
-        ["--hold"],
-        default="3d",
-        help="How long retention keeps records for the backup after it has stopped.",
+    duration_option(
+        "--hold", "3d", "How long retention keeps records for the backup after it has stopped."
     ),
-    Option(
-        ["--segment-bytes"],
-        type=click.IntRange(1 << 10, 32 << 20),
-        metavar="N",
-        default=16 << 20,
-        help="Largest segment, before compression.",
+    number_option(
+        "--segment-bytes",
+        16 << 20,
+        "Largest segment, before compression.",
+        least=1 << 10,
+        most=32 << 20,
     ),
 )
 BACKUP = (
     *BACKUP_ONCE,
-    _duration(["--interval"], default="10s", help="Time between two copies."),
+    duration_option("--interval", "10s", "Time between two copies."),
     _JSON_STATS,
 )
 
@@ -210,4 +216,4 @@ BY_SERVICE = {
     "backup": BACKUP,
     "insights": INSIGHTS,
 }
-"""By the names in `headwater.process.services.SERVICES`."""
+"""The options of each service in `headwater.process.services.SERVICES`."""
