@@ -1,7 +1,7 @@
 """Detectors: find failures, and report them to the ``recovery`` topic.
 
-``headwater detect`` runs one instance; several share the work,
-and one of them reports each failure.
+``headwater detect`` runs one instance; several share the work, and one of them reports each
+failure.
 """
 
 from headwater.fleet.records import FailureEvent, FailureType, Severity

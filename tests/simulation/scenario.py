@@ -33,7 +33,7 @@ FAULTS: Mapping[str, float] = {
     "congestion": 0.15,  # brokers have a capacity, and phases in which each request takes long
     "resends": 0.15,  # a commit or abort is sent again, and the original arrives much later
     "duplicates": 0.1,  # a producer sends stored records again, in a new epoch
-    "archives": 0.1,  # a broker refuses a sequence number of a lasting writer, which is fatal
+    "archives": 0.1,  # a broker refuses a long-lived writer's sequence number, which is fatal
     "sequences": 0.1,  # the same for any producer
 }
 """Each fault, and the share of seeds that have it."""

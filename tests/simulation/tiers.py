@@ -1,4 +1,4 @@
-"""Tiers that cannot be reached, the check that a repair waits for them, and a lasting writer."""
+"""Unreachable tiers, the check that a repair waits for them, and a long-lived writer."""
 
 from __future__ import annotations
 

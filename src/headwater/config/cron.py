@@ -157,8 +157,8 @@ class Cron(NamedTuple):
 
 
 def portable(expression: str) -> str:
-    """Without ``?``, full names and ranges that wrap, so that cronsim reads it. Everything else
-    stays as it is, including mistakes.
+    """Rewrite ``?``, full names and wrapping ranges, which cronsim cannot parse. The rest of the
+    expression is not changed or validated.
     """
     fields = expression.split()
     if len(fields) in (5, 6):

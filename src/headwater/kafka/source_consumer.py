@@ -1,7 +1,7 @@
 """Reads an application's topic in a consumer group, from the progress that the log holds.
 
-The group shares the partitions. Its offsets follow the progress, for Kafka's tools. They count only
-where a person has moved them, or a release that kept its progress only there.
+The group shares the partitions. Its offsets follow the progress, for Kafka's tools. They apply only
+if an operator has reset them, or if an earlier release stored its progress only there.
 """
 
 from __future__ import annotations
