@@ -13,7 +13,7 @@ from benchmarks.cluster import Cluster, cluster, delete_topics, fresh_config, se
 from benchmarks.compact import AGENTS, KEYS, PARTITIONS, make_events, warm_up
 from benchmarks.load import Event, Feeder
 from benchmarks.report import Report, Target, say
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 
 ROUNDS = 3
 EVENTS = 200_000

@@ -15,9 +15,9 @@ from typing import Any, NamedTuple
 from benchmarks.measure import Meter
 from benchmarks.report import Report, Target, say
 from headwater import STRONG, Config
-from headwater.agent.operations import OperationRecorder
-from headwater.agent.publisher import Publisher
 from headwater.checking import MODELS, Answer, Operation, Outcome, check, read_history
+from headwater.producer.consistency.operation_samples import OperationRecorder
+from headwater.producer.publish.publisher import Publisher
 
 NO_HISTORIES = "no recorded histories: set HEADWATER_HISTORIES to the folder of expected.json"
 ROUNDS = 3

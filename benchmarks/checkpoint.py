@@ -14,7 +14,7 @@ from benchmarks.settling import settled, size_of
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 from tests.support.postgres import postgres
 
 ROUNDS = 3

@@ -21,7 +21,7 @@ from confluent_kafka.admin import (
 from benchmarks.report import say
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.consume.reader import Reader
 from headwater.local import LocalKafka, kafka_or_existing
 
 # A broker with room for throughput; lean settings are for start-up time. The cleaner looks often.

@@ -19,7 +19,7 @@ from benchmarks.peers import kafka_streams_app
 from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
 from headwater.errors import LocalKafkaError
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 from headwater.state.patch import SET, encode_patch
 
 ROUNDS = 3

@@ -19,14 +19,14 @@ from benchmarks.cluster import cluster, delete_topics, fresh_config
 from benchmarks.compaction import compacting
 from benchmarks.load import BEGIN, Chain, Event, Feeder, Texts, make_chains, set_data
 from benchmarks.report import Report, Target, say
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.console.access import TOKEN_VARIABLE, listen
-from headwater.fleet.deriving import status_note
-from headwater.fleet.directory import NoteWriter
-from headwater.fleet.feed import Sender
+from headwater.fleet.clients import Sender
 from headwater.fleet.records import Metric, Route
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
+from headwater.fleet.routes.derivation import status_note
+from headwater.fleet.routes.directory import NoteWriter
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.process.supervise import ChildProcesses, child_environment, headwater_command
 from headwater.state.patch import SET, encode_patch
 

@@ -32,10 +32,10 @@ from benchmarks.isolation import adopt_orphans, isolate_network
 from benchmarks.peers import servers
 from benchmarks.peers.environment import peer_python
 from benchmarks.traffic import CountedKafka, counted_kafka
+from headwater.diagnostics.text import install_hint
 from headwater.local import prepare
 from headwater.local.ports import is_free
 from headwater.process.supervise import ChildProcesses, headwater_command
-from headwater.text import install_hint
 from tests.support.postgres import find_programs, postgres
 
 ROLES = ("broker", "services", "worker", "client")

@@ -35,7 +35,7 @@ from benchmarks.failover_fleet import (
 from benchmarks.measure import percentile
 from benchmarks.report import Report, Target, say
 from headwater.config import Config
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import LocalKafka
 from headwater.recovery import Failed
 

@@ -11,10 +11,10 @@ from confluent_kafka import ElectionType
 
 import headwater
 from headwater import Client
-from headwater.agent.session import Session
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.local import LocalKafka
+from headwater.producer.sessions.session import Session
 
 _PATIENCE_S = 60.0
 _CALM_S = 1.0

@@ -12,9 +12,9 @@ from benchmarks.failover_fleet import PATIENCE_S, BenchmarkProcesses
 from benchmarks.load import BEGIN, Feeder, make_chains, set_data
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import DEFAULT_PARTITIONS
-from headwater.log.sealing import decode_snapshot
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS
+from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.state.patch import encode_patch
 
 AGENTS = 1000

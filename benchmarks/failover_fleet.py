@@ -22,12 +22,12 @@ from benchmarks.failover_agents import NOTES_ENV
 from benchmarks.report import say
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType
-from headwater.fleet.routes import Routes
+from headwater.fleet.routes.table import Routes
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.consume.reader import Reader
 from headwater.log.records import parse
 from headwater.process.supervise import ChildProcesses, child_environment, headwater_command
 

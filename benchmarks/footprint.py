@@ -15,7 +15,7 @@ from benchmarks.child import run_side
 from benchmarks.cluster import Cluster, config_of, delete_topics, fresh_config, settings_of
 from benchmarks.compaction import compacting
 from benchmarks.report import Report, Target, say
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_topics
 from headwater.local import LocalKafka
 
 SESSIONS, SHARED = 1000, 100

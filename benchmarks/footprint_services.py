@@ -21,9 +21,9 @@ from benchmarks.cluster import Cluster, delete_topics, fresh_config
 from benchmarks.failover_fleet import BenchmarkProcesses
 from benchmarks.report import Target, say
 from headwater.config import Config
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from headwater.kafka import clients
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
 

@@ -22,8 +22,8 @@ from confluent_kafka import Producer
 
 from benchmarks.cluster import Cluster, delete_topics, fresh_config
 from headwater import Config
-from headwater.clock import wall_ms
-from headwater.fleet.feed import Feed, decoded, partitions_of
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Feed, decoded, partitions_of
 from headwater.fleet.records import (
     AgentReport,
     Heartbeat,
@@ -33,12 +33,13 @@ from headwater.fleet.records import (
     ProcessRole,
     Resources,
 )
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import kafka_or_existing
 from headwater.local.settings import NO_SYNC
 from headwater.process.supervise import ChildProcesses, child_environment
 from headwater.wire import codec
-from streams.insights import batching, worker
+from streams.insights import batches as batching
+from streams.insights import worker
 
 VARIANTS = ("no-fetch-wait", "no-batch-events", "no-holding", "no-direct-send")
 _ROUNDS, _WARM_S, _MEASURED_S = 3, 20, 15  # one period of commits, and three panes

@@ -6,10 +6,10 @@ import hashlib
 import subprocess
 from pathlib import Path
 
-from headwater.local.jars import Jar, fetch_jar
-from headwater.local.java import find_java
+from headwater.local.install.jars import Jar, fetch_jar
+from headwater.local.install.java import find_java
 from headwater.local.lock import file_lock
-from headwater.local.paths import cache_dir
+from headwater.machine.paths import cache_dir
 
 _COMPILER = Jar(
     sha256="c786468c65e906498e7e36ece4e0d04c6d3dd34c9a61b34a3a5b512801911a82",

@@ -17,7 +17,7 @@ from benchmarks.cluster import cluster, delete_topics, fresh_config, settings_of
 from benchmarks.compaction import compacting
 from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_topics
 from tests.support.postgres import postgres
 
 _BARS = {

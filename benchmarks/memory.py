@@ -18,15 +18,15 @@ from benchmarks.failover_fleet import BenchmarkProcesses, tree_of
 from benchmarks.report import Report, Target, say
 from benchmarks.year_fill import labels_of, name_of
 from benchmarks.year_installation import cpu_s
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
-from headwater.kafka.writer import Writer
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.log.chain import partition_of
-from headwater.state.life import START, StartRecord
 from headwater.state.patch import SET
-from headwater.state.runtime import NEXT, RUNTIME
+from headwater.state.runtime.entries import NEXT, RUNTIME
+from headwater.state.runtime.lifecycle import START, StartRecord
 from tests.support.compaction import Author
 
 AGENTS, QUICK_AGENTS = 60_000, 16_000

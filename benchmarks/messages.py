@@ -7,7 +7,7 @@ from benchmarks.cluster import cluster, delete_topics, fresh_config, settings_of
 from benchmarks.compaction import compacting
 from benchmarks.peers.environment import peer_python
 from benchmarks.report import Report, Target, say
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.postgres import postgres
 
 AGENTS = 100

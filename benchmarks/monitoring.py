@@ -15,9 +15,9 @@ from benchmarks import compact, publish
 from benchmarks.child import run_side
 from benchmarks.cluster import cluster, config_of, delete_topics, fresh_config, settings_of
 from benchmarks.report import Report, Target, say
-from headwater.kafka.topics import connect_topics
+from headwater.diagnostics.tracing import is_tracing
+from headwater.kafka.topics.setup import connect_topics
 from headwater.process.program import settled
-from headwater.tracing import is_tracing
 from streams.snapshots import Compactor
 from streams.snapshots.app import monitor_of
 

@@ -10,10 +10,10 @@ import headwater
 from benchmarks.cluster import config_of, make_topic, read_all
 from benchmarks.measure import Meter
 from headwater.backup import Archive
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 from headwater.recovery import Failed
 from headwater.tiers import open_tier
 

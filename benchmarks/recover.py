@@ -9,7 +9,7 @@ from benchmarks.cluster import Cluster, cluster, delete_topics, fresh_config, se
 from benchmarks.fleet import Fleet, build_fleet
 from benchmarks.report import Report, Target, say
 from headwater.config import Config
-from headwater.kafka.topics import DEFAULT_PARTITIONS
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS
 
 ROUNDS = 3
 SMALL = 1_000

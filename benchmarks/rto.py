@@ -12,7 +12,7 @@ from benchmarks.compaction import compacting
 from benchmarks.load import BEGIN, Chain, Event, Feeder, Texts, make_chains, set_data
 from benchmarks.report import Report, Target, say
 from headwater.config import Config
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_topics
 from headwater.state.patch import SET, encode_patch
 
 ROUNDS = 3

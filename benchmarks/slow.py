@@ -20,9 +20,9 @@ import headwater
 from benchmarks.failover_fleet import BenchmarkProcesses
 from benchmarks.report import Report, Target, say
 from benchmarks.slow_lives import USERS, LifeLoad, ThreeChanges
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.records import FailureEvent
 from headwater.local import LocalKafka
 from tests.support.relay import Relay

@@ -20,7 +20,7 @@ from benchmarks.load import BEGIN, Feeder, Texts, make_chains, set_data
 from benchmarks.measure import Meter, per_event
 from benchmarks.report import Report, say
 from headwater.config import Config
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_topics
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_topics
 from headwater.state.patch import encode_patch
 from headwater.upgrade.topic_set import TopicSet
 from streams.rebuild import rebuild

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from benchmarks.cluster import Cluster
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.identity import ask_ids, told_ids
+from headwater.kafka.topics.identity import ask_ids, told_ids
 from headwater.local import LocalKafka
 from headwater.local.settings import running_properties
 from tests.support.relay import Exchange, Relay, client_of, kind_of

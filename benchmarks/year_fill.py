@@ -18,20 +18,28 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from benchmarks.year_agents import ANSWER
-from consumers.detectors.index_cursors import RECORDS_A_ROUND
-from headwater.clock import wall_ms
+from consumers.detectors.audit.index_cursors import RECORDS_A_ROUND
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.topics import DEFAULT_PARTITIONS
-from headwater.kafka.writer import Writer
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS
 from headwater.log.chain import partition_of
 from headwater.log.fold import Agent, Head
-from headwater.log.inboxes import inbox_id
-from headwater.log.lists import ADDED, Rows, rows_of
-from headwater.log.lives import DONE, LIFE_KEY, SLEEPER_KEY, LifeEntry, SleepNote, encode_life
-from headwater.log.sealing import seal
-from headwater.log.snapshots import (
+from headwater.log.lifecycle.entry import (
+    DONE,
+    LIFE_KEY,
+    SLEEPER_KEY,
+    LifeEntry,
+    SleepNote,
+    encode_life,
+)
+from headwater.log.lifecycle.waits import wait_names
+from headwater.log.messages.inboxes import inbox_id
+from headwater.log.snapshots.chunks import seal
+from headwater.log.snapshots.index_lists import ADDED, Rows, rows_of
+from headwater.log.snapshots.proof import (
     OWNER_KEY,
     POSITION_KEY,
     IndexEntry,
@@ -39,12 +47,11 @@ from headwater.log.snapshots import (
     encode_entry,
     full_snapshot,
 )
-from headwater.log.waits import wait_names
-from headwater.state.life import START, StartRecord
 from headwater.state.model import new_document
-from headwater.state.runtime import NEXT, RUNTIME
-from streams.snapshots.paging import TAIL
-from streams.snapshots.rebuilding import facts_of
+from headwater.state.runtime.entries import NEXT, RUNTIME
+from headwater.state.runtime.lifecycle import START, StartRecord
+from streams.snapshots.index.derivation import facts_of
+from streams.snapshots.index.page_writer import TAIL
 from streams.snapshots.store import KafkaStore, Readers, encode_position
 from streams.snapshots.tracked import Position
 

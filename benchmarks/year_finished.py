@@ -30,7 +30,7 @@ from benchmarks.year_installation import (
     usage,
 )
 from consumers.backup.job import run_once
-from headwater.log.lists import LifeStage
+from headwater.log.snapshots.index_lists import LifeStage
 from headwater.tiers import open_tier
 
 ROUNDS = 3

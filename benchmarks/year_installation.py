@@ -22,10 +22,10 @@ from benchmarks.cluster import Cluster
 from benchmarks.year_fill import PARTITIONS, fill, name_of
 from headwater.config import Config
 from headwater.console.access import TOKEN_VARIABLE
-from headwater.kafka.topics import DEFAULT_PARTITIONS, connect_fleet
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
-from headwater.log.lists import LifeStage
+from headwater.log.snapshots.index_lists import LifeStage
 from headwater.process.supervise import ChildProcesses, child_environment, headwater_command
 from headwater.recovery import Recovery
 from headwater.recovery.verify import Verified, verify

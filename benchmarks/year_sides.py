@@ -19,10 +19,10 @@ import psutil
 from confluent_kafka import Consumer, Message
 
 import headwater
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.topics import DEFAULT_PARTITIONS
+from headwater.kafka.topics.setup import DEFAULT_PARTITIONS
 
 _PASSES = 21
 _AUDITED_PARTITIONS = 3
@@ -120,7 +120,7 @@ def retention_pass(params: dict[str, Any]) -> dict[str, Any]:
 
 def audit_round(params: dict[str, Any]) -> dict[str, Any]:
     """The index records that rounds of the audit's sweep read to choose and verify agents."""
-    from consumers.detectors.index_cursors import AGENTS_A_ROUND, IndexCursors, SweepPosition
+    from consumers.detectors.audit.index_cursors import AGENTS_A_ROUND, IndexCursors, SweepPosition
     from headwater.recovery import Recovery
     from headwater.recovery.verify import verify
 
@@ -136,7 +136,8 @@ def audit_round(params: dict[str, Any]) -> dict[str, Any]:
 
 def audit_sweep(params: dict[str, Any]) -> dict[str, Any]:
     """A detector whose audit does not pause, until it has swept all agents or ``seconds`` pass."""
-    from consumers.detectors import auditor, service
+    from consumers.detectors import service
+    from consumers.detectors.audit import auditor
     from headwater.fleet.records import FailureType
 
     auditor._LEAST_REST_S, auditor._POLL_S, auditor._SWEEP_REST_TIMES = 0.01, 0.001, 0

@@ -29,8 +29,8 @@ from benchmarks.year_installation import (
     installation,
     is_ready,
 )
-from consumers.detectors.auditor import FIRST
-from headwater.log.lists import LifeStage
+from consumers.detectors.audit.auditor import FIRST
+from headwater.log.snapshots.index_lists import LifeStage
 
 WAKES = 40
 _SETTLE_S = FIRST.total_seconds() + 5

@@ -12,9 +12,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from headwater.local.archive import broker_command, broker_environment
 from headwater.local.brokers import prepare
 from headwater.local.cluster import configured_properties
+from headwater.local.install.class_archive import broker_command, broker_environment
 from headwater.local.layout import write_node
 from headwater.local.settings import LOOPBACK, SYNC, BrokerNode, server_properties
 

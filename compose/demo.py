@@ -17,14 +17,14 @@ from collections.abc import Iterable
 import headwater
 from compose.auditors import Auditor, agent_ids, plan_of, wanted_hash
 from headwater.client import Client
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import AgentNotFound, HeadwaterError, RetryableError
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import CommandKind, NodeMode, RouteStatus
-from headwater.fleet.routes import Routes
-from headwater.kafka.topics import connect_fleet
+from headwater.fleet.routes.table import Routes
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.startup import prepare_process
 
 log = logging.getLogger("compose.demo")

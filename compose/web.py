@@ -6,7 +6,7 @@ import os
 import secrets
 import sys
 
-from headwater.cli.web import TOKEN_VARIABLE
+from headwater.cli.run.web import TOKEN_VARIABLE
 
 if __name__ == "__main__":
     if not os.environ.get(TOKEN_VARIABLE, "").strip():

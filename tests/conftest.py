@@ -120,16 +120,16 @@ module_loggers = pytest.fixture(
 def _near_on_a_busy_machine():
     """Or the load would decide how many clients and records a test counts."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("headwater.kafka.round_trips._DISTANT_S", 0.03)
+        patch.setattr("headwater.kafka.health.round_trips._DISTANT_S", 0.03)
         yield
 
 
 @pytest.fixture(params=["near", "distant"])
 def either_distance(request, monkeypatch):
     """Reads are made in turn, or overlap, however fast the broker answers."""
-    monkeypatch.setattr("headwater.kafka.round_trips._clusters", {})
+    monkeypatch.setattr("headwater.kafka.health.round_trips._clusters", {})
     limit_s = 0 if request.param == "distant" else float("inf")
-    monkeypatch.setattr("headwater.kafka.round_trips._DISTANT_S", limit_s)
+    monkeypatch.setattr("headwater.kafka.health.round_trips._DISTANT_S", limit_s)
 
 
 @pytest.fixture(autouse=True)

@@ -17,14 +17,14 @@ import msgspec
 
 from headwater.backup.pin import BackupPin
 from headwater.fleet.conditions import Condition
-from headwater.kafka.binding import TopicBinding
-from headwater.log.large import LargePatch
-from headwater.log.lists import Rows
-from headwater.log.lives import LifeEntry, LifeNote
-from headwater.log.notes import Forget, Note, PolicyNote
-from headwater.log.pages import PageRoot
-from headwater.log.steps import StepFailure, StepMark
-from headwater.recovery.replaced import Remains
+from headwater.kafka.topics.binding import TopicBinding
+from headwater.log.checkpoint_markers import Forget, Note, PolicyNote
+from headwater.log.large_patches import LargePatch
+from headwater.log.lifecycle.entry import LifeEntry, LifeNote
+from headwater.log.lifecycle.step_marks import StepFailure, StepMark
+from headwater.log.snapshots.index_lists import Rows
+from headwater.log.snapshots.index_pages import PageRoot
+from headwater.recovery.history.replaced import Remains
 from headwater.state.model import new_document
 from headwater.tiers.kafka import _ChunkList
 from headwater.upgrade.cluster import _Journal

@@ -8,10 +8,10 @@ from typing import Annotated, Any, Literal, NamedTuple, NotRequired, TypedDict, 
 from msgspec import Meta, structs
 
 from headwater.fleet.records import FleetRecord
-from headwater.life.schedules import SchedulePlan
-from headwater.log.limits import QueueEntry
-from headwater.log.progress import SourceProgress
-from headwater.state.inbox import WakeRequest
+from headwater.lifecycle.schedules import SchedulePlan
+from headwater.log.messages.limits import QueueEntry
+from headwater.log.messages.source_progress import SourceProgress
+from headwater.state.runtime.inbox import WakeRequest
 from headwater.wire import codec
 from headwater.wire.added import _shape
 

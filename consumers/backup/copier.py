@@ -33,15 +33,15 @@ from headwater.backup.moment import reach_of_moment
 from headwater.backup.names import START, Offsets, SegmentName, is_behind, up_to
 from headwater.backup.newest import newest_records
 from headwater.backup.pin import BackupPin
-from headwater.backup.relocate import pointed_to
-from headwater.backup.source import encode_replica, replica_key
-from headwater.clock import wall_ms
-from headwater.crash import crash_point
+from headwater.backup.restore.relocate import pointed_to
+from headwater.backup.snapshot_sources import encode_replica, replica_key
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import ConfigError, CorruptData, TooLarge, Unavailable, UndecodableRecord
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
-from headwater.log.lives import LIFE_KEY
-from headwater.log.sealing import decode_snapshot, is_chunk_key
-from headwater.log.snapshots import (
+from headwater.log.lifecycle.entry import LIFE_KEY
+from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
+from headwater.log.snapshots.proof import (
     FULL,
     POSITION_KEY,
     PROOF_ERRORS,
@@ -52,9 +52,9 @@ from headwater.log.snapshots import (
 from headwater.tiers import Tier
 from headwater.wire import codec
 
-from .erasing import BackupEraser
-from .reencrypting import of_backup, of_replicas
-from .source import Pins, Source
+from .eraser import BackupEraser
+from .reencryption import of_backup, of_replicas
+from .source_cluster import Pins, Source
 
 log = logging.getLogger("headwater.backup")
 

@@ -12,11 +12,11 @@ from typing import NamedTuple
 from confluent_kafka import Message
 
 from headwater.errors import Unavailable, UndecodableRecord
+from headwater.kafka.consume.transaction_outcomes import ATTEMPT_HEADER, HEADER, headers_of
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.outcomes import ATTEMPT_HEADER, HEADER, headers_of
-from headwater.log.past import PAST_HEADER, decode_past
+from headwater.log.causal_past import PAST_HEADER, decode_past
 
-from .source import Source
+from .source_cluster import Source
 
 _QUIET_ATTEMPTS, _ATTEMPTS = 8, 40
 _TICK_S = 0.002

@@ -17,22 +17,22 @@ from headwater.backup.archive import SEGMENT_BYTES, Archive
 from headwater.backup.bucket import REMEDY, BucketCheck, check_bucket
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS
 from headwater.backup.names import START, Offsets, is_behind
+from headwater.concurrency.loops import End, LoopThreads
 from headwater.config import Config
 from headwater.errors import ConfigError, HeadwaterError, RetryableError
 from headwater.fleet.conditions import Condition
-from headwater.kafka.access import BACKUP
-from headwater.kafka.broker_clock import deletion_time_ms
-from headwater.kafka.membership import Membership
-from headwater.kafka.prefetch import Spans
-from headwater.kafka.topics import connect_topics
-from headwater.loops import End, LoopThreads
+from headwater.kafka.consume.prefetch import Spans
+from headwater.kafka.groups.membership import Membership
+from headwater.kafka.health.broker_clock import deletion_time_ms
+from headwater.kafka.topics.acls import BACKUP
+from headwater.kafka.topics.setup import connect_topics
 from headwater.process.endpoint import STARTING, MetricFamily, counter, gauge
 from headwater.tiers import Tier
 
 from .copier import HOLD, Copier, Copies, SnapshotCopier
 from .moments import Copied, MomentTaker
 from .routes import RouteCopier
-from .source import Pins, Source, begin, check
+from .source_cluster import Pins, Source, begin, check
 
 log = logging.getLogger("headwater.backup")
 

@@ -27,15 +27,15 @@ from headwater.backup.moment import (
     tail_start,
 )
 from headwater.backup.names import START, Offsets, SegmentName
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Unavailable, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import PATCHING
-from headwater.log.large import decode_large
+from headwater.log.large_patches import decode_large
 from headwater.log.records import READERS, parse
 
 from .cut import find_cut
-from .source import Source
+from .source_cluster import Source
 
 log = logging.getLogger("headwater.backup")
 

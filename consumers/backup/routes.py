@@ -14,22 +14,22 @@ from msgspec.structs import replace
 
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, Kept
-from headwater.backup.hosted import save_hosted
+from headwater.backup.hosted_routes import save_hosted
 from headwater.backup.names import ROOT
 from headwater.backup.newest import NewestRecords, newest_records
 from headwater.encryption.local import temporary_cipher
 from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord, UnsupportedFormat
-from headwater.fleet.deriving import DERIVED, RecordedRoutes, agent_of
-from headwater.fleet.feed import partitions_of
+from headwater.fleet.clients import partitions_of
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import LABELS, SET_ASIDE
+from headwater.fleet.routes.derivation import DERIVED, RecordedRoutes, agent_of
+from headwater.fleet.routes.table import LABELS, SET_ASIDE
+from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.outcomes import headers_of
 from headwater.log.fold import genesis
-from headwater.log.lives import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
+from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
 from headwater.wire.added import FIELDS_HEADER
 
-from .source import Source
+from .source_cluster import Source
 
 PROGRESS_KEY = f"{ROOT}/routes-progress"
 PROGRESS_STEP = 1000

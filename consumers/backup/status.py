@@ -12,13 +12,13 @@ from headwater.backup.names import Manifest, Offsets
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 from headwater.log.records import READERS
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.tiers import Tier
 
-from .source import Source, check
+from .source_cluster import Source, check
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,15 +8,15 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from headwater.config import Config
-from headwater.fleet.alerts import strategies_down
 from headwater.fleet.conditions import Condition
+from headwater.fleet.failures.alerts import strategies_down
 from headwater.fleet.records import ProcessRole
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 
-from ..strategies.local_alarm import LocalAlarm
-from ..strategies.notifiers import make_notifiers
-from .auditor import FIRST
+from ..strategies.alerts.local_alarm import LocalAlarm
+from ..strategies.alerts.notifiers import make_notifiers
+from .audit.auditor import FIRST
 from .service import DetectionService
 
 

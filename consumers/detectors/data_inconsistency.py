@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from headwater.fleet.assignment import Assignment
 from headwater.fleet.commands import CommandClient, CommandResult
 from headwater.fleet.components import agent_component
 from headwater.fleet.records import (
@@ -21,10 +20,11 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
+from headwater.fleet.routes.assignment import Assignment
 from headwater.recovery import Recovery
 
+from .audit.replay import replay
 from .detector import Finding
-from .replay import replay
 
 _OWNER, _REPLICA = "owner", "replica:"
 SNAPSHOTS = "snapshots"

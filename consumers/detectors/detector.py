@@ -15,7 +15,7 @@ from headwater.fleet.records import (
     FailureType,
     Severity,
 )
-from headwater.kafka.topics import HEARTBEATS
+from headwater.kafka.topics.setup import HEARTBEATS
 from headwater.log.chain import partition_of
 
 Topic = tuple[FailureType, str, str]

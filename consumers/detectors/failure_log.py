@@ -9,17 +9,17 @@ from contextlib import suppress
 
 import msgspec
 
-from headwater.clock import suspended_clock, wall_ms
+from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
+from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError
-from headwater.fleet.audit import audit
-from headwater.fleet.feed import Sender, partition_for
+from headwater.fleet.clients import Sender, partition_for
+from headwater.fleet.failures.audit import audit
 from headwater.fleet.records import FailureEvent, FailureType, Severity
 from headwater.fleet.tables import TableUpdate, TopicTables
-from headwater.kafka.delivery import DeliveryReport
-from headwater.kafka.shared_consumer import SharedConsumer
-from headwater.text import Content
+from headwater.kafka.consume.shared_consumer import SharedConsumer
+from headwater.kafka.produce.delivery import DeliveryReport
 
 from .detector import Finding, Topic, topic_of
 

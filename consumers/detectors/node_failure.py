@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from itertools import count
 from typing import Any, NamedTuple
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.fleet.components import node_component, process_component, role_of
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.records import (
@@ -34,7 +34,7 @@ from headwater.fleet.records import (
     ProcessRole,
     Route,
 )
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.routes.table import RouteTable
 from headwater.fleet.sizes import fitting
 
 from .detector import Finding, Topic

@@ -1,6 +1,6 @@
 """DATA_INCONSISTENCY: no order of what clients did with an agent explains what they got.
 
-Clients record a sample of their operations (:mod:`headwater.agent.operations`). A thread follows
+Clients record a sample of their operations (:mod:`headwater.producer.consistency.operation_samples`). A thread follows
 these records, and checks them in short windows, agent by agent:
 
 - acknowledged changes and STRONG reads of all clients are linearizable, by the log's clock, and
@@ -19,15 +19,15 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from headwater.checking import Counterexample, Operation, Outcome
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.config.levels import CAUSAL, STRONG
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.components import agent_component
-from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import ClientOperation, FailureEvent, FailureType, OperationKind
+from headwater.kafka.consume.shared_consumer import SharedConsumer
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.shared_consumer import SharedConsumer
-from headwater.loops import LoopThreads, Restart
 
 from .detector import Finding
 

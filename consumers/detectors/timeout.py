@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.fleet.components import agent_component
+from headwater.fleet.failures.slow_brokers import SLOW_BROKER_MS
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
     AgentMode,
@@ -22,9 +23,8 @@ from headwater.fleet.records import (
     FailureType,
     RouteStatus,
 )
-from headwater.fleet.routes import RouteTable
-from headwater.fleet.slow_brokers import SLOW_BROKER_MS
-from headwater.log.causes import QUEUED, TIMEOUT, is_cause
+from headwater.fleet.routes.table import RouteTable
+from headwater.log.lifecycle.causes import QUEUED, TIMEOUT, is_cause
 
 from .broker_delay import BrokerDelay
 from .detector import Finding, Silence, since_read

@@ -8,23 +8,23 @@ import time
 from dataclasses import replace
 from datetime import timedelta
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Fenced, HeadwaterError, RetryableError
-from headwater.fleet.audit import audit
-from headwater.fleet.feed import Sender
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.audit import audit
 from headwater.fleet.records import ProcessRole
-from headwater.kafka.broker_clock import deletion_time_ms
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.health.broker_clock import deletion_time_ms
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 
+from .backup_expiry import BackupExpiry
 from .cache import cache_path
-from .expiry import BackupExpiry
+from .expiry_share import ExpiryShare
 from .job import PassResult, Retention
 from .monitoring import RetentionMetrics
 from .plan import RetentionPolicy
-from .sharing import ExpiryShare
 
 log = logging.getLogger("headwater.retention")
 

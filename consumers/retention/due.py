@@ -9,8 +9,8 @@ from datetime import timedelta
 
 from headwater.backup.pin import BackupPin
 from headwater.config.tables import with_own_policy
-from headwater.log.inboxes import is_inbox
-from headwater.state.belongings import PAGE_PREFIX
+from headwater.log.messages.inboxes import is_inbox
+from headwater.state.runtime.belongings import PAGE_PREFIX
 
 from .chains import held
 from .inventory import Followed

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from headwater.clock import wall_ms
-from headwater.crash import crash_point
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import InvalidState
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.produce.writer import TransactionalWriter
 from headwater.log.checkpoints import (
     Checkpoint,
     CheckpointState,
@@ -17,10 +17,10 @@ from headwater.log.checkpoints import (
     state_key,
 )
 from headwater.log.fold import Agent
-from headwater.log.sealing import Sealed, seal
-from headwater.log.snapshots import Pointer, Snapshot, fold_to_version, full_snapshot
+from headwater.log.snapshots.chunks import Sealed, seal
+from headwater.log.snapshots.proof import Pointer, Snapshot, fold_to_version, full_snapshot
 from headwater.recovery import Recovery
-from headwater.recovery.travel import at
+from headwater.recovery.history.time_travel import at
 from headwater.wire import codec
 
 from .model import Stored

@@ -14,11 +14,11 @@ from headwater.backup.pin import BACKUP_KEY, BackupPin, decode_pin
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint, decode_state, is_state_key
-from headwater.log.deletions import Deletion, decode_deletion, is_deletion_key, used_at
-from headwater.log.inboxes import is_inbox
-from headwater.log.lives import LIFE_KEY, LifeEntry, decode_life
-from headwater.log.snapshots import INCREMENTAL, POSITION_KEY, decode_entry
-from headwater.state.belongings import ATTACHED
+from headwater.log.lifecycle.deletions import Deletion, decode_deletion, is_deletion_key, used_at
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, decode_life
+from headwater.log.messages.inboxes import is_inbox
+from headwater.log.snapshots.proof import INCREMENTAL, POSITION_KEY, decode_entry
+from headwater.state.runtime.belongings import ATTACHED
 from headwater.wire import codec
 
 from .model import HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored

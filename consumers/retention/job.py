@@ -35,9 +35,9 @@ import msgspec
 from confluent_kafka import Message
 
 from headwater.backup.pin import BackupPin
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.encryption import keyring_of
 from headwater.errors import (
     AgentNotFound,
@@ -46,17 +46,19 @@ from headwater.errors import (
     RetryableError,
     Unprovable,
 )
-from headwater.kafka import topics
-from headwater.kafka.broker_clock import check_clock
+from headwater.kafka.health.broker_clock import check_clock
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.produce.writer import TransactionalWriter
+from headwater.kafka.topics import setup as topics
 from headwater.log.checkpoints import is_state_key
-from headwater.log.snapshots import PROOF_ERRORS
+from headwater.log.snapshots.proof import PROOF_ERRORS
 from headwater.recovery import Recovery
 
+from .agent_expiry import ExpiryRounds
 from .cache import RetentionCache
 from .due import ExpiryPolicy
-from .finished import ExpiryRounds
+from .erasure_traces import TraceRemover
+from .expiry_share import ExpiryShare
 from .hold import Holder
 from .inventory import (
     Followed,
@@ -80,8 +82,6 @@ from .plan import (
     count_losses,
     make_plan,
 )
-from .sharing import ExpiryShare
-from .traces import TraceRemover
 
 log = logging.getLogger("headwater.retention")
 

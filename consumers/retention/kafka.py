@@ -9,13 +9,13 @@ from confluent_kafka import Message
 
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.access import RETENTION
-from headwater.kafka.identity import topic_id
-from headwater.kafka.layout import topics_created_at
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.writer import TransactionalWriter, take_over_id
+from headwater.kafka.produce.writer import TransactionalWriter, take_over_id
+from headwater.kafka.topics.acls import RETENTION
+from headwater.kafka.topics.identity import topic_id
+from headwater.kafka.topics.layout import topics_created_at
 
 _LONGEST_MS = 10_000
 """Transaction timeout. An open transaction hides all later records from readers, and if an instance

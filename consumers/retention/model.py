@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 import msgspec
 
 from headwater.backup.pin import BackupPin
+from headwater.log.checkpoint_markers import CheckpointType
 from headwater.log.checkpoints import id_by_policy
-from headwater.log.deletions import Deletion
-from headwater.log.notes import CheckpointType
-from headwater.log.snapshots import FULL, INCREMENTAL
+from headwater.log.lifecycle.deletions import Deletion
+from headwater.log.snapshots.proof import FULL, INCREMENTAL
 
 HELD = "HELD"
 """The kind of a full snapshot that belongs to checkpoints only."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from headwater.backup.pin import BackupPin
-from headwater.fleet.alerts import EXPIRY_OVERDUE_S
 from headwater.fleet.conditions import Condition
+from headwater.fleet.failures.alerts import EXPIRY_OVERDUE_S
 from headwater.process.endpoint import MetricFamily, counter, gauge
 
-from .sharing import ExpiryShare
+from .expiry_share import ExpiryShare
 
 
 class RetentionMetrics:

@@ -25,7 +25,7 @@ from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.config.tables import with_own_policy
 from headwater.errors import ConfigError
-from headwater.log.deletions import Deletion
+from headwater.log.lifecycle.deletions import Deletion
 
 from .chains import Range, StoredChain, chains_of, count, held, minus, redundant, union
 from .model import HELD, UNREADABLE, Indexed, Marked, PartitionRecords, State, Stored

@@ -9,27 +9,27 @@ from contextlib import closing, suppress
 from datetime import timedelta
 from functools import partial
 
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.audit import audit
+from headwater.fleet.clients import Sender
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import Sender
+from headwater.fleet.failures.audit import audit
+from headwater.fleet.failures.slow_brokers import SlowBrokers
 from headwater.fleet.records import Escalation, ProcessRole
-from headwater.fleet.slow_brokers import SlowBrokers
-from headwater.kafka.round_trips import round_trips_of
+from headwater.kafka.health.round_trips import round_trips_of
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 
+from .actions.quarantine import LIMIT
+from .alerts.local_alarm import LocalAlarm
+from .alerts.notifiers import make_notifiers
 from .data_inconsistency import DataInconsistencyStrategy
-from .local_alarm import LocalAlarm
 from .network_partition import PATIENCE, NetworkPartitionStrategy
 from .node_failure import NodeFailureStrategy
-from .notifiers import make_notifiers
 from .performance_degradation import PerformanceDegradationStrategy
-from .quarantine import LIMIT
-from .recovery_run import RetryPolicy
 from .resource_exhaustion import ResourceExhaustionStrategy
+from .runs.recovery_run import RetryPolicy
 from .service import RecoveryService, ServiceSettings
 from .state_corruption import StateCorruptionStrategy
 from .strategy import Strategy, check_names, user_strategies

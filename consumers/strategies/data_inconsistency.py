@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
 from headwater.errors import AgentNotFound, HeadwaterError, RetryableError
 from headwater.fleet.components import agent_of, agent_with_effects
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
@@ -20,13 +20,13 @@ from headwater.log.fold import Agent
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.replay import PartitionReplay
 from headwater.recovery.verify import Verified, verify
-from headwater.state.ledger import recorded_effects
+from headwater.state.runtime.ledger import recorded_effects
 
 from ..detectors.data_inconsistency import SNAPSHOTS
 from ..detectors.operations import OPERATIONS
-from .agent_steps import is_done, running, send_command, start, stop
+from .actions.agent_mover import WITHOUT_NODE
+from .actions.agent_steps import is_done, running, send_command, start, stop
 from .context import RecoveryContext
-from .moving import WITHOUT_NODE
 from .strategy import StrategyResult
 
 _ROUTE_S = 5.0

@@ -15,15 +15,15 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from headwater.clock import suspended_clock, wall_ms
+from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.alerts import route_conditions
+from headwater.fleet.clients import FeedStart, partitions_of
 from headwater.fleet.components import isolated_nodes, nodes_of
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import FeedStart, partitions_of
+from headwater.fleet.failures.alerts import route_conditions
+from headwater.fleet.failures.overdue import DueAgent, due_agents
 from headwater.fleet.nodes import FleetNode, NodeProcess
-from headwater.fleet.overdue import DueAgent, due_agents
 from headwater.fleet.records import (
     UNDER_WAY,
     Command,
@@ -38,7 +38,7 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.fleet.tables import TableUpdate, TopicTables
-from headwater.kafka.survey import OffsetSurvey
+from headwater.kafka.consume.offset_survey import OffsetSurvey
 
 _RESTED_S = 1.0
 """For so long, what the log has said about an agent without a route counts."""

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from headwater.clock import back_off, suspended_clock, wall_ms
+from headwater.concurrency.clock import back_off, suspended_clock, wall_ms
 from headwater.errors import TerminalError
 from headwater.fleet.commands import AgentReplies
 from headwater.fleet.components import THAW, nodes_of
@@ -33,9 +33,9 @@ from headwater.fleet.records import (
 )
 from headwater.fleet.sizes import fitting
 
-from .agent_steps import report_of, running
+from .actions.agent_mover import WITHOUT_NODE, AgentMover, Origin
+from .actions.agent_steps import report_of, running
 from .context import RecoveryContext, unanswered
-from .moving import WITHOUT_NODE, AgentMover, Origin
 from .strategy import StrategyResult
 
 PATIENCE = timedelta(seconds=30)

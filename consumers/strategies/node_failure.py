@@ -18,9 +18,9 @@ from typing import Any
 
 import msgspec
 
-from headwater.agent.transaction import end_transaction, transactional_prefix
-from headwater.client.hosting import lifecycle_of
-from headwater.clock import back_off
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.clock import back_off
+from headwater.diagnostics.text import clean_text
 from headwater.errors import HeadwaterError, TerminalError
 from headwater.fleet.components import SERVICES, role_of
 from headwater.fleet.nodes import NodeProcess
@@ -32,16 +32,16 @@ from headwater.fleet.records import (
     RouteStatus,
 )
 from headwater.fleet.sizes import fitting, pieces
-from headwater.log.causes import CRASHES
+from headwater.log.lifecycle.causes import CRASHES
+from headwater.producer.transactions.transaction import end_transaction, transactional_prefix
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import owned_heads
-from headwater.text import clean_text
 
+from .actions.agent_mover import AgentMover, Origin, Origins
+from .actions.full_nodes import await_room, lacks_room
+from .actions.quarantine import LIMIT, confirmed_crashers, count_strikes
 from .context import RecoveryContext
-from .journal import FOUND, MUST_FINISH
-from .moving import AgentMover, Origin, Origins
-from .quarantine import LIMIT, confirmed_crashers, count_strikes
-from .room import await_room, lacks_room
+from .runs.journal import FOUND, MUST_FINISH
 from .strategy import StrategyResult
 
 log = logging.getLogger("headwater.strategies")

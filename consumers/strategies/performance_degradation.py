@@ -13,6 +13,7 @@ from enum import StrEnum
 from statistics import median
 from typing import Any
 
+from headwater.fleet.failures.slow_brokers import SLOW_BROKER_MS
 from headwater.fleet.latency import quantile_ms
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import (
@@ -22,10 +23,9 @@ from headwater.fleet.records import (
     FailureType,
     RecoveryItem,
 )
-from headwater.fleet.slow_brokers import SLOW_BROKER_MS
 
+from .actions.agent_mover import ShedPolicy, heaviest, move_away, temporary_limits, throttle
 from .context import RecoveryContext, unanswered
-from .moving import ShedPolicy, heaviest, move_away, temporary_limits, throttle
 from .strategy import StrategyResult
 
 _CPU = 0.85

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryItem
 
+from .actions.agent_mover import ShedPolicy, heaviest, move_away, temporary_limits, throttle
 from .context import RecoveryContext
-from .moving import ShedPolicy, heaviest, move_away, temporary_limits, throttle
 from .strategy import StrategyResult
 
 _ROUNDS = 4

@@ -15,12 +15,14 @@ from functools import partial
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from headwater.client import Client
-from headwater.clock import suspended_clock, wall_ms
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
+from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError, RetryableError
-from headwater.fleet.alerts import firing
+from headwater.fleet.clients import Sender, decoded, partition_for, partitions_of
 from headwater.fleet.commands import new_command
-from headwater.fleet.feed import Sender, decoded, partition_for, partitions_of
+from headwater.fleet.failures.alerts import firing
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
     CommandKind,
@@ -33,28 +35,26 @@ from headwater.fleet.records import (
     Severity,
 )
 from headwater.kafka import clients
-from headwater.kafka.access import STRATEGIES
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.errors import is_retryable, to_headwater
-from headwater.kafka.membership import GroupMember
+from headwater.kafka.groups.membership import GroupMember
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.topics import connect_fleet
-from headwater.life.selecting import resting
-from headwater.loops import LoopThreads, Restart
+from headwater.kafka.topics.acls import STRATEGIES
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.lifecycle.queries.finder import resting
 from headwater.process.endpoint import MetricFamily, gauge, loop_problem
-from headwater.text import Content
 
 from ..detectors.failure_log import FailureLog
 from ..detectors.node_failure import process_failure
-from .admission import RecoveryAdmission, RecoveryLimits
-from .alerting import LOOK_S, AlertWatch, alerts_metric
+from .alerts.conditions import LOOK_S, AlertWatch, alerts_metric
+from .alerts.escalation import Escalator
+from .alerts.notifiers import LogNotifier, Notifier
 from .context import STALL_S, ServiceContext
-from .escalation import Escalator
 from .fleet_view import FleetView
-from .journal import first_result
-from .notifiers import LogNotifier, Notifier
-from .recovery_partition import RecoveryPartition, RunFactory
-from .recovery_run import RetryPolicy
+from .runs.admission import RecoveryAdmission, RecoveryLimits
+from .runs.journal import first_result
+from .runs.recovery_partition import RecoveryPartition, RunFactory
+from .runs.recovery_run import RetryPolicy
 from .strategy import Strategy, check_names
 
 log = logging.getLogger("headwater.strategies")

@@ -13,15 +13,16 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
+from headwater.diagnostics.text import suggested
 from headwater.errors import (
     AgentNotFound,
     Unprovable,
 )
 from headwater.fleet.components import agent_of
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType
-from headwater.life.repair import Repaired
-from headwater.recovery.layers import (
+from headwater.lifecycle.repair import Repaired
+from headwater.recovery.fallbacks import (
     BACKUP,
     LOG,
     LOG_LAYERS,
@@ -29,12 +30,11 @@ from headwater.recovery.layers import (
     REPLICA,
     SourceUnanswered,
 )
-from headwater.text import suggested
 
-from ..detectors import derived
-from .agent_steps import replica_nodes, running, send_command, start, stop
+from ..detectors.audit import derived
+from .actions.agent_steps import replica_nodes, running, send_command, start, stop
+from .actions.index_repair import repair_life, repair_pages
 from .context import RecoveryContext
-from .index_repair import repair_life, repair_pages
 from .strategy import StrategyResult
 
 LOST = "lost"

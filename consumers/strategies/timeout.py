@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from headwater.clock import back_off
+from headwater.concurrency.clock import back_off
 from headwater.fleet.components import agent_of
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
 
 from ..detectors.timeout import RESTARTS
-from .agent_steps import (
+from .actions.agent_mover import WITHOUT_NODE, AgentMover, Origin
+from .actions.agent_steps import (
     is_done,
     made_progress,
     needs_node,
@@ -26,7 +27,6 @@ from .agent_steps import (
     stop,
 )
 from .context import RecoveryContext
-from .moving import WITHOUT_NODE, AgentMover, Origin
 from .strategy import StrategyResult
 
 # A restarted agent must complete a step within its deadline and some more time.

@@ -16,8 +16,8 @@ from pkgutil import resolve_name
 from types import ModuleType
 from typing import Any
 
+from headwater.diagnostics.text import error_text
 from headwater.errors import ConfigError
-from headwater.text import error_text
 
 log = logging.getLogger("headwater")
 

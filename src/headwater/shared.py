@@ -22,11 +22,8 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain
-from headwater.agent.returned_fields import ObservedFields, check_result, is_from_state
-from headwater.agent.transaction import Transaction
-from headwater.agent.unclaimed import UnclaimedSession
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.threads import in_thread
 from headwater.config import Config
 from headwater.config.convert import as_switch
 from headwater.config.levels import EVENTUAL
@@ -47,11 +44,14 @@ from headwater.errors import (
     WrongClock,
     describe,
 )
+from headwater.producer.publish.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain
+from headwater.producer.sessions.returned_fields import ObservedFields, check_result, is_from_state
+from headwater.producer.sessions.unclaimed import UnclaimedSession
+from headwater.producer.transactions.transaction import Transaction
 from headwater.recovery import Recovered
-from headwater.state.draft import StateView, plain
-from headwater.state.types import Types
-from headwater.state.views import MapView
-from headwater.threads import in_thread
+from headwater.state.drafts.draft import StateView, plain
+from headwater.state.drafts.views import MapView
+from headwater.state.values.conversion import Types
 
 VERSIONS = "headwater.versions"
 """The key in ``metadata`` that holds the version vectors of a shared state."""

@@ -18,8 +18,8 @@ from headwater.config import Config
 from headwater.errors import AgentNotFound, CorruptData, KeyNotFound, TooLarge
 from headwater.log.records import check_agent_id
 from headwater.state.model import AgentState, document_of, validate
-from headwater.state.types import Types
-from headwater.state.values import pack, unpack
+from headwater.state.values.codec import pack, unpack
+from headwater.state.values.conversion import Types
 from headwater.tiers import Tier, open_tier
 from headwater.tiers.keys import agent_key
 from headwater.wire.compression import LIMIT_BYTES, check_codec, compressed, decompress

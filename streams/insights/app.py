@@ -27,18 +27,18 @@ import msgspec
 from faust.transport.drivers.aiokafka import AIOKafkaConsumerThread, Consumer
 from yarl import URL
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.encryption.records import data_key_of, record_place
 from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
-from headwater.fleet.feed import partitions_of
+from headwater.fleet.clients import partitions_of
 from headwater.fleet.records import Heartbeat, Metric, RecoveryResult
-from headwater.kafka.access import INSIGHTS
-from headwater.kafka.data_keys import data_keys
+from headwater.kafka.encryption.data_keys import data_keys
+from headwater.kafka.topics.acls import INSIGHTS
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 
-from .batching import SampleBatch, take_samples
+from .batches import SampleBatch, take_samples
 from .board import Board, Windows
 from .cells import metric_key
 from .credentials import credentials

@@ -15,14 +15,14 @@ from pathlib import Path
 
 import headwater
 from headwater.config import Config
+from headwater.diagnostics.text import install_hint
 from headwater.errors import ConfigError
 from headwater.fleet.records import ProcessRole
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.endpoint import Monitor
 from headwater.process.program import heartbeats_of, outlast, stop_on_signal
 from headwater.process.services import is_installed
 from headwater.process.supervise import Patience, Supervisor
-from headwater.text import install_hint
 
 from .board import Windows
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from headwater.config import Config
-from headwater.kafka.client_log import ClientLog
+from headwater.diagnostics.text import log_to_stderr
+from headwater.kafka.health.client_log import ClientLog
 from headwater.process.startup import prepare_process
 from headwater.process.supervise import connect_to_supervisor
-from headwater.text import log_to_stderr
 
 from .board import Windows
 

@@ -7,22 +7,22 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from headwater.backup.archive import Archive
-from headwater.backup.prove import agent_at
-from headwater.kafka.positions import PositionCheck
+from headwater.backup.verify import agent_at
+from headwater.kafka.topics.positions import PositionCheck
 from headwater.log.fold import Agent
-from headwater.log.inboxes import is_inbox
+from headwater.log.messages.inboxes import is_inbox
 from headwater.recovery.chains import SnapshotReader
 from headwater.upgrade.spool import Spool
 
 from .evidence import ReplayEvidence
 from .installation import Installation
 from .junctions import Junction, PartitionHistory
-from .loading import load_backup, load_checkpoints, load_letters, load_skips
-from .replaying import TableReplay
 from .salvage import SalvagedState, salvage
 from .scratch import ScratchStore, scratch_store
+from .scratch_loader import load_backup, load_checkpoints, load_letters, load_skips
 from .sources import PartitionEvents
-from .staging import StagedPartition, stage
+from .staged_partition import StagedPartition, stage
+from .table_replay import TableReplay
 
 
 @dataclass(slots=True, kw_only=True)

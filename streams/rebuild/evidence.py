@@ -11,19 +11,19 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from headwater.backup.mends import unknown_hash, unknown_head
-from headwater.clock import wall_ms
+from headwater.backup.restore.mends import unknown_hash, unknown_head
+from headwater.concurrency.clock import wall_ms
 from headwater.errors import UnsupportedFormat
-from headwater.kafka.reader import Topic
+from headwater.kafka.consume.reader import Topic
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import checkpoint_key, decode_checkpoint, is_state_key
-from headwater.log.deletions import DELETED, Deletion, decode_deletion, is_deletion_key
 from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance
-from headwater.log.inboxes import is_inbox
-from headwater.log.life_table import life_in
-from headwater.log.lives import LIFE_KEY, after_missed_deletion, encode_life
+from headwater.log.lifecycle.deletions import DELETED, Deletion, decode_deletion, is_deletion_key
+from headwater.log.lifecycle.entry import LIFE_KEY, after_missed_deletion, encode_life
+from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import SKIPPED, StateChange
-from headwater.log.snapshots import (
+from headwater.log.snapshots.life_table import life_in
+from headwater.log.snapshots.proof import (
     PROOF_ERRORS,
     IndexEntry,
     Pointer,

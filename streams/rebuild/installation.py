@@ -19,40 +19,47 @@ from contextlib import closing, suppress
 
 from msgspec.structs import replace
 
-from headwater.backup.exclusive import running_process
 from headwater.backup.pin import BACKUP_KEY, BackupPin, encode_pin
-from headwater.clock import suspended_clock, wall_ms
+from headwater.backup.restore.exclusive import running_process
+from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.config import Config
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Conflict, TopicsReplaced, UndecodableRecord
 from headwater.fleet.records import Route
-from headwater.fleet.routes import RouteTable
-from headwater.kafka import binding, clients, topics
-from headwater.kafka.guard import RECOVER, TABLES, guard_topics
+from headwater.fleet.routes.table import RouteTable
+from headwater.kafka import clients
+from headwater.kafka.consume.reader import ReaderPool
+from headwater.kafka.groups.source_lag import GroupOffsets, group_offsets
 from headwater.kafka.headers import first_data_key
-from headwater.kafka.layout import (
+from headwater.kafka.offsets import delete_before, offset_of
+from headwater.kafka.topics import binding
+from headwater.kafka.topics import setup as topics
+from headwater.kafka.topics.guard import RECOVER, TABLES, guard_topics
+from headwater.kafka.topics.layout import (
     encode_layout,
     encryption_headers,
     read_layout,
     recorded_format,
     recorded_partitions,
 )
-from headwater.kafka.offsets import delete_before, offset_of
-from headwater.kafka.positions import PositionCheck, lacks_markers, last_position, next_offset_in
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.source_groups import GroupOffsets, group_offsets
-from headwater.log.deadletters import DeadLetter, decode_letter
-from headwater.log.lists import decode_rows
-from headwater.log.progress import progress_id
+from headwater.kafka.topics.positions import (
+    PositionCheck,
+    lacks_markers,
+    last_position,
+    next_offset_in,
+)
+from headwater.log.messages.dead_letters import DeadLetter, decode_letter
+from headwater.log.messages.source_progress import progress_id
 from headwater.log.skips import encode_skip
-from headwater.log.snapshots import POSITION_KEY, PROOF_ERRORS
+from headwater.log.snapshots.index_lists import decode_rows
+from headwater.log.snapshots.proof import POSITION_KEY, PROOF_ERRORS
 from headwater.upgrade.lock import UpgradeLock
 from headwater.upgrade.spool import LogRecord
 from headwater.upgrade.topic_set import Ranges, TopicSet
 from headwater.wire import OLDEST_FORMAT, codec
 
 from ..snapshots.store import KafkaStore, Readers
-from .staging import StagedPartition
+from .staged_partition import StagedPartition
 from .tables import NewTable, check_limits, check_rights, new_tables
 
 _INSPECTED = 500

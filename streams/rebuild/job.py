@@ -21,18 +21,18 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 
-from headwater.backup.losses import Losses
 from headwater.backup.pin import read_pin
+from headwater.backup.restore.losses import Losses
 from headwater.config import Config
-from headwater.crash import crash_point
-from headwater.log.inboxes import is_inbox
+from headwater.diagnostics.crash_points import crash_point
+from headwater.log.messages.inboxes import is_inbox
 from headwater.upgrade.lock import locked
 from headwater.upgrade.spool import open_spool
 from headwater.upgrade.stopped import abort_transactions
 
 from .derivation import Derivation, DerivedPartition
 from .installation import Installation
-from .mending import MendingPlan
+from .mend_plan import MendingPlan
 from .notes import append_events
 from .sources import backup_of, last_location, mark_backups
 

@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from headwater.backup.losses import Losses
-from headwater.backup.mends import unknown_hash
+from headwater.backup.restore.losses import Losses
+from headwater.backup.restore.mends import unknown_hash
 from headwater.kafka.offsets import offset_of
 from headwater.log.chain import hash_after_claim
-from headwater.log.deletions import Deletion, decode_deletion, is_deletion_key
 from headwater.log.fold import OUTSIDE, RESETTING, Head
+from headwater.log.lifecycle.deletions import Deletion, decode_deletion, is_deletion_key
 from headwater.log.records import READERS, SKIPPED, StateChange
-from headwater.recovery.layers import head_before
+from headwater.recovery.fallbacks import head_before
 
 from .notes import RebuildNote, note_in
 from .scratch import ScratchStore

@@ -15,16 +15,16 @@ from typing import Any, NamedTuple
 import msgspec
 from confluent_kafka import Message
 
-from headwater.backup.losses import Losses
-from headwater.backup.mends import WRITER, Mend
-from headwater.clock import wall_ms
+from headwater.backup.restore.losses import Losses
+from headwater.backup.restore.mends import WRITER, Mend
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.crash import crash_point
-from headwater.kafka.outcomes import header_pairs
-from headwater.kafka.writer import Writer, open_writer
+from headwater.diagnostics.crash_points import crash_point
+from headwater.kafka.consume.transaction_outcomes import header_pairs
+from headwater.kafka.produce.writer import Writer, open_writer
 from headwater.log.fold import Head
-from headwater.log.large import PART_BYTES, cut, encode_large
-from headwater.log.lives import LIFE_HEADER, LifeNote, encode_life
+from headwater.log.large_patches import PART_BYTES, cut, encode_large
+from headwater.log.lifecycle.entry import LIFE_HEADER, LifeNote, encode_life
 from headwater.log.records import Kind, encode_outside
 
 REBUILD_HEADER = "headwater.rebuild"

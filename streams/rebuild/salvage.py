@@ -12,19 +12,19 @@ from contextlib import suppress
 from headwater.errors import Unprovable
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import OUTSIDE, Admission, Agent, Head, admit, advance
-from headwater.log.inboxes import inherit_offsets, is_inbox
-from headwater.log.large import ReadEvents, joined
-from headwater.log.limits import LIMIT_PREFIX
-from headwater.log.lives import ops_in
-from headwater.log.progress import PROGRESS_PREFIX
+from headwater.log.large_patches import ReadEvents, joined
+from headwater.log.lifecycle.entry import ops_in
+from headwater.log.messages.inboxes import inherit_offsets, is_inbox
+from headwater.log.messages.limits import LIMIT_PREFIX
+from headwater.log.messages.source_progress import PROGRESS_PREFIX
 from headwater.log.records import SKIPPED, StateChange
-from headwater.recovery.layers import head_before
-from headwater.state.life import CHILDREN
+from headwater.recovery.fallbacks import head_before
 from headwater.state.model import Document, new_document
 from headwater.state.patch import SPLICE, Op, PatchError, apply_patch
-from headwater.state.reports import AWAITED
-from headwater.state.runtime import RUNTIME, replay_runtime, runtime_of
-from headwater.state.values import copy_value
+from headwater.state.runtime.child_reports import AWAITED
+from headwater.state.runtime.entries import RUNTIME, replay_runtime, runtime_of
+from headwater.state.runtime.lifecycle import CHILDREN
+from headwater.state.values.codec import copy_value
 
 from .scratch import ScratchStore
 

@@ -9,18 +9,18 @@ from confluent_kafka import Message
 
 from headwater.backup.format import Kept
 from headwater.backup.newest import NewestRecords, newest_records
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.encryption.local import temporary_cipher
 from headwater.errors import UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, decode_checkpoint
-from headwater.log.deadletters import decode_letter
-from headwater.log.deletions import ERASED, decode_deletion, is_deletion_key
 from headwater.log.fold import Head, genesis
-from headwater.log.lists import Rows
+from headwater.log.lifecycle.deletions import ERASED, decode_deletion, is_deletion_key
+from headwater.log.messages.dead_letters import decode_letter
 from headwater.log.records import StateChange
 from headwater.log.skips import Skip
-from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
+from headwater.log.snapshots.index_lists import Rows
+from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry, decode_entry
 
 from ..snapshots.store import Committed, decode_position
 from ..snapshots.tracked import Position

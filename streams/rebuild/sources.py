@@ -13,6 +13,7 @@ from headwater.backup.moment import EventTail, PartitionCut, gaps, load_tail, ta
 from headwater.backup.names import START, Manifest
 from headwater.backup.pin import BackupPin
 from headwater.config import Config
+from headwater.diagnostics.text import without_password
 from headwater.errors import (
     ConfigError,
     CorruptData,
@@ -22,10 +23,9 @@ from headwater.errors import (
     UndecodableRecord,
     UnsupportedFormat,
 )
+from headwater.kafka.consume.reader import Topic
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import Topic
 from headwater.log.records import StateChange, parse
-from headwater.text import without_password
 from headwater.tiers import open_tier
 
 

@@ -9,10 +9,11 @@ from confluent_kafka.admin import NewTopic
 
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError
-from headwater.kafka import clients, topics
-from headwater.kafka.access import topic_operations
-from headwater.kafka.topic_settings import TopicSetting, need_of, negotiate
-from headwater.kafka.topic_specs import TopicSpec
+from headwater.kafka import clients
+from headwater.kafka.topics import setup as topics
+from headwater.kafka.topics.acls import topic_operations
+from headwater.kafka.topics.settings import TopicSetting, need_of, negotiate
+from headwater.kafka.topics.specs import TopicSpec
 from headwater.upgrade.topic_set import TopicSet, TopicShape
 
 _SIZE, _IN_SYNC = "max.message.bytes", "min.insync.replicas"

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from headwater.config import Config
 from headwater.errors import RetryableError
 from headwater.fleet.records import ProcessRole
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 from headwater.process.endpoint import Monitor
 from headwater.process.program import serve
 from headwater.recovery import Recovery

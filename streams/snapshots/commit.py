@@ -9,15 +9,15 @@ from functools import partial
 
 import msgspec
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config.checkpoint_policy import CheckpointPolicies
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Unprovable
 from headwater.log.checkpoints import checkpoint_key, encode_checkpoint
-from headwater.log.deadletters import encode_letter
-from headwater.log.deletions import copy_key, is_deletion_key
-from headwater.log.sealing import Sealed, seal
-from headwater.log.snapshots import (
+from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
+from headwater.log.messages.dead_letters import encode_letter
+from headwater.log.snapshots.chunks import Sealed, seal
+from headwater.log.snapshots.proof import (
     FULL,
     INCREMENTAL,
     POSITION_KEY,
@@ -30,8 +30,8 @@ from headwater.recovery.chains import SnapshotCache, SnapshotReader
 from headwater.state.patch import SET
 from headwater.wire import codec
 
+from .checkpoints.policy import OFF
 from .planner import Draft, Limits, Planner, SnapshotPlan
-from .policy import OFF
 from .proof import StateReader
 from .store import SnapshotStore, encode_position
 from .strategy import SnapshotStrategy

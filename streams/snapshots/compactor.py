@@ -25,32 +25,32 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import MOST_STATE_BYTES, Config
+from headwater.diagnostics.text import Throttle
 from headwater.kafka import clients
-from headwater.kafka.access import COMPACTOR
-from headwater.kafka.broker_clock import broker_clock, check_clock
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.reader import MISSING, OUT_OF_RANGE
 from headwater.kafka.errors import to_headwater
-from headwater.kafka.membership import GroupMember
+from headwater.kafka.groups.membership import GroupMember
+from headwater.kafka.health.broker_clock import broker_clock, check_clock
+from headwater.kafka.health.round_trips import round_trips_of
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import MISSING, OUT_OF_RANGE
-from headwater.kafka.round_trips import round_trips_of
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topics import connect_topics
-from headwater.log.large import PART_BYTES
-from headwater.log.lists import LifeStage
+from headwater.kafka.topics.acls import COMPACTOR
+from headwater.kafka.topics.setup import connect_topics
+from headwater.log.large_patches import PART_BYTES
+from headwater.log.snapshots.index_lists import LifeStage
 from headwater.recovery.chains import SnapshotCache
-from headwater.text import Throttle
 
+from .accumulator import Ledger
 from .caches import CACHE_BYTES, CacheShares
+from .checkpoints.isolation import IsolatedNodes
 from .commit import CommitSettings, Counts
 from .idle import QUIET_S, EventWatch
-from .isolation import IsolatedNodes
 from .lag import Lag
-from .ledger import Ledger
 from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitTurns, Partition, Timing
 from .planner import SPAN_MS, Limits
-from .reconciler import Reconciler
+from .routes.reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
 from .strategy import Outweigh, SnapshotStrategy
 

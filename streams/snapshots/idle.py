@@ -12,7 +12,7 @@ from confluent_kafka import KafkaError, TopicPartition
 
 from headwater.config import Config
 from headwater.kafka import clients
-from headwater.kafka.assigned import AssignedConsumer
+from headwater.kafka.consume.assigned import AssignedConsumer
 
 QUIET_S = 0.7
 """The watch begins after so long without an event."""

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from datetime import timedelta
 
-from headwater.clock import Clock, suspended_clock
+from headwater.concurrency.clock import Clock, suspended_clock
 from headwater.fleet.components import events_component
 from headwater.fleet.conditions import Condition
 from headwater.process.endpoint import MetricFamily, counter, gauge, loop_problem

@@ -11,19 +11,19 @@ from confluent_kafka import Message
 from headwater.backup.archive import Archive, append
 from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS
 from headwater.backup.moment import EventTail
-from headwater.backup.prove import Records
-from headwater.clock import wall_ms
+from headwater.backup.verify import Records
+from headwater.concurrency.clock import wall_ms
 from headwater.config import MOST_STATE_BYTES
 from headwater.errors import CorruptData
 from headwater.kafka.offsets import offset_of
-from headwater.log.deletions import DELETION_KEYS
-from headwater.log.large import PART_BYTES
-from headwater.log.lists import Rows
-from headwater.log.lives import SLEEPER_KEY
+from headwater.log.large_patches import PART_BYTES
+from headwater.log.lifecycle.deletions import DELETION_KEYS
+from headwater.log.lifecycle.entry import SLEEPER_KEY
+from headwater.log.snapshots.index_lists import Rows
 from headwater.recovery.chains import SnapshotCache
 
+from .accumulator import Ledger
 from .commit import Commit, CommitSettings
-from .ledger import Ledger
 from .planner import Limits
 from .store import Committed, committed_in
 from .strategy import Outweigh

@@ -13,15 +13,15 @@ from enum import Enum
 
 from confluent_kafka import Message
 
-from headwater.clock import back_off, wall_ms
-from headwater.crash import crash_point
+from headwater.concurrency.clock import back_off, wall_ms
+from headwater.diagnostics.crash_points import crash_point
+from headwater.diagnostics.text import Throttle
 from headwater.errors import Fenced, HeadwaterError
-from headwater.log.large import PART_BYTES
-from headwater.text import Throttle
+from headwater.log.large_patches import PART_BYTES
 
+from .accumulator import Ledger
 from .caches import CACHE_BYTES, CacheShares
 from .commit import Commit, CommitSettings, Counts
-from .ledger import Ledger
 from .store import Committed, SnapshotStore
 from .tracked import Batch
 

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 
-from headwater.clock import back_off
+from headwater.concurrency.clock import back_off
+from headwater.diagnostics.text import Content, suggested
 from headwater.errors import (
     HeadwaterError,
     InvalidState,
@@ -19,7 +20,7 @@ from headwater.errors import (
 )
 from headwater.log.chain import NO_RECORD
 from headwater.log.fold import Agent, Head, apply_all, decode_stored, restored_agent
-from headwater.log.snapshots import (
+from headwater.log.snapshots.proof import (
     PROOF_ERRORS,
     Pointer,
     Snapshot,
@@ -32,8 +33,7 @@ from headwater.log.snapshots import (
 )
 from headwater.state.model import validate
 from headwater.state.patch import decode_patch
-from headwater.state.values import shallow
-from headwater.text import Content, suggested
+from headwater.state.values.codec import shallow
 
 from .proof import StateReader
 from .strategy import FULL, INCREMENT, RECORD_BYTES, Decision, SnapshotStrategy, newest

@@ -9,9 +9,9 @@ from dataclasses import replace
 from headwater.errors import InvalidState, Unprovable
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import Agent, fold, new_agent, restored_agent
-from headwater.log.large import decode_large, join, joined
+from headwater.log.large_patches import decode_large, join, joined
 from headwater.log.records import parse
-from headwater.log.snapshots import PROOF_ERRORS, fold_chain
+from headwater.log.snapshots.proof import PROOF_ERRORS, fold_chain
 from headwater.recovery.chains import SnapshotReader
 
 from .store import SnapshotStore

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import Conflict, UndecodableRecord, UnsupportedFormat
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import ReaderPool
 from headwater.log.chain import record_digest
 from headwater.log.records import parse
 from headwater.log.skips import Skip, encode_skip

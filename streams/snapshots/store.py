@@ -17,21 +17,23 @@ from typing import Protocol
 
 from confluent_kafka import Message, Producer
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.threads import ElasticThreads
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
-from headwater.kafka.access import COMPACTOR
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.reader import ReaderPool, runs
 from headwater.kafka.errors import NEEDS_NEW_WRITER
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.positions import ANCHOR_HEADER, Anchor, PositionCheck, anchor_in
-from headwater.kafka.reader import ReaderPool, runs
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topics import connect_topics
-from headwater.kafka.writer import Headers, TransactionalWriter
-from headwater.log.deadletters import MESSAGE_BYTES
-from headwater.log.deletions import copy_key, is_deletion_key
-from headwater.log.lists import (
+from headwater.kafka.produce.writer import Headers, TransactionalWriter
+from headwater.kafka.topics.acls import COMPACTOR
+from headwater.kafka.topics.positions import ANCHOR_HEADER, Anchor, PositionCheck, anchor_in
+from headwater.kafka.topics.setup import connect_topics
+from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
+from headwater.log.messages.dead_letters import MESSAGE_BYTES
+from headwater.log.skips import SKIP_KEY, Skip, decode_skip
+from headwater.log.snapshots.index_lists import (
     CHANGES_KEY,
     WAITING,
     LifeStage,
@@ -41,7 +43,7 @@ from headwater.log.lists import (
     key_in,
     stage_prefix,
 )
-from headwater.log.pages import (
+from headwater.log.snapshots.index_pages import (
     NO_ROOT,
     REMOVED,
     ROOT_HEADER,
@@ -52,18 +54,16 @@ from headwater.log.pages import (
     encode_pointer,
     is_paged,
 )
-from headwater.log.skips import SKIP_KEY, Skip, decode_skip
-from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
+from headwater.log.snapshots.proof import OWNER_KEY, POSITION_KEY
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
-from headwater.threads import ElasticThreads
 from headwater.wire import codec
 
 from .caches import CACHE_BYTES, CacheShares
-from .paging import PageWriter
-from .rebuilding import rebuilt
-from .recent import OlderIndex
+from .index.derivation import rebuilt
+from .index.page_writer import PageWriter
+from .index.recent import OlderIndex
+from .index.wait_review import WaitReview
 from .tracked import Position
-from .wait_review import WaitReview
 
 log = logging.getLogger("headwater.compactor")
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.deadletters import DeadLetter
-from headwater.log.deletions import Deletion
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Head
-from headwater.log.lists import AgentFacts, Rows
-from headwater.log.snapshots import Pointer
+from headwater.log.lifecycle.deletions import Deletion
+from headwater.log.messages.dead_letters import DeadLetter
+from headwater.log.snapshots.index_lists import AgentFacts, Rows
+from headwater.log.snapshots.proof import Pointer
 
 
 class Position(msgspec.Struct):

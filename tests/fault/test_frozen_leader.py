@@ -7,8 +7,8 @@ import time
 import pytest
 from confluent_kafka import KafkaError, Message
 
-from headwater.agent.publisher import Publisher
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
+from headwater.producer.publish.publisher import Publisher
 from tests.support.clusters import Kafka, fresh_config, ours
 
 pytestmark = [pytest.mark.kafka, pytest.mark.fault, pytest.mark.timeout(120)]

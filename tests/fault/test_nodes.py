@@ -17,7 +17,7 @@ import pytest
 
 from headwater.fleet.records import FailureType
 from headwater.local import LocalKafka
-from headwater.node.returning import SETTLED_S
+from headwater.node.ownership.displaced_agents import SETTLED_S
 from tests.fault.conftest import CALM
 from tests.support import limits
 from tests.support.clusters import fresh_config

@@ -5,7 +5,7 @@ import itertools
 import pytest
 from confluent_kafka import Producer
 
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.clusters import fresh_config
 from tests.support.outputs import OutputTopic
 from tests.support.processes import count_down, programs

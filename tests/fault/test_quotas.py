@@ -10,7 +10,7 @@ import pytest
 
 from headwater import Done, HostedAgent
 from headwater.config import Config
-from headwater.kafka import quotas
+from headwater.kafka.health import quotas
 from headwater.local import LocalKafka
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings

@@ -10,9 +10,10 @@ from datetime import timedelta
 import pytest
 
 import headwater
-from headwater import Client, InDoubt, RetryableError, Session, Unavailable, crash
-from headwater.agent.transaction import Transaction
+from headwater import Client, InDoubt, RetryableError, Session, Unavailable
+from headwater.diagnostics import crash_points as crash
 from headwater.local import LocalKafka
+from headwater.producer.transactions.transaction import Transaction
 from tests.support.clusters import fresh_config
 from tests.support.fleet import coordinator
 from tests.support.processes import eventually

@@ -19,14 +19,19 @@ from headwater.backup.names import Offsets
 from headwater.encryption import keyring, records
 from headwater.encryption.keys import DataKey
 from headwater.errors import HeadwaterError
-from headwater.log import checkpoints, exports, large, lives, notes, snapshots
+from headwater.log import checkpoint_markers as notes
+from headwater.log import checkpoints
+from headwater.log import large_patches as large
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Agent, apply_stored, fold, new_agent
+from headwater.log.lifecycle import entry as lives
 from headwater.log.records import Encoder, parse
-from headwater.log.sealing import decode_snapshot, seal
+from headwater.log.snapshots import exports
+from headwater.log.snapshots import proof as snapshots
+from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.state.model import new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, decode_patch, encode_patch
-from headwater.state.values import pack, unpack
+from headwater.state.values.codec import pack, unpack
 from headwater.tiers import envelope
 from headwater.wire.lz4_formats import compress_block
 

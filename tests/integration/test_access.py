@@ -24,12 +24,12 @@ import headwater
 from consumers.retention import Retention
 from consumers.retention.app import record_pass
 from headwater import Config
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.errors import AuthenticationFailed, ConfigError
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from headwater.kafka import clients
-from headwater.kafka.access import COMPACTOR, DETECTOR, ROLES, missing_rights
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.acls import COMPACTOR, DETECTOR, ROLES, missing_rights
+from headwater.kafka.topics.setup import connect_topics
 from tests.support.company import PARTITIONS, PREFIX, Company, add_rights, company_with
 from tests.support.nodes import nodes_on
 from tests.support.processes import eventually

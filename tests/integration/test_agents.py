@@ -11,7 +11,6 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, AgentState, ChangesDropped, Client, Config, RetryableError
-from headwater.agent.session import Session
 from headwater.errors import (
     ChangeRejected,
     ForkedProcess,
@@ -19,6 +18,7 @@ from headwater.errors import (
     TooLarge,
     UnsupportedValue,
 )
+from headwater.producer.sessions.session import Session
 from tests.support.clusters import Kafka, ours
 from tests.support.sessions import append
 

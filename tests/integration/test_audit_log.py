@@ -14,8 +14,8 @@ from click.testing import CliRunner, Result
 import headwater
 from headwater import Client, Config, Fenced
 from headwater.cli import cli
-from headwater.fleet.audit import audit
-from headwater.fleet.feed import Sender
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.audit import audit
 from tests.support.processes import environment, eventually, programs
 from tests.support.rivals import encoder, inject
 from tests.support.sessions import append

@@ -17,10 +17,10 @@ import headwater
 from consumers.retention.kafka import take_over_retention
 from headwater.cli import cli
 from headwater.errors import AuthenticationFailed, Unavailable
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from headwater.kafka import clients
-from headwater.kafka.membership import Membership
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.groups.membership import Membership
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support import tokens
 from tests.support.certificates import PASSWORD
 from tests.support.main_job import run_main_job

@@ -15,23 +15,23 @@ from click.testing import CliRunner
 
 import headwater
 from consumers.backup import status
-from consumers.backup.source import Pins
+from consumers.backup.source_cluster import Pins
 from consumers.retention import Retention
-from consumers.retention.expiry import BackupExpiry, finding
+from consumers.retention.backup_expiry import BackupExpiry, finding
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from headwater import Config
 from headwater.backup import Archive
 from headwater.backup.pin import BACKUP_KEY, decode_pin, read_pins
-from headwater.backup.prove import Proved, prove
-from headwater.backup.restore import Target
+from headwater.backup.restore.cluster import Target
+from headwater.backup.verify import Proved, prove
 from headwater.cli import cli
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.fleet.records import RecoveryStatus
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
-from headwater.log.snapshots import POSITION_KEY
-from headwater.recovery.layers import BACKUP, REPLICA
+from headwater.log.snapshots.proof import POSITION_KEY
+from headwater.recovery.fallbacks import BACKUP, REPLICA
 from headwater.tiers import open_tier
 from streams.snapshots.store import encode_position
 from streams.snapshots.tracked import Position

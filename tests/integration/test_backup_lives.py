@@ -7,11 +7,11 @@ import pytest
 
 import headwater
 from headwater.backup import Archive
-from headwater.backup.hosted import load_hosted
-from headwater.fleet.deriving import labels_record, route_without_node
-from headwater.fleet.feed import Sender
+from headwater.backup.hosted_routes import load_hosted
+from headwater.fleet.clients import Sender
 from headwater.fleet.records import RouteStatus
-from headwater.log.causes import PERSON, UNKNOWN_EFFECT
+from headwater.fleet.routes.derivation import labels_record, route_without_node
+from headwater.log.lifecycle.causes import PERSON, UNKNOWN_EFFECT
 from headwater.tiers import open_tier
 from tests.support.clusters import fresh_config
 from tests.support.hearts import Reports

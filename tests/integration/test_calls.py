@@ -14,7 +14,7 @@ import pytest
 
 import headwater
 from headwater.encryption import new_key
-from headwater.life.calling import ReplyReader
+from headwater.lifecycle.messages.calls import ReplyReader
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from tests.support.cashier import BlockingCustomer, Cashier, Customer, Receipt

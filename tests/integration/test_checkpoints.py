@@ -16,7 +16,7 @@ import pytest
 import headwater
 from consumers.retention.job import Retention
 from headwater import Client, Config
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import (
     AgentNotFound,
@@ -30,10 +30,10 @@ from headwater.errors import (
     UnsupportedValue,
 )
 from headwater.kafka import clients
+from headwater.log.checkpoint_markers import CheckpointType
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.notes import CheckpointType
 from headwater.state.model import state_hash
-from streams.snapshots.policy import OFF
+from streams.snapshots.checkpoints.policy import OFF
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.processes import environment, eventually, programs

@@ -11,9 +11,9 @@ import pytest
 
 import headwater
 from headwater import AgentOwned, Client, Config, Conflict, Fenced
-from headwater.agent import claim
-from headwater.agent.session import Session
 from headwater.errors import ChangeRejected
+from headwater.producer.ownership import claim
+from headwater.producer.sessions.session import Session
 from headwater.state.diff import diff
 from headwater.state.model import new_document
 from headwater.state.patch import encode_patch

@@ -19,12 +19,12 @@ from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.log.sealing import decode_snapshot, seal
-from headwater.log.snapshots import IndexEntry, Snapshot, encode_entry, full_snapshot
+from headwater.log.snapshots.chunks import decode_snapshot, seal
+from headwater.log.snapshots.proof import IndexEntry, Snapshot, encode_entry, full_snapshot
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.state.patch import encode_patch
-from headwater.state.tagged import from_tagged
+from headwater.state.values.tagged_json import from_tagged
 from streams.snapshots import Compactor
 from tests.support.processes import eventually
 from tests.support.rivals import encoder, inject

@@ -14,7 +14,7 @@ from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.errors import AgentExists, CorruptData
-from headwater.fleet.audit import read_audit
+from headwater.fleet.failures.audit import read_audit
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.sessions import append
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from headwater.cli.local import kafka as command
+from headwater.cli.run.local import kafka as command
 from headwater.local import LocalKafka, data_dir, prepare
 from headwater.local.cluster import running_bootstrap_servers
 from tests.support.local_kafka import create, read, runs, write
@@ -37,7 +37,7 @@ def warm() -> None:
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the command in its own process."""
     return subprocess.run(
-        [sys.executable, "-c", "from headwater.cli.local import kafka; kafka()", *arguments],
+        [sys.executable, "-c", "from headwater.cli.run.local import kafka; kafka()", *arguments],
         capture_output=True,
         text=True,
         timeout=120,

@@ -7,7 +7,7 @@ import pytest
 import headwater
 from headwater.backup.pin import read_pins
 from headwater.fleet.processes import read_processes
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.processes import eventually, programs
 
 pytestmark = pytest.mark.kafka

@@ -21,7 +21,7 @@ from headwater.backup.pin import read_pins
 from headwater.cli.errors import Exit
 from headwater.local import prepare
 from headwater.log.chain import partition_of
-from headwater.recovery.layers import BACKUP
+from headwater.recovery.fallbacks import BACKUP
 from tests.support.console import fetch
 from tests.support.damage import erase_partition
 from tests.support.processes import eventually

@@ -15,7 +15,7 @@ from headwater.kafka import clients
 from headwater.log.chain import partition_of
 from headwater.wire import MARKER, codec
 from streams.snapshots import Bounds, ChainLength, Compactor, Outweigh, Timing
-from streams.snapshots.isolation import IsolatedNodes
+from streams.snapshots.checkpoints.isolation import IsolatedNodes
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.compaction import Author
 from tests.support.mutated import mutated

@@ -13,13 +13,13 @@ from click.testing import CliRunner
 
 import headwater
 from headwater.cli import cli
-from headwater.clock import wall_ms
-from headwater.fleet.alerts import escalation_of
-from headwater.fleet.audit import read_audit
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import Sender
+from headwater.fleet.failures.alerts import escalation_of
+from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.records import CommandKind
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.local import LocalKafka
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings

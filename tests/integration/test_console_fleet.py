@@ -17,22 +17,23 @@ from confluent_kafka.admin import AdminClient, NewTopic
 import headwater
 from headwater import Done, Failed, HostedAgent, Source, Wait
 from headwater.cli import cli
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.console import cluster, partition_copy, sources
+from headwater.console.agent_list import AgentListing, AgentQuery
 from headwater.console.census import AgentCensus
-from headwater.console.listing import AgentListing, AgentQuery
 from headwater.console.markup import PageAddress
 from headwater.console.tables import FleetTables
 from headwater.errors import Unavailable
-from headwater.fleet.alerts import escalation_of, resolved
+from headwater.fleet.clients import Sender
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import Sender
+from headwater.fleet.failures.alerts import escalation_of, resolved
 from headwater.fleet.records import ProcessRole
-from headwater.node import sleeping
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.node.ownership import sleepers as sleeping
 from headwater.process.program import heartbeats_of
-from streams.snapshots import paging, reconciler
+from streams.snapshots.index import page_writer as paging
+from streams.snapshots.routes import reconciler
 from tests.integration import test_console
 from tests.integration.test_console import PATIENCE_S, say, sees, shows
 from tests.support.clusters import fresh_config

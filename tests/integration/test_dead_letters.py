@@ -15,7 +15,7 @@ from confluent_kafka import Producer
 import headwater
 from headwater.cli import cli
 from headwater.errors import UnsupportedFormat
-from headwater.fleet.audit import read_audit
+from headwater.fleet.failures.audit import read_audit
 from headwater.recovery.replay import history
 from headwater.recovery.verify import Verified, verify
 from headwater.wire import MARKER

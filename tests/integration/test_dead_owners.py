@@ -8,9 +8,9 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, AgentOwned
-from headwater.agent import owner_watch
-from headwater.agent.heartbeats import HeartbeatReader
 from headwater.errors import AuthenticationFailed
+from headwater.producer.ownership import owner_watch
+from headwater.producer.ownership.heartbeats import HeartbeatReader
 from tests.support.processes import eventually
 from tests.support.sessions import append
 

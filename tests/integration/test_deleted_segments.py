@@ -13,13 +13,13 @@ from confluent_kafka.admin import NewTopic
 import headwater
 from consumers.retention import Retention
 from consumers.retention.kafka import Broker
-from headwater.clock import wall_ms
-from headwater.fleet.audit import audit, read_audit
-from headwater.fleet.feed import Sender
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.audit import audit, read_audit
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually

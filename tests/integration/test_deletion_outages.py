@@ -8,12 +8,12 @@ from itertools import count
 import pytest
 
 import headwater
+from consumers.retention.erasure_traces import TraceRemover
 from consumers.retention.kafka import Broker
-from consumers.retention.traces import TraceRemover
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
-from headwater.kafka.reader import Reader
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.writer import TransactionalWriter, Writer
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.produce.writer import TransactionalWriter, Writer
 from headwater.tiers import Tier
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config

@@ -5,14 +5,16 @@ import asyncio
 import pytest
 
 import headwater
-from headwater import AgentNotFound, PointNotFound, Unavailable, crash
-from headwater.agent import doubt, owning
-from headwater.agent.claim import Takeover, same_session
-from headwater.agent.lease import Lease
-from headwater.agent.owning import own
-from headwater.agent.pending import Flight
-from headwater.life import deleting
-from headwater.waves import alone
+from headwater import AgentNotFound, PointNotFound, Unavailable
+from headwater.concurrency.waves import alone
+from headwater.diagnostics import crash_points as crash
+from headwater.lifecycle import delete as deleting
+from headwater.producer.ownership.claim import Takeover, same_session
+from headwater.producer.ownership.lease import Lease
+from headwater.producer.publish import in_doubt as doubt
+from headwater.producer.publish.pending import Flight
+from headwater.producer.sessions import lifetime as owning
+from headwater.producer.sessions.lifetime import own
 from tests.support.clusters import fresh_config
 
 pytestmark = pytest.mark.kafka

@@ -14,13 +14,13 @@ import pytest
 import headwater
 from consumers.detectors import FailureEvent, FailureType, Finding, service
 from headwater import Config
-from headwater.agent.lease import Heartbeats
-from headwater.clock import wall_ms
-from headwater.fleet.audit import read_audit
-from headwater.fleet.feed import Sender
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.processes import read_processes
 from headwater.fleet.records import ProcessRole, Route, RouteStatus, Severity
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.producer.ownership.lease import Heartbeats
 from tests.support.audited import answering, spoil
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleetlings import agent, has, kind, sees

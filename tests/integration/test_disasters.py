@@ -12,12 +12,13 @@ import headwater
 from consumers.backup import run_once
 from consumers.retention import Retention
 from headwater import ConfigError, TopicsReplaced, Unavailable
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.fleet.records import ProcessRole
-from headwater.kafka import binding, clients, guard, identity
-from headwater.kafka.layout import read_layout
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import ALL, _create, accept_topics, connect_topics
+from headwater.kafka import clients
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.topics import binding, guard, identity
+from headwater.kafka.topics.layout import read_layout
+from headwater.kafka.topics.setup import ALL, _create, accept_topics, connect_topics
 from headwater.process.program import serve
 from headwater.tiers import open_tier
 from headwater.upgrade.topic_set import TopicSet

@@ -24,16 +24,16 @@ import headwater
 from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.drill import on_shadows, standing, wake
 from headwater.drill.shadow_agent import FIELD, is_shadow
 from headwater.drill.step_log import read_step_log
 from headwater.ext.langgraph import HostedGraph
-from headwater.fleet.alerts import firing
-from headwater.fleet.drills import drill_conditions
-from headwater.fleet.routes import Routes, read_routes
+from headwater.fleet.failures.alerts import firing
+from headwater.fleet.failures.drills import drill_conditions
+from headwater.fleet.routes.table import Routes, read_routes
 from headwater.fleet.tables import read_tables
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.console import fetch, serving
 from tests.support.living import Echo, Search, node_in_process

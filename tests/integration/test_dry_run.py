@@ -7,7 +7,7 @@ import pytest
 import headwater
 from headwater.cli.errors import Exit
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.consume.reader import Reader
 from headwater.node.hosted import load_kinds
 from headwater.node.node import Node, NodeSettings
 from tests.integration.test_cli_checkpoint import run, run_json

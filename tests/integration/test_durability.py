@@ -9,12 +9,12 @@ from click.testing import CliRunner
 
 import headwater
 from headwater.cli import cli
-from headwater.cli import local as commands
+from headwater.cli.run import local as commands
 from headwater.encryption.keys import new_key
 from headwater.errors import TopicMismatch
 from headwater.kafka import clients
-from headwater.kafka.durability import CONSUMER_OFFSETS, TRANSACTION_STATE
-from headwater.kafka.topics import (
+from headwater.kafka.topics.durability import CONSUMER_OFFSETS, TRANSACTION_STATE
+from headwater.kafka.topics.setup import (
     connect_fleet,
     connect_topics,
     fetch_topic_settings,

@@ -16,8 +16,8 @@ from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.errors import EffectUnknown
-from headwater.fleet.audit import read_audit
-from headwater.state.ledger import recorded_effects
+from headwater.fleet.failures.audit import read_audit
+from headwater.state.runtime.ledger import recorded_effects
 from tests.support.effects import KEY, Crash, calls, work
 from tests.support.processes import eventually, programs
 from tests.support.sessions import append

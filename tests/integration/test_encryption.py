@@ -13,18 +13,24 @@ import headwater
 from consumers.retention import Retention, RetentionPolicy
 from consumers.strategies.state_corruption import StateCorruptionStrategy
 from headwater import STRONG, ConfigError, KeyUnavailable
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.encryption import DataKey, keyring, keyring_of, new_key
 from headwater.encryption.records import RecordSealer, data_key_of, record_place
 from headwater.fleet.records import FailureType, RecoveryStatus
 from headwater.kafka import clients
-from headwater.kafka import data_keys as module
-from headwater.kafka.assigned import AssignedConsumer
-from headwater.kafka.data_keys import check_keys, data_keys, discard_key, read_keys, rotate_keys
-from headwater.kafka.encrypted import DAMAGED
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_fleet, connect_topics
-from headwater.kafka.writer import Writer
+from headwater.kafka.consume.assigned import AssignedConsumer
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.encryption import data_keys as module
+from headwater.kafka.encryption.clients import DAMAGED
+from headwater.kafka.encryption.data_keys import (
+    check_keys,
+    data_keys,
+    discard_key,
+    read_keys,
+    rotate_keys,
+)
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.setup import connect_fleet, connect_topics
 from streams.snapshots import Compactor, Timing
 from tests.support.clusters import fresh_config
 from tests.support.healing import Detector, failure, healing
@@ -37,7 +43,7 @@ pytestmark = pytest.mark.kafka
 @pytest.fixture(autouse=True)
 def no_pause(monkeypatch):
     monkeypatch.setattr(keyring, "RETRY_S", 0)
-    monkeypatch.setattr("headwater.kafka.key_cache.RETRY_S", 0)
+    monkeypatch.setattr("headwater.kafka.encryption.key_cache.RETRY_S", 0)
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from click.testing import CliRunner
 import headwater
 from headwater.cli import cli
 from headwater.encryption import Keyring, new_key
-from headwater.kafka import data_keys
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.encryption import data_keys
+from headwater.kafka.topics.setup import connect_topics
 from headwater.tiers import open_tier
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually

@@ -11,20 +11,20 @@ from click.testing import CliRunner
 
 import headwater
 from consumers.retention import Retention
+from consumers.retention.erasure_traces import TraceRemover
 from consumers.retention.kafka import Broker
-from consumers.retention.traces import TraceRemover
 from headwater.backup import Archive
 from headwater.cli import cli
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.errors import AgentNotFound, AgentOwned, PointNotFound, Unavailable
-from headwater.fleet.audit import audit, read_audit
-from headwater.fleet.feed import Sender
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.records import Escalation, FailureType, RecoveryResult
 from headwater.local import LocalKafka
-from headwater.node.fencing import remove_erased, save_session
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.recovery.replaced import read_letters
+from headwater.node.ownership.fencing import remove_erased, save_session
+from headwater.recovery.history.replaced import read_letters
 from headwater.recovery.replay import history
 from headwater.tiers import open_tier
 from headwater.tiers.files import open_files
@@ -247,7 +247,7 @@ def test_rewritten_topics_keep_all_other_records_once_and_in_order(hw, config, m
             stage.write(name, text.encode())
         compact(config)
         later = wall_ms() + 24 * HOUR_MS
-        monkeypatch.setattr("consumers.retention.traces.wall_ms", lambda: later)
+        monkeypatch.setattr("consumers.retention.erasure_traces.wall_ms", lambda: later)
         for interrupted in (True, False):
             with closing(Broker(config)) as broker:
                 remover = TraceRemover(config, broker)

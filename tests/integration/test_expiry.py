@@ -10,16 +10,17 @@ from datetime import timedelta
 import pytest
 
 import headwater
-from consumers.retention import Retention, app, finished, job
-from consumers.retention.sharing import ExpiryShare
-from headwater.clock import wall_ms
+from consumers.retention import Retention, app, job
+from consumers.retention import agent_expiry as finished
+from consumers.retention.expiry_share import ExpiryShare
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.waves import Waves
 from headwater.errors import Unprovable
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.fleet.records import ProcessRole
 from headwater.process.endpoint import Monitor
 from headwater.process.program import heartbeats_of
-from headwater.state.runtime import RUNTIME
-from headwater.waves import Waves
+from headwater.state.runtime.entries import RUNTIME
 from streams.snapshots.store import take_over_and_write
 from tests.integration.ext.test_belongings import add_page, host
 from tests.integration.test_no_harm import compact, write
@@ -125,7 +126,7 @@ def test_instances_with_the_same_keep_times_divide_the_partitions(config, monkey
         assert len(set(map(hw._recovery.partition_of, hw.agents()))) == 1
         second.expire(wall_ms() + HOUR_MS)
         assert not list(hw.agents())
-    monkeypatch.setattr("consumers.retention.sharing._STUCK_S", 0)
+    monkeypatch.setattr("consumers.retention.expiry_share._STUCK_S", 0)
     assert not ExpiryShare(config).headers()
 
 
@@ -139,7 +140,7 @@ def test_a_damaged_agent_holds_up_no_other_and_stays_overdue(hw, config, monkeyp
     write(hw, "a", "damaged", "z")
     compact(config)
     share, due_at = ExpiryShare(config), hw.recover("damaged").head.updated_at + HOUR_MS
-    monkeypatch.setattr("consumers.retention.sharing.wall_ms", lambda: due_at + 1)
+    monkeypatch.setattr("consumers.retention.expiry_share.wall_ms", lambda: due_at + 1)
     with closing(Retention(config, 1, share=share)) as retention:
         with monkeypatch.context() as patch:
             patch.setattr(finished, "expired_family", damaged)
@@ -192,7 +193,7 @@ def test_an_agent_is_not_overdue_before_a_round_could_check_it(config, monkeypat
             hw.shared(name).write(model="m")
         await_compacted(config, 2)
     now_ms = wall_ms() + HOUR_MS
-    monkeypatch.setattr("consumers.retention.sharing.wall_ms", lambda: now_ms)
+    monkeypatch.setattr("consumers.retention.expiry_share.wall_ms", lambda: now_ms)
     monkeypatch.setattr(finished, "is_shared", checked)
     monkeypatch.setattr(finished, "WAVE_SIZE", 1)
     share, shares = ExpiryShare(config), iter([range(1)])

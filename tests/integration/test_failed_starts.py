@@ -15,9 +15,9 @@ from headwater.consumers.detectors.service import DetectionService
 from headwater.consumers.strategies.app import built_in
 from headwater.consumers.strategies.service import RecoveryService
 from headwater.kafka import clients
-from headwater.kafka.membership import GroupMember
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.groups.membership import GroupMember
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.node.node import Node, NodeSettings
 from headwater.streams.snapshots.compactor import Compactor
 from headwater.tiers import open_tier

@@ -13,7 +13,7 @@ from headwater.fleet.records import (
     RecoveryStatus,
     Severity,
 )
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.clusters import fresh_config
 from tests.support.outputs import OutputTopic
 from tests.support.processes import ROOT, count_down, programs

@@ -10,14 +10,14 @@ import pytest
 
 from headwater import AgentNotFound, Client, Config
 from headwater.errors import ConfigError
-from headwater.fleet.audit import audit, read_audit
+from headwater.fleet.clients import Feed, Sender, decoded
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Feed, Sender, decoded
+from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import Command, CommandKind, CommandReply, Route
 from headwater.kafka import clients
-from headwater.kafka.shared_consumer import SharedConsumer
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.consume.shared_consumer import SharedConsumer
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.processes import eventually
 
 pytestmark = pytest.mark.kafka

@@ -9,9 +9,9 @@ import pytest
 import headwater
 from headwater import EffectUnknown
 from headwater.ext._numbered import make
-from headwater.state.ledger import LedgerEntries
-from headwater.state.life import CLEANS, set_cancelled
-from headwater.state.runtime import set_runtime
+from headwater.state.runtime.entries import set_runtime
+from headwater.state.runtime.ledger import LedgerEntries
+from headwater.state.runtime.lifecycle import CLEANS, set_cancelled
 from tests.support.clusters import fresh_config
 
 pytestmark = pytest.mark.kafka

@@ -6,9 +6,10 @@ import pytest
 from confluent_kafka import KafkaException
 
 from headwater.errors import ConfigError
-from headwater.kafka import clients, membership
-from headwater.kafka.groups import describe_group
-from headwater.kafka.topics import connect_fleet, connect_topics
+from headwater.kafka import clients
+from headwater.kafka.groups import membership
+from headwater.kafka.groups.coordinator import describe_group
+from headwater.kafka.topics.setup import connect_fleet, connect_topics
 from headwater.local import LocalKafka
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually, programs

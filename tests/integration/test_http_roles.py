@@ -2,7 +2,7 @@
 
 import pytest
 
-from headwater.kafka.access import ROLES
+from headwater.kafka.topics.acls import ROLES
 from tests.support.company import company_with
 from tests.support.http_site import site, start_node
 from tests.support.processes import programs

@@ -9,14 +9,14 @@ import pytest
 from confluent_kafka import TopicPartition
 
 import headwater
-from consumers.detectors.new_snapshots import NewSnapshotChecker
+from consumers.detectors.audit.new_snapshots import NewSnapshotChecker
 from headwater import Config
 from headwater.kafka import clients
-from headwater.kafka.assigned import AssignedConsumer
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.consume.assigned import AssignedConsumer
+from headwater.kafka.consume.reader import ReaderPool
+from headwater.kafka.topics.setup import connect_topics
 from headwater.log.skips import Skip, encode_skip
-from headwater.log.snapshots import POSITION_KEY
+from headwater.log.snapshots.proof import POSITION_KEY
 from headwater.recovery import Failed, Recovered, Recovery, index
 from headwater.recovery.index import IndexFollower
 from headwater.recovery.verify import Verified, verify

@@ -5,16 +5,16 @@ from contextlib import closing
 import pytest
 
 import headwater
-from consumers.detectors.index_cursors import SweepPosition
-from consumers.detectors.saved_sweeps import SweepSaver, load_sweeps
+from consumers.detectors.audit.index_cursors import SweepPosition
+from consumers.detectors.audit.saved_sweeps import SweepSaver, load_sweeps
 from consumers.strategies.state_corruption import StateCorruptionStrategy
-from headwater.fleet.incidents import read_incidents
+from headwater.fleet.failures.incidents import read_incidents
 from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
-from headwater.kafka.access import DETECTOR
-from headwater.kafka.membership import Membership
-from headwater.kafka.writer import Writer
-from headwater.log.lives import LIFE_KEY
+from headwater.kafka.groups.membership import Membership
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.acls import DETECTOR
+from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.process.program import heartbeats_of
 from tests.support.healing import fleet_topics, healing
 from tests.support.living import Echo, Sleeper, node_in_process

@@ -6,8 +6,8 @@ from contextlib import nullcontext
 import pytest
 
 from headwater.kafka import clients
-from headwater.kafka.producer import CheckedProducer
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.produce.checked_producer import CheckedProducer
+from headwater.kafka.topics.setup import connect_topics
 from tests.support.clusters import fresh_config
 
 pytestmark = pytest.mark.kafka

@@ -7,12 +7,12 @@ import pytest
 
 import headwater
 from consumers.retention import Retention
-from headwater import crash
-from headwater.agent import notes
 from headwater.backup import Archive
 from headwater.backup.merge import merge
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.diagnostics import crash_points as crash
+from headwater.producer.publish import markers as notes
 from headwater.tiers import open_tier
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted

@@ -11,21 +11,23 @@ from click.testing import CliRunner
 
 import headwater
 from headwater.cli import cli, options
-from headwater.cli.metrics import _stored_states
-from headwater.console import listing
+from headwater.cli.fleet.metrics import _stored_states
+from headwater.console import agent_list as listing
 from headwater.console.partition_copy import PartitionCopy
 from headwater.drill import sandbox
 from headwater.drill.sampling import sample_agents
-from headwater.fleet.deriving import labels_record, route_without_node
 from headwater.fleet.records import ProcessRole, RouteStatus
-from headwater.fleet.routes import LABELS
-from headwater.life import status
-from headwater.log.lists import LifeStage
-from headwater.node import sleeping
+from headwater.fleet.routes.derivation import labels_record, route_without_node
+from headwater.fleet.routes.table import LABELS
+from headwater.lifecycle.queries import status
+from headwater.log.snapshots.index_lists import LifeStage
+from headwater.node.ownership import sleepers as sleeping
 from headwater.process.program import heartbeats_of
 from headwater.recovery import bulk
 from headwater.recovery.log_reader import LogReader
-from streams.snapshots import paging, reconciler, retiring
+from streams.snapshots.index import page_writer as paging
+from streams.snapshots.routes import reconciler
+from streams.snapshots.routes import spare_routes as retiring
 from tests.support.clusters import fresh_config
 from tests.support.console import fetch, serving
 from tests.support.living import Echo, Search, node_in_process

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 import headwater
-from consumers.detectors.replay import replay
+from consumers.detectors.audit.replay import replay
 from headwater import Config
-from headwater.agent import large
-from headwater.agent.large import LONGEST_S
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.log.large import decode_large
+from headwater.log.large_patches import decode_large
 from headwater.log.records import parse
+from headwater.producer.publish import large_patches as large
+from headwater.producer.publish.large_patches import LONGEST_S
 from headwater.recovery.rehearse import Rehearsed
 from headwater.recovery.replay import history
 from headwater.recovery.verify import Verified, verify

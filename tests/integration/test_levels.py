@@ -15,8 +15,8 @@ from confluent_kafka import Message
 import headwater
 from headwater import BOUNDED, CAUSAL, STRONG, WEAK, AgentNotFound, Client, Config
 from headwater.errors import ChangeRejected, ConfigError, TooStale, Unavailable
-from headwater.kafka import follower
-from headwater.kafka.reader import read_batch
+from headwater.kafka.consume import follower
+from headwater.kafka.consume.reader import read_batch
 from headwater.log.records import READERS
 from tests.support.processes import eventually
 from tests.support.sessions import append

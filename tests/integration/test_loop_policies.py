@@ -18,14 +18,15 @@ import pytest
 
 import headwater
 from consumers.backup.job import Backup
-from consumers.detectors.auditor import StateAuditor
+from consumers.detectors.audit.auditor import StateAuditor
 from consumers.detectors.operations import OperationDetector
-from consumers.strategies.delivery import DeliveryQueue
-from consumers.strategies.local_alarm import LocalAlarm
+from consumers.strategies.alerts.delivery import DeliveryQueue
+from consumers.strategies.alerts.local_alarm import LocalAlarm
 from consumers.strategies.service import RecoveryService
 from headwater import Done, HostedAgent, Limit
-from headwater.cli.web_server import WebServer, on_loopback
+from headwater.cli.run.web_server import WebServer, on_loopback
 from headwater.client.signals import _Keeper
+from headwater.concurrency.loops import LoopThreads
 from headwater.config.access import listen_at
 from headwater.console.cluster import ClusterWatch
 from headwater.demo.gauge import Gauge
@@ -34,25 +35,24 @@ from headwater.drill.faults import IntermittentStop
 from headwater.drill.model import DrillReport, default_targets
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import TerminalError, Unavailable
-from headwater.fleet.feed import shared_consumer
+from headwater.fleet.clients import shared_consumer
 from headwater.fleet.records import Escalation, FailureType, Severity
 from headwater.fleet.tables import TopicTables
 from headwater.kafka import clients
-from headwater.kafka.follower import Follower
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.topics import connect_fleet
-from headwater.loops import LoopThreads
+from headwater.kafka.consume.follower import Follower
+from headwater.kafka.consume.reader import ReaderPool
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.process.hosting import hosting
 from headwater.process.program import _guarded
-from headwater.recovery.follower import Replica
+from headwater.process.service_threads import hosting
+from headwater.recovery.followers.replicas import Replica
 from headwater.recovery.index import IndexFollower
 from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
 from headwater.web import Exposed
-from streams.snapshots.isolation import IsolatedNodes
-from streams.snapshots.reconciler import Reconciler
+from streams.snapshots.checkpoints.isolation import IsolatedNodes
+from streams.snapshots.routes.reconciler import Reconciler
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tools.check_counts import checkout
@@ -165,7 +165,7 @@ def index(t, bug):
     fails_until_restart(bug, lambda: follower.lookup(0, [b"a"]))
 
 
-@loop("src/headwater/kafka/follower.py", "follower", "Follower._step")
+@loop("src/headwater/kafka/consume/follower.py", "follower", "Follower._step")
 def follower(t, bug):
     follower, notified = t.closing(Follower(t.config)), threading.Event()
     with closing(follower.subscribe(0, b"none", 0, notified.set)):
@@ -179,9 +179,9 @@ def console(t, bug):
 
 
 @loop(
-    "src/headwater/agent/owner_watch.py",
+    "src/headwater/producer/ownership/owner_watch.py",
     "owners",
-    "headwater.agent.heartbeats.HeartbeatReader.read",
+    "headwater.producer.ownership.heartbeats.HeartbeatReader.read",
 )
 def owners(t, bug):
     with headwater.connect(t.config.with_(heartbeat="200ms", lease="1s")) as gone:
@@ -195,7 +195,7 @@ def owners(t, bug):
 # Loops that restart.
 
 
-@loop("src/headwater/agent/inboxes.py", "inboxes", "Inboxes._load")
+@loop("src/headwater/producer/messages/inboxes.py", "inboxes", "Inboxes._load")
 def inboxes(t, bug):
     inboxes, notified = t.connect()._context.inboxes, threading.Event()
     inbox = inboxes.open("reader", 0, notified.set)
@@ -206,7 +206,7 @@ def inboxes(t, bug):
     bug.await_restart()
 
 
-@loop("src/headwater/agent/releasing.py", "release", "Claims._release")
+@loop("src/headwater/producer/ownership/held_claims.py", "release", "Claims._release")
 def release(t, bug):
     hw = t.connect()
     hw.open("dropped")
@@ -215,21 +215,21 @@ def release(t, bug):
     eventually(lambda: not hw.recover("dropped").head.owned, PATIENCE, "it is released")
 
 
-@loop("src/headwater/agent/permits.py", "holders", "Permits._end_abandoned")
-@loop("src/headwater/agent/permits.py", "limit", "LimitWriter._retire")
+@loop("src/headwater/producer/limits/permits.py", "holders", "Permits._end_abandoned")
+@loop("src/headwater/producer/limits/permits.py", "limit", "LimitWriter._retire")
 def permits(t, bug):
     bug.mend()
     with Limit("one", concurrency=1).using(t.connect()):
         bug.await_restart()
 
 
-@loop("src/headwater/kafka/reader.py", "pool", "ReaderPool._expired")
+@loop("src/headwater/kafka/consume/reader.py", "pool", "ReaderPool._expired")
 def pool(t, bug):
     t.closing(ReaderPool(t.config, clients.POINT_READS)).topic("events").end(0)
     bug.await_restart()
 
 
-@loop("src/headwater/recovery/follower.py", "replica", "Replica._advance")
+@loop("src/headwater/recovery/followers/replicas.py", "replica", "Replica._advance")
 def replica(t, bug):
     hw = t.connect()
     replica = t.closing(Replica(hw._recovery))
@@ -313,13 +313,18 @@ def full_disk(t, bug):
     assert closed.wait(PATIENCE)
 
 
-@loop("streams/snapshots/isolation.py", "isolation", "IsolatedNodes._follow", "compactor-isolation")
+@loop(
+    "streams/snapshots/checkpoints/isolation.py",
+    "isolation",
+    "IsolatedNodes._follow",
+    "compactor-isolation",
+)
 def isolation(t, bug):
     t.closing(IsolatedNodes(t.config)).start()
     bug.await_restart()
 
 
-@loop("streams/snapshots/reconciler.py", "reconciler", "Reconciler._tick", "reconciler")
+@loop("streams/snapshots/routes/reconciler.py", "reconciler", "Reconciler._tick", "reconciler")
 def reconciler(t, bug):
     t.closing(Reconciler(t.config, 1, dict, lambda *_: {})).start()
     bug.await_restart()
@@ -331,13 +336,13 @@ def operations(t, bug):
     bug.await_restart()
 
 
-@loop("consumers/detectors/auditor.py", "auditor", "StateAuditor._run")
+@loop("consumers/detectors/audit/auditor.py", "auditor", "StateAuditor._run")
 def auditor(t, bug):
     t.closing(StateAuditor(t.config, 1, lambda _: None)).start()
     bug.await_restart()
 
 
-@loop("consumers/strategies/delivery.py", "notifier", "back_off", "notifier")
+@loop("consumers/strategies/alerts/delivery.py", "notifier", "back_off", "notifier")
 def notifier(t, bug):
     sent = []
     queue = t.closing(DeliveryQueue(SimpleNamespace(name="list", notify=sent.append)))
@@ -352,7 +357,7 @@ def escalation(name):
     return Escalation(failure_id=name, component="node:a", message="", **kind)
 
 
-@loop("consumers/strategies/local_alarm.py", "alarm", "LocalAlarm.tend")
+@loop("consumers/strategies/alerts/local_alarm.py", "alarm", "LocalAlarm.tend")
 def alarm(t, bug):
     with LocalAlarm(t.config, [], lambda: None).running():
         bug.await_restart()
@@ -362,8 +367,10 @@ _STRATEGIES = "consumers/strategies/service.py"
 
 
 @loop(_STRATEGIES, "alerts", "AlertWatch.tend")
-@loop(_STRATEGIES, "overdue", "consumers.strategies.overdue.OverdueWatch.read_log")
-@loop(_STRATEGIES, "sources", "consumers.strategies.unread_sources.UnreadSources.read_groups")
+@loop(_STRATEGIES, "overdue", "consumers.strategies.alerts.overdue.OverdueWatch.read_log")
+@loop(
+    _STRATEGIES, "sources", "consumers.strategies.alerts.unread_sources.UnreadSources.read_groups"
+)
 def strategies(t, bug):
     with running(RecoveryService(t.config, [])) as run:
         bug.await_restart()
@@ -374,7 +381,7 @@ def serve(stop):
     stop.wait()
 
 
-@loop("src/headwater/process/hosting.py", "name", f"{__name__}.serve", "headwater-service")
+@loop("src/headwater/process/service_threads.py", "name", f"{__name__}.serve", "headwater-service")
 def hosted_service(t, bug):
     with hosting({"service": serve}):
         bug.await_restart()
@@ -395,7 +402,7 @@ def embedded_node(t, bug):
 # Loops that end, and inform their owner.
 
 
-@loop("src/headwater/kafka/shared_consumer.py", "topics", "SharedConsumer._poll")
+@loop("src/headwater/kafka/consume/shared_consumer.py", "topics", "SharedConsumer._poll")
 def shared(t, bug):
     consumer = t.closing(shared_consumer(t.config))
     queue = consumer.follow(t.config.topic("routes"), {0: 0})
@@ -423,14 +430,14 @@ def console_counts(t, bug):
     bug.await_restart()  # of a new connection
 
 
-@loop("src/headwater/process/program.py", "topics", "headwater.kafka.guard.TopicGuard.watch")
+@loop("src/headwater/process/program.py", "topics", "headwater.kafka.topics.guard.TopicGuard.watch")
 def topic_guard(t, bug):
     with _guarded(t.config, stop := threading.Event()):
         assert stop.wait(PATIENCE)
 
 
-@loop("src/headwater/cli/web_server.py", "connection", "WebServer._connect")
-@loop("src/headwater/cli/web_server.py", "http", "WebServer._serve")
+@loop("src/headwater/cli/run/web_server.py", "connection", "WebServer._connect")
+@loop("src/headwater/cli/run/web_server.py", "http", "WebServer._serve")
 def web_server(t, bug):
     server, failures = WebServer([Exposed(Idle)], on_loopback), []
     with server.serving(t.config, t.closing(listen_at("0", "web server")), failures.append):
@@ -444,7 +451,7 @@ NODE = "src/headwater/node", "*"
 """The loops of a node have one policy, so each of them raises in one case."""
 
 
-@loop(*NODE, "headwater.kafka.guard.TopicGuard.watch", "headwater-topics")
+@loop(*NODE, "headwater.kafka.topics.guard.TopicGuard.watch", "headwater-topics")
 def node(t, bug):
     start, started = LoopThreads.start, []
 
@@ -527,7 +534,7 @@ def test_a_bug_after_a_delivery_does_not_repeat_it():
 def test_every_loop_has_a_case():
     found = set()
     for path, source in checkout().items():
-        if "LoopThreads" not in source or path == "src/headwater/loops.py":
+        if "LoopThreads" not in source or path == "src/headwater/concurrency/loops.py":
             continue
         for call in ast.walk(ast.parse(source)):
             match call:

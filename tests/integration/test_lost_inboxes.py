@@ -6,11 +6,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import headwater
-from headwater.agent import inbox_writer
-from headwater.log.inboxes import least_inbox_version
+from headwater.log.messages.inboxes import least_inbox_version
+from headwater.producer.messages import inbox_writer
 from headwater.recovery.bulk import noted_life
-from headwater.state.inbox import CURSOR
-from headwater.state.runtime import set_runtime
+from headwater.state.runtime.entries import set_runtime
+from headwater.state.runtime.inbox import CURSOR
 from streams.rebuild import job, rebuild
 from tests.integration.test_overdue import compactor
 from tests.support.clusters import fresh_config

@@ -2,8 +2,8 @@
 
 import pytest
 
-from headwater.cli.doctor import diagnose
-from headwater.kafka.access import OPERATOR
+from headwater.cli.setup.doctor import diagnose
+from headwater.kafka.topics.acls import OPERATOR
 from headwater.local import LocalKafka
 from tests.support.clusters import fresh_config
 from tests.support.main_job import run_main_job

@@ -7,12 +7,12 @@ import pytest
 from click.testing import CliRunner
 
 from headwater.cli import cli
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.errors import ConfigError, TopicMismatch
 from headwater.kafka import clients
-from headwater.kafka.membership import Membership
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_fleet, connect_topics, find_problems
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.groups.membership import Membership
+from headwater.kafka.topics.setup import connect_fleet, connect_topics, find_problems
 from tests.support.clusters import SENDERS_TIMES
 from tests.support.managed import config_on, managed_kafka
 from tests.support.processes import environment, eventually

@@ -17,7 +17,7 @@ from click.testing import CliRunner
 
 import headwater
 from headwater.cli import cli
-from headwater.log.inboxes import inbox_id
+from headwater.log.messages.inboxes import inbox_id
 from tests.support import typed_values
 from tests.support.at_once import at_once
 from tests.support.clusters import fresh_config
@@ -365,7 +365,7 @@ def test_a_message_with_start_waits_for_a_deletion_and_reaches_a_new_agent(
         hw.delete(owner)
         return attempt()
 
-    monkeypatch.setattr("headwater.life.delivering.repeat", after_the_deletion)
+    monkeypatch.setattr("headwater.lifecycle.messages.start_on_message.repeat", after_the_deletion)
     hw.send(owner, "old")
     with ExitStack() as interrupted:
         interrupted.enter_context(interrupted_deletion(hw, other, owner))

@@ -16,8 +16,8 @@ from click.testing import CliRunner
 
 import headwater
 from headwater.cli import cli
-from headwater.fleet.alerts import RULES
 from headwater.fleet.components import SERVICES
+from headwater.fleet.failures.alerts import RULES
 from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.local import LocalKafka

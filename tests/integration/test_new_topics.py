@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
 from headwater.errors import Unavailable
-from headwater.kafka.topics import connect_fleet, takes_old_timestamps
+from headwater.kafka.topics.setup import connect_fleet, takes_old_timestamps
 from tests.support.clusters import fresh_config
 
 pytestmark = pytest.mark.kafka

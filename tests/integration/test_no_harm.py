@@ -8,16 +8,16 @@ from msgspec.structs import replace
 
 import headwater
 from consumers.backup import Backup
-from consumers.backup.source import Pins
+from consumers.backup.source_cluster import Pins
 from consumers.strategies.state_corruption import StateCorruptionStrategy
 from headwater.backup import Archive
 from headwater.backup.names import MANIFEST_KEY, encode_manifest
 from headwater.backup.pin import read_pins
 from headwater.errors import ConfigError, CorruptData, TerminalError, Unavailable, UnsupportedFormat
 from headwater.fleet.records import FailureType, RecoveryStatus
-from headwater.life.repair import Repairer
-from headwater.log.deadletters import decode_letter
-from headwater.recovery.layers import EVENTS, SourceUnanswered
+from headwater.lifecycle.repair import Repairer
+from headwater.log.messages.dead_letters import decode_letter
+from headwater.recovery.fallbacks import EVENTS, SourceUnanswered
 from headwater.tiers import Tier, open_tier
 from tests.support.clusters import fresh_config
 from tests.support.damage import erase_partition, spoil_snapshots

@@ -9,7 +9,7 @@ import pytest
 from consumers.backup import app as backup_app
 from consumers.retention import Retention
 from headwater.errors import Unavailable
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.local import LocalKafka
 from tests.support import faulty_agents
 from tests.support.clusters import fresh_config
@@ -24,7 +24,7 @@ def test_retention_needs_no_broker_before_its_first_pass(config, monkeypatch):
 
     partitions = connect_fleet(config)
     with monkeypatch.context() as patch:
-        patch.setattr("headwater.kafka.reader.Reader.range", silent)
+        patch.setattr("headwater.kafka.consume.reader.Reader.range", silent)
         retention = Retention(config, partitions)
     with closing(retention):
         assert len(retention.plan(10**12).partitions) == partitions

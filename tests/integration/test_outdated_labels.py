@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 import headwater
 from headwater.cli import cli
-from headwater.clock import wall_ms
-from headwater.fleet.deriving import DERIVED_HEADERS, labels_record
-from headwater.fleet.feed import Sender
-from headwater.fleet.routes import LABELS
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender
+from headwater.fleet.routes.derivation import DERIVED_HEADERS, labels_record
+from headwater.fleet.routes.table import LABELS
 from headwater.process.supervise import child_environment
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config

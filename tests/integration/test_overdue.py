@@ -9,15 +9,15 @@ import pytest
 from confluent_kafka.admin import NewTopic
 
 import headwater
-from consumers.strategies import alerting
-from headwater import crash
-from headwater.clock import wall_ms
-from headwater.fleet.alerts import firing
-from headwater.fleet.overdue import due_agents
+from consumers.strategies.alerts import conditions as alerting
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics import crash_points as crash
+from headwater.fleet.failures.alerts import firing
+from headwater.fleet.failures.overdue import due_agents
 from headwater.fleet.records import ProcessRole
-from headwater.fleet.routes import read_routes
+from headwater.fleet.routes.table import read_routes
 from headwater.kafka import clients
-from headwater.life import unwoken
+from headwater.lifecycle.queries import awaiting_compactor as unwoken
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of

@@ -7,14 +7,17 @@ from unittest.mock import Mock
 import pytest
 
 import headwater
-from headwater.consumers.backup.source import Source
+from headwater.consumers.backup.source_cluster import Source
 from headwater.errors import TopicsReplaced, Unprovable
-from headwater.kafka import clients, overlap, positions, round_trips
-from headwater.kafka.layout import layout_reader
-from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
-from headwater.kafka.prefetch import Prefetch
-from headwater.kafka.reader import Reader
-from headwater.kafka.survey import OffsetSurvey
+from headwater.kafka import clients
+from headwater.kafka.consume import overlap
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.prefetch import Prefetch
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.health import round_trips
+from headwater.kafka.topics import positions
+from headwater.kafka.topics.layout import layout_reader
+from headwater.kafka.topics.positions import ANCHOR_HEADER, anchor_in, last_position
 from headwater.log.chain import partition_of
 from headwater.recovery import Recovery
 from tests.support.clusters import fresh_config

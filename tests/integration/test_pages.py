@@ -7,14 +7,15 @@ from contextlib import ExitStack, closing
 import pytest
 
 from headwater import Unavailable
-from headwater.kafka import reader
-from headwater.kafka.topics import connect_topics
-from headwater.log import lists, pages
-from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
+from headwater.kafka.consume import reader
+from headwater.kafka.topics.setup import connect_topics
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, encode_life
 from headwater.log.skips import Skip, encode_skip
-from headwater.log.snapshots import POSITION_KEY
+from headwater.log.snapshots import index_lists as lists
+from headwater.log.snapshots import index_pages as pages
+from headwater.log.snapshots.proof import POSITION_KEY
 from headwater.recovery import Recovery, index
-from streams.snapshots import paging
+from streams.snapshots.index import page_writer as paging
 from streams.snapshots.store import KafkaStore, Readers, encode_position
 from streams.snapshots.tracked import Position
 from tests.support.clusters import fresh_config
@@ -105,7 +106,7 @@ def test_a_new_id_costs_few_records_and_a_missing_page_hides_no_agent(written, m
         fetched.extend(batch := read_batch(*arguments))
         return batch
 
-    monkeypatch.setattr("headwater.kafka.scanner.read_batch", counted)
+    monkeypatch.setattr("headwater.kafka.consume.scanner.read_batch", counted)
     with closing(Recovery(written.config, 1)) as recovery:
         eventually(lambda: written.is_shown_by(recovery, []), 30, "the commit is visible")
         fetched.clear()

@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 import headwater
-from headwater.cli import cli, doctor
+from headwater.cli import cli
+from headwater.cli.setup import doctor
 from headwater.errors import UndecodableRecord
 from headwater.kafka import clients
 from streams.snapshots import Compactor, Timing

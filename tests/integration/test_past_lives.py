@@ -8,11 +8,11 @@ from click.testing import CliRunner
 import headwater
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
 from headwater.fleet.records import RouteStatus
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.life import delivering
+from headwater.lifecycle.messages import start_on_message as delivering
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.partition_states import partition_states
 from tests.support.clusters import fresh_config

@@ -4,10 +4,10 @@ from contextlib import closing
 
 import pytest
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_fleet, partition_counts
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.topics.setup import connect_fleet, partition_counts
 from headwater.upgrade import cluster
 from tests.integration.test_insights import ARGUMENTS, PATIENCE_S, inputs, write
 from tests.support.clusters import fresh_config

@@ -11,7 +11,7 @@ import headwater
 from headwater import EVENTUAL, STRONG, WEAK, Config
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.bulk import recover_many
-from headwater.recovery.checkpoints import head_of, list_checkpoints
+from headwater.recovery.history.checkpoints import head_of, list_checkpoints
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.sessions import append
 from tests.support.stage import Stage, compacting

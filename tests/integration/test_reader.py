@@ -17,8 +17,8 @@ from confluent_kafka.cimpl import NewTopic
 from headwater import Config, Unavailable
 from headwater.errors import Unprovable
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import LogEndsEarlier, Reader
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import LogEndsEarlier, Reader
 from headwater.local import LocalKafka
 from tests.support.clusters import fresh_config
 from tests.support.proxy import Proxies
@@ -140,7 +140,7 @@ def test_a_partition_that_grows_all_the_time_has_an_end(
     config: Config, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a while its end is asked for, and that is where reading stops."""
-    monkeypatch.setattr("headwater.kafka.scanner._BUSY_S", -1.0)
+    monkeypatch.setattr("headwater.kafka.consume.scanner._BUSY_S", -1.0)
     reader = Reader(config, clients.SCANS_TO_THE_END)
     asked: list[int] = []
 

@@ -18,14 +18,14 @@ from headwater import (
     Unprovable,
 )
 from headwater.backup.archive import Archive
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.encryption import new_key
 from headwater.fleet.records import ProcessRole
-from headwater.kafka.topics import accept_topics, connect_topics
-from headwater.kafka.writer import Writer
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.setup import accept_topics, connect_topics
 from headwater.local import LocalKafka
 from headwater.log.checkpoints import decode_state, is_held_key, state_key
-from headwater.node import sleeping
+from headwater.node.ownership import sleepers as sleeping
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.partition_states import partition_states, truncated_tables
@@ -34,8 +34,10 @@ from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
 from headwater.upgrade.topic_set import TopicSet
 from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT
-from streams.rebuild import job, rebuild, replaying, staging
-from streams.snapshots import paging
+from streams.rebuild import job, rebuild
+from streams.rebuild import staged_partition as staging
+from streams.rebuild import table_replay as replaying
+from streams.snapshots.index import page_writer as paging
 from streams.snapshots.skip import skip_records, unreadable_records
 from tests.support.clusters import fresh_config
 from tests.support.company import company_with

@@ -18,7 +18,7 @@ from confluent_kafka.admin import (
 import headwater
 from headwater import ConfigError
 from headwater.kafka import clients
-from headwater.kafka.topics import described_settings, present_binding
+from headwater.kafka.topics.setup import described_settings, present_binding
 from headwater.local import LocalKafka
 from headwater.upgrade.topic_set import TopicSet
 from streams.rebuild import job, rebuild

@@ -8,9 +8,9 @@ import pytest
 
 import headwater
 from headwater import Limit, ResultTimeout, Unprovable
-from headwater.backup.losses import LOST_ERROR, Losses
+from headwater.backup.restore.losses import LOST_ERROR, Losses
 from headwater.log.chain import partition_of
-from headwater.log.inboxes import inbox_id
+from headwater.log.messages.inboxes import inbox_id
 from headwater.recovery.verify import verify
 from headwater.upgrade.topic_set import TopicSet
 from headwater.wire import MARKER

@@ -9,10 +9,10 @@ from confluent_kafka.admin import NewTopic
 import headwater
 from headwater import AgentNotFound, HostedAgent, Source, Wait
 from headwater.kafka import clients
-from headwater.kafka.access import source_group
-from headwater.kafka.source_groups import source_lags
+from headwater.kafka.groups.source_lag import source_lags
+from headwater.kafka.topics.acls import source_group
 from headwater.log.chain import partition_of
-from headwater.log.progress import progress_id
+from headwater.log.messages.source_progress import progress_id
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from streams.rebuild import job, rebuild

@@ -11,10 +11,10 @@ import headwater
 from headwater import AgentState, Client, Config
 from headwater.cli import cli
 from headwater.errors import ConfigError, InvalidState, Unprovable
-from headwater.log.deadletters import decode_letter
-from headwater.log.snapshots import IndexEntry
+from headwater.log.messages.dead_letters import decode_letter
+from headwater.log.snapshots.proof import IndexEntry
 from headwater.recovery.derive import Dependencies
-from headwater.recovery.layers import EVENTS, OLDER
+from headwater.recovery.fallbacks import EVENTS, OLDER
 from streams.snapshots.partition import Timing
 from streams.snapshots.strategy import ChainLength
 from tests.support.clusters import Kafka, fresh_config

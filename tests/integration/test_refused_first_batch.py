@@ -14,18 +14,18 @@ from confluent_kafka import Consumer, Message, TopicPartition
 
 import headwater
 from consumers.retention import Retention
-from headwater.clock import wall_ms
-from headwater.fleet.deriving import route_without_node
-from headwater.fleet.feed import Sender, partition_for
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender, partition_for
 from headwater.fleet.records import RouteStatus
+from headwater.fleet.routes.derivation import route_without_node
 from headwater.kafka import clients
-from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.errors import NO_OFFSET, ResentEnd, UnprovenDelivery
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.writer import Writer, take_over_id
+from headwater.kafka.produce.delivery import DeliveryReport
+from headwater.kafka.produce.writer import Writer, take_over_id
 from headwater.local import LocalKafka
 from headwater.log.checkpoints import state_key
-from headwater.log.lives import LIFE_HEADER
+from headwater.log.lifecycle.entry import LIFE_HEADER
 from headwater.log.records import READERS
 from streams.snapshots.store import take_over_and_write
 from tests.support.fleet import await_compacted

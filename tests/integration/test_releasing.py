@@ -11,10 +11,11 @@ from datetime import timedelta
 import pytest
 
 import headwater
-from headwater import EVENTUAL, STRONG, WEAK, Client, Config, HeadwaterError, threads
-from headwater.agent.session import Session
+from headwater import EVENTUAL, STRONG, WEAK, Client, Config, HeadwaterError
+from headwater.concurrency import threads
 from headwater.errors import ChangesDropped
 from headwater.local import LocalKafka
+from headwater.producer.sessions.session import Session
 from tests.support.clusters import fresh_config
 from tests.support.sessions import append
 

@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 
 import headwater
-from consumers.backup.source import Pins
+from consumers.backup.source_cluster import Pins
 from headwater.errors import PointNotFound
-from headwater.recovery.layers import SourceUnanswered
+from headwater.recovery.fallbacks import SourceUnanswered
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config
 from tests.support.damage import erase_partition

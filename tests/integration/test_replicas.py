@@ -14,14 +14,14 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, Client, Config
-from headwater.agent.session import Session
 from headwater.errors import Unavailable, Unprovable, UnsupportedFormat
-from headwater.fleet.assignment import Assignment
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import NodeMode, Route
-from headwater.kafka.reader import Reader as KafkaReader
-from headwater.node import replicas
-from headwater.node.replicas import WarmReplicas
+from headwater.fleet.routes.assignment import Assignment
+from headwater.kafka.consume.reader import Reader as KafkaReader
+from headwater.node.ownership import replicas
+from headwater.node.ownership.replicas import WarmReplicas
+from headwater.producer.sessions.session import Session
 from headwater.recovery import Recovered
 from headwater.recovery.recover import Tail
 from tests.support.processes import eventually

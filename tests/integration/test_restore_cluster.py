@@ -17,13 +17,13 @@ from headwater import Client, Config
 from headwater.backup import Archive
 from headwater.backup.discover import restore_advice
 from headwater.backup.pin import BACKUP_KEY
-from headwater.backup.prove import Proved, prove
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
+from headwater.backup.verify import Proved, prove
 from headwater.cli import cli
 from headwater.errors import ConfigError, Conflict, CorruptData, Fenced, NotEmpty
 from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.consume.reader import Reader
 from headwater.log.chain import partition_of
 from headwater.process.program import heartbeats_of
 from headwater.recovery import Failed
@@ -271,10 +271,10 @@ def test_up_and_doctor_name_a_backup_of_other_topics(
     once(config, str(tmp_path))
     new, started = fresh_config(headwater_kafka, partitions=1), []
     monkeypatch.setattr(
-        "headwater.cli.local._add_services", lambda *given: started.extend(given[2])
+        "headwater.cli.run.local._add_services", lambda *given: started.extend(given[2])
     )
-    monkeypatch.setattr("headwater.cli.local._supervise", lambda *_: None)
-    monkeypatch.setattr("headwater.cli.local._ignore_signals", lambda: None)
+    monkeypatch.setattr("headwater.cli.run.local._supervise", lambda *_: None)
+    monkeypatch.setattr("headwater.cli.run.local._ignore_signals", lambda: None)
     for command in ("up", "doctor"):
         said = _invoke(new, command, HEADWATER_BACKUP=str(tmp_path)).output
         assert "choose another location" in " ".join(said.split())

@@ -7,7 +7,7 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, Done, Unavailable
-from headwater.agent.steps import complete_step
+from headwater.producer.steps.cycle import complete_step
 from tests.support.clusters import fresh_config
 from tests.support.damage import delete_events, spoil_snapshots
 from tests.support.fleet import await_compacted
@@ -56,8 +56,8 @@ class Family:
 @pytest.fixture(params=["format 4", pytest.param("format 3", marks=pytest.mark.long)])
 def family(hw, request, monkeypatch):
     if request.param == "format 3":
-        monkeypatch.setattr("headwater.state.spawning.await_report", lambda *_, **__: None)
-        monkeypatch.setattr("headwater.state.inbox.note_reports", lambda *_: None)
+        monkeypatch.setattr("headwater.state.drafts.spawn.await_report", lambda *_, **__: None)
+        monkeypatch.setattr("headwater.state.runtime.inbox.note_reports", lambda *_: None)
     return Family(hw, "results")
 
 
@@ -93,7 +93,7 @@ def test_reports_come_again_after_the_inbox_has_forgotten_them(hw, monkeypatch):
     had_a = family.version()
     family.finish(family.b, "B")
     family.take()
-    monkeypatch.setattr("headwater.log.inboxes.MAX_KEYS", 1)
+    monkeypatch.setattr("headwater.log.messages.inboxes.MAX_KEYS", 1)
     hw.send(family.id, "", topic="other", key="newer")
     monkeypatch.undo()
     hw.restore(family.id, had_a)
@@ -153,7 +153,7 @@ def test_an_undone_deletion_returns_no_child_of_a_predecessor(hw, monkeypatch):
             raise Unavailable("not now")
 
     with monkeypatch.context() as patch:
-        patch.setattr("headwater.life.children.Children.start", start)
+        patch.setattr("headwater.lifecycle.family.children.Children.start", start)
         with suppress(Unavailable), hw.agent(family.id) as agent, agent.change() as state:
             state.spawn(family.a, kind="Child")
         last = family.version()
@@ -241,7 +241,7 @@ def test_an_overtaken_undoing_of_a_deletion_is_taken_back(hw, config, monkeypatc
     family = Family(hw)
     hw.delete(family.id)
     with monkeypatch.context() as patched, pytest.raises(Unavailable):
-        patched.setattr("headwater.life.restoring.crash_point", fail)
+        patched.setattr("headwater.lifecycle.restore.crash_point", fail)
         hw.restore(family.id, family.spawned)
     assert family.a in tasks()
     if is_deleted:
@@ -264,7 +264,7 @@ def test_an_erasure_reaches_what_an_overtaken_undoing_has_returned(hw, monkeypat
     family = Family(hw)
     hw.delete(family.id)
     with monkeypatch.context() as patched, pytest.raises(Unavailable):
-        patched.setattr("headwater.life.restoring.crash_point", fail)
+        patched.setattr("headwater.lifecycle.restore.crash_point", fail)
         hw.restore(family.id, family.spawned)
     assert family.a in hw.agents()
     with hw.agent(family.id) as agent, agent.change() as state:
@@ -280,7 +280,7 @@ def test_the_compactor_sends_what_a_restore_owes(hw, config, monkeypatch):
     family = Family(hw)
     family.finish(family.a, "A")
     family.take()
-    monkeypatch.setattr("headwater.life.restoring.try_owed_reports", lambda *_: None)
+    monkeypatch.setattr("headwater.lifecycle.restore.try_owed_reports", lambda *_: None)
     hw.restore(family.id, 1)
     assert hw.inbox(family.id) == []
     with compacting(config):

@@ -16,13 +16,13 @@ from click.testing import CliRunner, Result
 import headwater
 from consumers.retention import RetentionPolicy
 from consumers.retention.kafka import take_over_retention
-from headwater.agent.large import LONGEST_S
 from headwater.cli import cli
 from headwater.errors import Fenced, PointNotFound
-from headwater.fleet.audit import read_audit
-from headwater.log.notes import Forget, Note, encode_note
-from headwater.recovery.checkpoints import find_checkpoint
-from headwater.recovery.travel import at
+from headwater.fleet.failures.audit import read_audit
+from headwater.log.checkpoint_markers import Forget, Note, encode_note
+from headwater.producer.publish.large_patches import LONGEST_S
+from headwater.recovery.history.checkpoints import find_checkpoint
+from headwater.recovery.history.time_travel import at
 from streams.snapshots import ChainLength, Timing
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import eventually, programs

@@ -7,18 +7,19 @@ import pytest
 from msgspec.structs import replace
 
 import headwater
-from consumers.retention import Retention, RetentionPolicy, hold, job, traces
+from consumers.retention import Retention, RetentionPolicy, hold, job
+from consumers.retention import erasure_traces as traces
 from consumers.retention.kafka import Broker
 from headwater import Conflict, Unavailable
-from headwater.clock import wall_ms
-from headwater.fleet.audit import audit, read_audit
-from headwater.fleet.feed import Sender, partitions_of
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender, partitions_of
+from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.records import Escalation, FailureType
 from headwater.kafka import clients
-from headwater.kafka.topics import connect_fleet
-from headwater.kafka.writer import Writer
-from headwater.life import deleting
-from headwater.recovery.checkpoints import find_checkpoint
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.lifecycle import delete as deleting
+from headwater.recovery.history.checkpoints import find_checkpoint
 from streams.snapshots.strategy import ChainLength
 from tests.integration.test_no_harm import compact, write
 from tests.support.clusters import fresh_config

@@ -13,7 +13,7 @@ from benchmarks.cluster import make_topic
 from headwater.errors import AgentNotFound
 from headwater.fleet.processes import read_processes
 from headwater.kafka import clients
-from headwater.log.lives import LIFE_KEY, NO_LIFE, decode_life
+from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, decode_life
 from headwater.recovery.index import read_newest
 from tests.support import chatting, ordering
 from tests.support.clusters import fresh_config

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from headwater import Client, Config
-from headwater.agent.barriers import Barriers
-from headwater.agent.inbox_writer import InboxWriter
-from headwater.agent.inboxes import new_message
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.waves import alone
 from headwater.ext._unclaimed import update
+from headwater.producer.consistency.barriers import Barriers
+from headwater.producer.messages.inbox_writer import InboxWriter
+from headwater.producer.messages.inboxes import new_message
 from headwater.shared import MULTI_VALUE
-from headwater.waves import alone
 from tests.support.at_once import at_once
 from tests.support.processes import programs
 from tests.support.shared import UPDATES
@@ -47,7 +47,7 @@ def test_no_update_is_lost_or_made_twice(hw: Client, config: Config, tmp_path: P
 def test_equal_writes_of_one_connection_each_count(hw, monkeypatch):
     """Under one session id, and in one millisecond."""
     now_ms = wall_ms()
-    monkeypatch.setattr("headwater.agent.append.wall_ms", lambda: now_ms)
+    monkeypatch.setattr("headwater.producer.publish.appender.wall_ms", lambda: now_ms)
 
     def count(state):
         state.data["n"] = state.data.get("n", 0) + 1

@@ -9,19 +9,20 @@ import pytest
 
 from consumers.backup import routes
 from consumers.backup.job import Backup
-from consumers.backup.source import Source
-from consumers.detectors import auditor, index_cursors, shared_rounds
+from consumers.backup.source_cluster import Source
+from consumers.detectors.audit import auditor, index_cursors, shared_rounds
 from consumers.detectors.data_inconsistency import AuditScope
 from headwater.errors import CorruptData, TopicsReplaced, Unavailable
-from headwater.fleet.feed import Feed, Sender, shared_consumer
+from headwater.fleet.clients import Feed, Sender, shared_consumer
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import ProcessRole, Route
-from headwater.kafka import clients, positions
+from headwater.kafka import clients
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.scanner import Scanner
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.positions import ANCHOR_HEADER, anchor_in, last_position
-from headwater.kafka.scanner import Scanner
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics import positions
+from headwater.kafka.topics.positions import ANCHOR_HEADER, anchor_in, last_position
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.program import beating_together, heartbeats_of
 from headwater.tiers import open_tier
 from tests.support.audited import spoil

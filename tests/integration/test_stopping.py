@@ -18,8 +18,8 @@ import pytest
 import headwater
 from headwater.fleet.components import SERVICES as COMMANDS
 from headwater.fleet.processes import read_processes
-from headwater.kafka.topics import connect_fleet
-from headwater.kafka.writer import take_over_id
+from headwater.kafka.produce.writer import take_over_id
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.local import LocalKafka
 from headwater.node import SHUTDOWN_S
 from headwater.process.services import SERVICES

@@ -9,12 +9,12 @@ import headwater
 from consumers.backup import run_once
 from headwater.backup.archive import Archive
 from headwater.backup.names import MANIFEST_KEY, encode_manifest
-from headwater.cli.doctor import diagnose
+from headwater.cli.setup.doctor import diagnose
 from headwater.errors import UnsupportedFormat
-from headwater.kafka.access import OPERATOR
-from headwater.kafka.layout import read_layout, recorded_format
-from headwater.kafka.topics import connect_fleet
-from headwater.state.life import wait_of
+from headwater.kafka.topics.acls import OPERATOR
+from headwater.kafka.topics.layout import read_layout, recorded_format
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.state.runtime.lifecycle import wait_of
 from headwater.tiers import open_tier
 from headwater.upgrade.cluster import upgrade_cluster
 from headwater.wire import FORMAT, OLDEST_FORMAT

@@ -7,10 +7,10 @@ import pytest
 
 import headwater
 from headwater.errors import InDoubt, RetryableError
-from headwater.fleet.feed import Feed, Sender, shared_consumer
-from headwater.kafka import stranded
-from headwater.kafka.membership import Membership
-from headwater.kafka.topics import connect_fleet
+from headwater.fleet.clients import Feed, Sender, shared_consumer
+from headwater.kafka.groups.membership import Membership
+from headwater.kafka.health import stranded
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.local import LocalKafka
 from headwater.local.ports import _free_ports
 from tests.support.clusters import fresh_config

@@ -14,12 +14,12 @@ import headwater
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from consumers.strategies.network_partition import NetworkPartitionStrategy
 from consumers.strategies.performance_degradation import PerformanceDegradationStrategy
-from consumers.strategies.recovery_run import RetryPolicy
 from consumers.strategies.resource_exhaustion import ResourceExhaustionStrategy
+from consumers.strategies.runs.recovery_run import RetryPolicy
 from consumers.strategies.state_corruption import StateCorruptionStrategy
 from consumers.strategies.timeout import TimeoutStrategy
 from headwater import Client, Config
-from headwater.fleet.incidents import find, read_incidents
+from headwater.fleet.failures.incidents import find, read_incidents
 from headwater.fleet.records import (
     Command,
     CommandKind,

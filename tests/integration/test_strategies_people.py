@@ -16,12 +16,12 @@ import pytest
 from click.testing import CliRunner, Result
 
 from consumers.strategies import RecoveryContext, StrategyResult
-from consumers.strategies.notifiers import make_notifiers
-from consumers.strategies.recovery_run import RetryPolicy
+from consumers.strategies.alerts.notifiers import make_notifiers
+from consumers.strategies.runs.recovery_run import RetryPolicy
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryStatus
 from tests.support.clusters import Kafka
 from tests.support.healing import Detector, failure, fleet_topics, healing

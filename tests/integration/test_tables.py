@@ -8,16 +8,16 @@ import pytest
 
 from consumers.detectors.failure_log import FailureLog
 from consumers.strategies.fleet_view import FleetView
-from consumers.strategies.journal import first_result
+from consumers.strategies.runs.journal import first_result
 from headwater.console.tables import FleetTables
 from headwater.errors import HeadwaterError
-from headwater.fleet.feed import Sender
-from headwater.fleet.incidents import INCIDENT_TOPICS, read_incidents
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.incidents import INCIDENT_TOPICS, read_incidents
 from headwater.fleet.records import Escalation, FailureEvent, FailureType, Route, Severity
-from headwater.fleet.routes import Routes
+from headwater.fleet.routes.table import Routes
 from headwater.fleet.tables import TopicTables
 from headwater.kafka import clients
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.healing import fleet_topics
 from tests.support.processes import eventually
 

@@ -12,18 +12,18 @@ import pytest
 
 import headwater
 from headwater import AgentOwned, Client, Config
-from headwater.agent import claim
-from headwater.agent.heartbeats import HeartbeatTracker
-from headwater.agent.lease import heartbeat_partition
-from headwater.agent.session import Session
-from headwater.client.hosting import claim_many
+from headwater.client.internals import claim_many
 from headwater.errors import SessionClosed, Unavailable
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.records import Command, CommandKind
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_fleet
-from headwater.recovery.agent_log import AgentLog
-from headwater.recovery.follower import StandbyAgents
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.producer.ownership import claim
+from headwater.producer.ownership.heartbeats import HeartbeatTracker
+from headwater.producer.ownership.lease import heartbeat_partition
+from headwater.producer.sessions.session import Session
+from headwater.recovery.followers.agent_log import AgentLog
+from headwater.recovery.followers.replicas import StandbyAgents
 from tests.support.processes import eventually
 from tests.support.sessions import append
 

@@ -18,18 +18,18 @@ from confluent_kafka.admin import (
 
 import headwater
 from headwater import AgentCancelled, AuthenticationFailed, Config, Done, HostedAgent, Wait
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.encryption import new_key
 from headwater.errors import AgentOwned, KeyUnavailable
-from headwater.fleet.alerts import escalation_of
-from headwater.fleet.audit import read_audit
+from headwater.fleet.clients import Sender
 from headwater.fleet.conditions import Condition
-from headwater.fleet.feed import Sender
+from headwater.fleet.failures.alerts import escalation_of
+from headwater.fleet.failures.audit import read_audit
 from headwater.kafka import clients
-from headwater.kafka.access import COMPACTOR, ROLES
 from headwater.kafka.errors import mapped
-from headwater.kafka.groups import describe_group
-from headwater.kafka.topics import ALL, FLEET
+from headwater.kafka.groups.coordinator import describe_group
+from headwater.kafka.topics.acls import COMPACTOR, ROLES
+from headwater.kafka.topics.setup import ALL, FLEET
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from tests.support.company import add_rights, company_with

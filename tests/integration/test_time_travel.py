@@ -15,15 +15,15 @@ from confluent_kafka import OFFSET_END
 
 import headwater
 from headwater import Client, Config
-from headwater.agent.session import Session
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.errors import AgentExists, AgentNotFound, InvalidState, PointNotFound
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
+from headwater.producer.sessions.session import Session
 from headwater.recovery import Recovered, bulk, recover
-from headwater.recovery.travel import last_state
+from headwater.recovery.history.time_travel import last_state
 from headwater.state.model import state_hash
 from headwater.state.patch import SET, encode_patch
 from streams.snapshots import Compactor

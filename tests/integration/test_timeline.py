@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from headwater import Done, HostedAgent, Wait, function
 from headwater.cli import cli
-from headwater.fleet.audit import read_audit
+from headwater.fleet.failures.audit import read_audit
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from tests.support.console import LOGIN, chromium, fetch, serving

@@ -14,7 +14,7 @@ from openai.types.chat import ChatCompletionMessage
 
 import headwater
 from examples.mock_server import mock_server, pay_invoices
-from headwater.state.ledger import LEDGER
+from headwater.state.runtime.ledger import LEDGER
 from tests.support.clusters import fresh_config
 from tests.support.processes import ROOT, environment
 from tests.support.tool_agent import EXAMPLE

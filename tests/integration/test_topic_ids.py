@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import Uuid
 
-from headwater.kafka import clients, identity
-from headwater.kafka.memory import ReferenceLeak
+from headwater.kafka import clients
+from headwater.kafka.health.memory import ReferenceLeak
+from headwater.kafka.topics import identity
 
 
 def _kept_ids():

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 import headwater
+from headwater.diagnostics.tracing import is_tracing
 from headwater.node.hosted import kind_of
 from headwater.testing import Harness, crash_at_every_point
-from headwater.tracing import is_tracing
 from tests.support.processes import eventually
 
 pytestmark = pytest.mark.kafka

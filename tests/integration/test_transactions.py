@@ -19,9 +19,9 @@ import headwater
 from headwater import AgentNotFound, AgentOwned, Client, Config, Conflict
 from headwater.errors import ChangeRejected, InDoubt, InputRevoked, Unavailable
 from headwater.kafka import clients
-from headwater.kafka.access import CLIENT
-from headwater.kafka.outcomes import HEADER
-from headwater.kafka.writer import TransactionalWriter
+from headwater.kafka.consume.transaction_outcomes import HEADER
+from headwater.kafka.produce.writer import TransactionalWriter
+from headwater.kafka.topics.acls import CLIENT
 from headwater.log.chain import partition_of
 from tests.support.at_once import at_once
 from tests.support.clusters import fresh_config
@@ -295,7 +295,7 @@ def test_input_of_a_revoked_partition_is_refused(hw, other, config, deposits):
 
 
 def test_retrying_every_conflict_ends_for_a_consumed_message(hw, config, deposits, monkeypatch):
-    monkeypatch.setattr("headwater.agent.inputs._MOST_REFUSALS", 2)
+    monkeypatch.setattr("headwater.producer.transactions.inputs._MOST_REFUSALS", 2)
     with closing(consumer(config, deposits, deposits)) as reader:
         held = receive(reader)
         deposit(hw, reader, held)

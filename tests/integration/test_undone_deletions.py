@@ -7,7 +7,7 @@ import pytest
 import headwater
 from consumers.retention import Retention
 from headwater import PointNotFound
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.stage import compacting

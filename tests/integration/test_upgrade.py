@@ -9,14 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 import headwater
-from headwater import crash
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics import crash_points as crash
 from headwater.errors import Conflict, CorruptData, Fenced, Unprovable, UnsupportedFormat
-from headwater.fleet.audit import read_audit
+from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.records import RecoveryResult
 from headwater.kafka import clients
-from headwater.kafka.layout import read_layout
-from headwater.log.deadletters import decode_letter
+from headwater.kafka.topics.layout import read_layout
+from headwater.log.messages.dead_letters import decode_letter
 from headwater.recovery.replay import history
 from headwater.upgrade import cluster, events
 from headwater.upgrade.cluster import cluster_format, rehearse_upgrade, upgrade_cluster

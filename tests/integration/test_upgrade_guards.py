@@ -3,8 +3,9 @@
 import pytest
 from click.testing import CliRunner
 
-from headwater import Conflict, CorruptData, Unavailable, crash
+from headwater import Conflict, CorruptData, Unavailable
 from headwater.cli import cli
+from headwater.diagnostics import crash_points as crash
 from headwater.recovery import Failed
 from headwater.upgrade import cluster
 from headwater.upgrade.spool import LogRecord

@@ -12,14 +12,14 @@ import msgspec
 import pytest
 from confluent_kafka import Message
 
-from consumers.detectors import auditor
-from consumers.detectors.replay import replay
+from consumers.detectors.audit import auditor
+from consumers.detectors.audit.replay import replay
 from headwater.errors import Unavailable
 from headwater.fleet.records import FailureType
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import LogEndsEarlier
-from headwater.log.snapshots import IndexEntry, decode_entry, encode_entry
+from headwater.log.snapshots.proof import IndexEntry, decode_entry, encode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.rehearse import Rehearsed, rehearse
 from headwater.recovery.verify import Verified, verify

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from headwater.errors import Fenced
-from headwater.kafka.writer import take_over_id
+from headwater.kafka.produce.writer import take_over_id
 
 pytestmark = pytest.mark.kafka
 

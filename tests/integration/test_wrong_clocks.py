@@ -13,16 +13,17 @@ import pytest
 import headwater
 from consumers.backup import Backup
 from consumers.retention import Retention, app
-from headwater import WrongClock, clock
-from headwater.agent.notes import outside_record
-from headwater.cli import doctor
+from headwater import WrongClock
+from headwater.cli.setup import doctor
+from headwater.concurrency import clock
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.fleet.processes import read_processes
-from headwater.kafka import broker_clock
-from headwater.kafka.access import BACKUP, CALLER, OPERATOR
-from headwater.kafka.topics import connect_fleet
-from headwater.kafka.writer import open_writer
+from headwater.kafka.health import broker_clock
+from headwater.kafka.produce.writer import open_writer
+from headwater.kafka.topics.acls import BACKUP, CALLER, OPERATOR
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.log.records import Kind
+from headwater.producer.publish.markers import outside_record
 from headwater.tiers import open_tier
 from streams.snapshots import Compactor
 from tests.integration.test_no_harm import compact, write

@@ -80,7 +80,7 @@ def test_the_main_job(containers: Fleet) -> None:
 def metrics(made: Fleet) -> str:
     """The keys of the metrics that were published."""
     code = (
-        "from headwater import Config; from headwater.fleet.feed import Feed;"
+        "from headwater import Config; from headwater.fleet.clients import Feed;"
         "print(*{m.key() for m in Feed(Config.load(), 'metrics').read_all()})"
     )
     return made.run("node-1", "python", "-c", code)[1]

@@ -62,7 +62,9 @@ def test_a_name_is_told_from_a_path_or_url(advice, is_by_name):
 @pytest.mark.slow
 def test_nothing_says_to_install_headwater_by_name(texts):
     found = {name: match[0] for name, text in texts.items() if (match := BY_NAME.search(text))}
-    assert not found, "give a path or URL; in a message, use headwater.text.install_hint"
+    assert not found, (
+        "give a path or URL; in a message, use headwater.diagnostics.text.install_hint"
+    )
 
 
 def test_every_recommended_extra_exists(texts):

@@ -11,7 +11,7 @@ import traceback
 from functools import partial
 from multiprocessing import get_context
 
-from headwater.functions.sites import suspended_frames
+from headwater.functions.call_sites import suspended_frames
 from tests.programs import drawing, language
 from tests.programs.drawing import shrink
 from tests.programs.functions.drawing import draw_crowd, draw_function

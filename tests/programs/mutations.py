@@ -6,21 +6,21 @@ OF_CLASSES = (
     Mutation(
         name="refusal-forgotten",
         # Nothing relies on a failure, so a step that fails twice asks for the refused call again.
-        module="headwater.agent.failed_calls",
+        module="headwater.producer.effects.failed_calls",
         replace={"return not failure.reliance and (is_stuck": "return (is_stuck"},
         seeds=1000,
         found_by=1,
     ),
     Mutation(
         name="deposit-expires",
-        module="headwater.agent.ledger_writer",
+        module="headwater.producer.effects.ledger_writer",
         replace={"is_reused or (entries.is_kept(effect, step) and self._is_in_step(state))": "0"},
         seeds=1000,
         found_by=23,
     ),
     Mutation(
         name="open-call-loses-key",
-        module="headwater.state.calls",
+        module="headwater.state.runtime.kept_calls",
         replace={"(*recent, *runtime.get(DEFERRED, ()))": "recent"},
         seeds=1000,
         found_by=36,
@@ -28,7 +28,7 @@ OF_CLASSES = (
     Mutation(
         name="fork-reuses-ids",
         # A copy's messages get the ids that its state has kept from the original.
-        module="headwater.state.calls",
+        module="headwater.state.runtime.kept_calls",
         replace={"if highest := other.last + other.shift:": "if highest := 0:"},
         seeds=1000,
         found_by=71,
@@ -36,7 +36,7 @@ OF_CLASSES = (
     Mutation(
         name="idempotent-refund-unnoted",
         # A refusal is recorded only when an idempotent refund has returned.
-        module="headwater.agent.failed_calls",
+        module="headwater.producer.effects.failed_calls",
         replace={
             "            for each in (earlier := self._before(count)):\n"
             "                if not (is_idempotent and": (
@@ -50,14 +50,14 @@ OF_CLASSES = (
     Mutation(
         name="clean-up-ignored",
         # An agent that runs again after its clean-up gets the results of its refunded bookings.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"entries.note_clean_up(effect)": "pass"},
         seeds=1000,
         found_by=1,
     ),
     Mutation(
         name="restore-hides-clean-up",
-        module="headwater.state.ledger",
+        module="headwater.state.runtime.ledger",
         replace={'entries._rewind_clean_up(own, document["step"])': "pass"},
         seeds=1000,
         found_by=151,
@@ -67,28 +67,28 @@ OF_CLASSES = (
 OF_FUNCTIONS = (
     Mutation(
         name="undos-in-order",
-        module="headwater.functions.sagas",
+        module="headwater.functions.sagas.undo_calls",
         replace={"in sorted(undos, reverse=True)": "in sorted(undos)"},
         seeds=1000,
         found_by=800_004,
     ),
     Mutation(
         name="inner-saga-commits",
-        module="headwater.functions.sagas",
+        module="headwater.functions.sagas.undo_calls",
         replace={"if (outer := undecided(scope.outer)) is not None:": "if False:"},
         seeds=1000,
         found_by=800_021,
     ),
     Mutation(
         name="check-ignored",
-        module="headwater.functions.making",
+        module="headwater.functions.calls.maker",
         replace={"if result is not None:": "if False:"},
         seeds=1000,
         found_by=800_015,
     ),
     Mutation(
         name="idempotent-booking-unnoted",
-        module="headwater.functions.calls",
+        module="headwater.functions.calls.loop",
         replace={"journal.put(ATTEMPTS.of(name), 1)": "pass"},
         seeds=1000,
         found_by=800_015,
@@ -102,7 +102,7 @@ OF_FUNCTIONS = (
     ),
     Mutation(
         name="diverged-call-made",
-        module="headwater.functions.calls",
+        module="headwater.functions.calls.loop",
         replace={"            if is_behind:": "            if False:"},
         seeds=1000,
         found_by=800_060,

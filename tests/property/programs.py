@@ -10,9 +10,9 @@ from typing import Any
 from hypothesis import strategies as st
 
 from headwater.errors import ChangeRejected, UnsupportedValue
-from headwater.state.draft import plain
+from headwater.state.drafts.draft import plain
 from headwater.state.model import Document
-from headwater.state.values import copy_value
+from headwater.state.values.codec import copy_value
 from tests.property.strategies import comparable, keys
 
 

@@ -22,7 +22,7 @@ import headwater
 from headwater import STRONG, Conflict
 from headwater.errors import InputRevoked, TooStale
 from headwater.kafka import clients
-from headwater.log.past import CausalPast
+from headwater.log.causal_past import CausalPast
 from tests.simulation.mutations import MUTATIONS
 from tests.support.at_once import at_once
 from tests.support.clusters import fresh_config

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from headwater.backup.format import SNAPSHOTS
 from headwater.backup.names import Manifest
-from headwater.backup.prove import Proved, prove
-from headwater.log.sealing import decode_snapshot
-from headwater.log.snapshots import decode_entry
+from headwater.backup.verify import Proved, prove
+from headwater.log.snapshots.chunks import decode_snapshot
+from headwater.log.snapshots.proof import decode_entry
 from headwater.state.model import state_hash
 from tests.property.strategies import examples
 from tests.support.backup import EVENTS_START, HOLE, Bench

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from headwater.backup.format import SNAPSHOTS, Kept, encode_segment, open_segment
 from headwater.backup.names import Offsets
 from headwater.log.checkpoints import mark
-from headwater.log.exports import decode_export, encode_export
 from headwater.log.fold import Agent, genesis
-from headwater.log.sealing import CHUNK_BYTES, decode_snapshot, seal
-from headwater.log.snapshots import full_snapshot, start_agent
+from headwater.log.snapshots.chunks import CHUNK_BYTES, decode_snapshot, seal
+from headwater.log.snapshots.exports import decode_export, encode_export
+from headwater.log.snapshots.proof import full_snapshot, start_agent
 from headwater.state.diff import diff
 from headwater.state.model import Document, new_document, state_hash
 from headwater.state.patch import apply_patch, decode_patch, encode_patch, whole_patch
-from headwater.state.values import copy_value, same
+from headwater.state.values.codec import copy_value, same
 from headwater.tiers import open_tier
 from headwater.wire.compression import CODECS
 from tests.property.strategies import documents, patient
@@ -49,7 +49,7 @@ def test_snapshots_in_one_record_or_many(
     agent = Agent(genesis("a"), document)
     full = full_snapshot(agent, events_offset=0, node_id="n", created_at=0)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("headwater.log.sealing.CHUNK_BYTES", chunk_bytes)
+        patch.setattr("headwater.log.snapshots.chunks.CHUNK_BYTES", chunk_bytes)
         sealed = seal(full, compress_bytes=compress_bytes)
     values = [value for _, value in sealed.chunks]
     value = sealed.value(range(len(values)))

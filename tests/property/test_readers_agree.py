@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from headwater.state.patch import SET, encode_patch
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
 from tests.property import strategies as own
 from tests.property.reader import SETTINGS, outcome
 

@@ -9,8 +9,8 @@ from headwater import Update
 from headwater.state.diff import diff
 from headwater.state.json_patch import json_patch, replacing
 from headwater.state.model import new_document
-from headwater.state.types import Types
-from headwater.web.showing import ShownFields
+from headwater.state.values.conversion import Types
+from headwater.web.shown_fields import ShownFields
 from tests.support.pages import applied
 
 

@@ -14,10 +14,10 @@ from headwater.errors import UndecodableRecord, UnsupportedValue
 from headwater.log.fold import Agent, apply_all, genesis
 from headwater.state.describe import describe
 from headwater.state.diff import diff
-from headwater.state.draft import Recorder
+from headwater.state.drafts.draft import Recorder
 from headwater.state.model import AgentState, Document, new_document, state_hash
 from headwater.state.patch import APPEND, SET, PatchError, apply_patch, decode_patch, encode_patch
-from headwater.state.values import (
+from headwater.state.values.codec import (
     canonical,
     copy_and_pack,
     copy_value,

@@ -269,7 +269,7 @@ def a_start_after_a_restore_overtakes_the_finished_route(stage):
 
 @case
 def a_wait_for_a_result_names_the_error_of_a_step(stage):
-    with patch("headwater.life.results.log") as log:
+    with patch("headwater.lifecycle.queries.results.log") as log:
         hw = started(stage, Persistent, a="price")
         assert "KeyError: 'price'" in str(raises(errors.ResultTimeout, hw.result, "a", timeout=20))
     if stage.has_nodes:

@@ -8,7 +8,6 @@ from types import SimpleNamespace
 
 import headwater
 from headwater import Done, Failed, HostedAgent, Wait
-from headwater.agent.inboxes import new_message
 from headwater.errors import (
     AgentCancelled,
     AgentFailed,
@@ -18,9 +17,10 @@ from headwater.errors import (
     HeadwaterError,
     ResultTimeout,
 )
-from headwater.fleet.status import STATUSES
-from headwater.log.inboxes import SourcePosition
-from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
+from headwater.fleet.routes.status import STATUSES
+from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation
+from headwater.log.messages.inboxes import SourcePosition
+from headwater.producer.messages.inboxes import new_message
 from tests.rules.stages import Script, attempt
 
 S, E, R = Situation, LifeEvent, Reaction

@@ -10,14 +10,14 @@ from dataclasses import replace
 from confluent_kafka import Producer
 
 import headwater
-import headwater.cli.agents
-import headwater.cli.control
-import headwater.cli.life
-import headwater.fleet.following
+import headwater.cli.agents.control
+import headwater.cli.agents.results
+import headwater.cli.agents.show
+import headwater.fleet.command_redirects
 from headwater.cli import cli
-from headwater.console.listing import AgentListing, AgentQuery
+from headwater.console.agent_list import AgentListing, AgentQuery
 from headwater.errors import HeadwaterError
-from headwater.fleet.status import as_statuses
+from headwater.fleet.routes.status import as_statuses
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings, run
 from tests.rules.stages import SETTINGS, Stage

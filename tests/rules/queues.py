@@ -283,7 +283,7 @@ def a_new_agent_is_waiting_before_a_heartbeat_says_so(stage):
 
 @case(Fed, needs_nodes=True)
 def a_source_reaches_the_next_customer(stage):
-    headwater.node.intake.MOST_PENDING = headwater.node.intake.MOST_QUEUED = 2
+    headwater.node.sources.intake.MOST_PENDING = headwater.node.sources.intake.MOST_QUEUED = 2
     start(stage, Fed, ["first", *"abc"], 1000, customer="big")
     for name in "defghi":
         stage.feed("orders", "big", key=name)

@@ -5,15 +5,15 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from headwater.agent.tickets import Ticket
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.waves import alone
 from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError
 from headwater.fleet.records import RouteStatus
-from headwater.life.expiring import expired_family
-from headwater.log.limits import Allowance, kind_address
+from headwater.lifecycle.expire import expired_family
+from headwater.log.messages.limits import Allowance, kind_address
+from headwater.producer.limits.tickets import Ticket
 from headwater.recovery.bulk import noted_life
 from headwater.testing import Harness
-from headwater.waves import alone
 
 SETTINGS = {"max_inbox_messages": 20}
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from headwater.agent.tickets import Ticket
-from headwater.log.limits import Allowance, kind_address, label_shares
+from headwater.log.messages.limits import Allowance, kind_address, label_shares
+from headwater.producer.limits.tickets import Ticket
 from tests.rules import queues
 from tests.rules.stages import Script, on_harness
 from tests.rules.test_rules import on_nodes

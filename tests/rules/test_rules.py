@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from headwater.fleet.status import STATUSES, LifeStatus
-from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
+from headwater.fleet.routes.status import STATUSES, LifeStatus
+from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation
 from tests.rules import cases, cells, sequences
 from tests.rules.stages import on_harness
 

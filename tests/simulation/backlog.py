@@ -18,17 +18,17 @@ from itertools import pairwise
 from types import SimpleNamespace
 
 import headwater
-import headwater.life.holding
+import headwater.lifecycle.family.hold
 import headwater.node.node
-from consumers.retention.finished import Expirer
+from consumers.retention.agent_expiry import Expirer
 from headwater.backup import Archive
 from headwater.backup.moment import load_moment
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.errors import HeadwaterError, InboxFull, PointNotFound
-from headwater.log.inboxes import messages_of
+from headwater.log.messages.inboxes import messages_of
 from headwater.node.node import Node, NodeSettings
-from headwater.state.life import cancel_reason, outcome_of
-from headwater.state.values import unpack
+from headwater.state.runtime.lifecycle import cancel_reason, outcome_of
+from headwater.state.values.codec import unpack
 from headwater.tiers import open_tier
 from tests.simulation import callers, kernel, services, shop
 from tests.simulation.biographies import EVENTS, Biographies
@@ -83,7 +83,7 @@ class BacklogWorld(LivesWorld):
         self._forgets_group = False
         shop.ShopAgent.world = self
         if scenario.seed % 4:  # a real backlog is cancelled in several batches
-            headwater.life.holding._BATCH = scenario.seed % 4
+            headwater.lifecycle.family.hold._BATCH = scenario.seed % 4
         headwater.node.node.exit_after = self._exit_after
 
     def _populate(self):

@@ -8,7 +8,7 @@ OF_BACKLOGS = (
     # Members are cancelled without a hold, so each hands its place to a queued one.
     Mutation(
         name="cancellation-begins-queued-calls",
-        module="headwater.life.cancelling",
+        module="headwater.lifecycle.cancel",
         replace={"self._hold.extend(survey)": "pass"},
         seeds=20,
         only=("backlog",),
@@ -16,7 +16,7 @@ OF_BACKLOGS = (
     # A node continues at the group's offset, which one waiting record holds back.
     Mutation(
         name="deploy-repeats-expired-orders",
-        module="headwater.kafka.source_consumer",
+        module="headwater.kafka.groups.source_consumer",
         replace={"if not (committed.metadata or is_applied):": "if True:"},
         seeds=10,
         found_by=2,
@@ -25,7 +25,7 @@ OF_BACKLOGS = (
     # A full inbox keeps no room for other senders.
     Mutation(
         name="source-locks-out-the-approval",
-        module="headwater.log.inboxes",
+        module="headwater.log.messages.inboxes",
         replace={
             "held, group = self._unread + self._added, self._group_of(message)": "return False"
         },
@@ -35,7 +35,7 @@ OF_BACKLOGS = (
     # Inboxes take a new record for a repeat of the lost one that had its offset.
     Mutation(
         name="reused-offsets-are-repeats",
-        module="headwater.log.progress",
+        module="headwater.log.messages.source_progress",
         replace={"return self.topic_id + seen": "return self.topic_id"},
         seeds=20,
         found_by=1,

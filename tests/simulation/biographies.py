@@ -14,12 +14,12 @@ from math import inf
 from typing import Any, NamedTuple
 
 from headwater.log.chain import partition_of
-from headwater.log.deletions import ERASES
 from headwater.log.fold import VERSIONED, Admission, fold, new_agent
-from headwater.log.inboxes import inbox_id, is_inbox
+from headwater.log.lifecycle.deletions import ERASES
+from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.records import parse
-from headwater.state.belongings import attached_to
-from headwater.state.life import children_of, parent_of, start_of
+from headwater.state.runtime.belongings import attached_to
+from headwater.state.runtime.lifecycle import children_of, parent_of, start_of
 from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.keys import decrypted

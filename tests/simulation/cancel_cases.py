@@ -22,9 +22,9 @@ from unittest.mock import patch
 
 import headwater
 from headwater.errors import AgentOwned, Unavailable
-from headwater.fleet.routes import Routes, read_routes
+from headwater.fleet.routes.table import Routes, read_routes
 from headwater.fleet.sizes import pieces
-from headwater.life import cancelling
+from headwater.lifecycle import cancel as cancelling
 from headwater.node import host
 from headwater.node.commands import CommandExecutor
 from headwater.node.hosted import kind_of
@@ -166,7 +166,7 @@ def no_member_gets_what_another_frees(hw):
     for kind in (Placed, Shared, Permitted):
         names = backlog(hw, root := kind.__name__, kind)
         at("life.after_cancel", lambda: answered.update(begun), pause)
-        with patch("headwater.life.holding._BATCH", 2):
+        with patch("headwater.lifecycle.family.hold._BATCH", 2):
             hw.cancel(*names) if kind is Shared else hw.cancel(root)
         assert len(begun) == 2, begun
         assert are_cancelled(hw, names)
@@ -239,7 +239,7 @@ def children_that_are_spawned_meanwhile_never_begin(hw):
 def a_step_that_cancels_itself_needs_no_compactor(hw):
     for kind in (Closer, AsyncCloser):
         names = backlog(hw, root := f"of-{kind.__name__}", Placed)
-        with patch("headwater.life.holding._BATCH", 2):
+        with patch("headwater.lifecycle.family.hold._BATCH", 2):
             hw.start(kind.__name__, kind=kind, task=root, labels={"batch": root})
             until(partial(are_cancelled, hw, [kind.__name__, *names]))
         assert len(begun) == 2, begun

@@ -14,9 +14,9 @@ import headwater
 from headwater.errors import AgentNotFound, RetryableError
 from headwater.node.hosted import kind_of
 from headwater.recovery.bulk import noted_life
-from headwater.state.life import CLEANS, cancel_reason, children_of, outcome_of
-from headwater.state.reports import round_of
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime.child_reports import round_of
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.lifecycle import CLEANS, cancel_reason, children_of, outcome_of
 from tests.simulation import callers, family, services
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.lives import LivesWorld

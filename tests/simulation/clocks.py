@@ -6,7 +6,7 @@ import random
 from typing import TYPE_CHECKING
 
 from headwater.errors import UndecodableRecord, UnsupportedFormat
-from headwater.kafka.skew import REFUSED_MS
+from headwater.kafka.health.clock_skew import REFUSED_MS
 from headwater.log.fold import VERSIONED
 from headwater.log.records import parse
 from tests.simulation import kernel

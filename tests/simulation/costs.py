@@ -28,7 +28,7 @@ from confluent_kafka import Producer
 
 import headwater
 from consumers.retention import Retention
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.process.services import SERVICES
 from streams.snapshots import compactor
 from tests.simulation.broker import cluster as brokers

@@ -22,21 +22,22 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 import headwater
-from consumers.detectors import auditor, derived, index_cursors, service
-from consumers.detectors.saved_sweeps import load_sweeps
+from consumers.detectors import service
+from consumers.detectors.audit import auditor, derived, index_cursors
+from consumers.detectors.audit.saved_sweeps import load_sweeps
 from consumers.detectors.service import DetectionService
-from consumers.strategies import index_repair
-from headwater.fleet.incidents import read_incidents
+from consumers.strategies.actions import index_repair
+from headwater.fleet.failures.incidents import read_incidents
 from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.writer import Writer
+from headwater.kafka.produce.writer import Writer
 from headwater.log.fold import Agent
-from headwater.log.inboxes import inbox_id
-from headwater.log.lists import DUE, decode_rows, encode_rows
-from headwater.log.lives import LIFE_KEY, SLEEPER_KEY, decode_life, encode_life
-from headwater.log.sealing import decode_snapshot, seal
-from headwater.log.snapshots import full_snapshot, start_agent
+from headwater.log.lifecycle.entry import LIFE_KEY, SLEEPER_KEY, decode_life, encode_life
+from headwater.log.messages.inboxes import inbox_id
+from headwater.log.snapshots.chunks import decode_snapshot, seal
+from headwater.log.snapshots.index_lists import DUE, decode_rows, encode_rows
+from headwater.log.snapshots.proof import full_snapshot, start_agent
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of

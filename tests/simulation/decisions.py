@@ -11,7 +11,7 @@ from typing import Any
 import headwater
 from headwater import CAUSAL
 from headwater.errors import AgentNotFound, Conflict, TooStale
-from headwater.log.past import CausalPast, parse_token
+from headwater.log.causal_past import CausalPast, parse_token
 from tests.simulation import kernel
 from tests.simulation.crowds import Declined
 from tests.simulation.ledger import BrokenPromise

@@ -5,11 +5,11 @@ import threading
 import click
 
 import headwater
-from headwater.cli.services import default_options
-from headwater.kafka.checked import checking_once
+from headwater.cli.run.services import default_options
+from headwater.kafka.topics.settings_cache import checking_once
 from headwater.node import node
 from headwater.node.hosted import kind_of
-from headwater.process.hosting import hosting
+from headwater.process.service_threads import hosting
 from headwater.process.services import SERVICES
 
 SERVERS = "simulated:9092"

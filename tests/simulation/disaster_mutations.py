@@ -8,7 +8,7 @@ _PARTIAL = ("lives", "rebuilds", "losses")
 OF_DISASTERS = (
     Mutation(
         name="inbox-restarts-below-its-cursor",
-        module="headwater.log.inboxes",
+        module="headwater.log.messages.inboxes",
         replace={"return max(highest // MAX_BATCH, woken)": "return 0"},
         seeds=100,
         found_by=14,

@@ -12,10 +12,10 @@ import headwater
 from consumers.backup import release, run_once
 from headwater.backup import Archive
 from headwater.backup.names import MANIFEST_KEY
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.errors import AgentNotFound, Unprovable
-from headwater.kafka.positions import last_position, next_offset_in
-from headwater.log.inboxes import is_inbox
+from headwater.kafka.topics.positions import last_position, next_offset_in
+from headwater.log.messages.inboxes import is_inbox
 from headwater.recovery.verify import verify
 from headwater.tiers import memory, open_tier
 from streams.rebuild import rebuild

@@ -38,8 +38,8 @@ from benchmarks import year_fill
 from benchmarks.distance_agents import Expense
 from benchmarks.distance_calls import CALLS, COMMANDS
 from benchmarks.distance_samples import FIRST, ROWS, TAKEOVER, TRIP_S, WAKE, WARM
-from headwater.kafka.topics import connect_fleet
-from headwater.threads import complete, together
+from headwater.concurrency.threads import complete, together
+from headwater.kafka.topics.setup import connect_fleet
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.broker.admin import AdminClient
 from tests.simulation.broker.client import Client

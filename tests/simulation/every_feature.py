@@ -34,8 +34,8 @@ from consumers.retention.app import run as run_retention
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService, ServiceSettings
 from headwater.backup.archive import Archive
-from headwater.backup.restore import plan_restore, restore
-from headwater.clock import wall_ms
+from headwater.backup.restore.cluster import plan_restore, restore
+from headwater.concurrency.clock import wall_ms
 from headwater.drill.standing import StandingWriter
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind

@@ -7,12 +7,12 @@ from datetime import timedelta
 from functools import partial
 
 import headwater
-import headwater.node.reclaim
-from consumers.retention.finished import Expirer, ExpiryCandidate, ExpiryOutcome
+import headwater.node.ownership.reclaim
+from consumers.retention.agent_expiry import Expirer, ExpiryCandidate, ExpiryOutcome
 from headwater.errors import AgentNotFound, InboxFull, RetryableError
-from headwater.log.inboxes import inbox_id, messages_of
+from headwater.log.messages.inboxes import inbox_id, messages_of
 from headwater.node.hosted import kind_of
-from headwater.state.values import unpack
+from headwater.state.values.codec import unpack
 from tests.simulation import family, kernel, services
 from tests.simulation.ledger import BrokenPromise
 from tests.simulation.world import World
@@ -58,7 +58,7 @@ class ExpiringWorld(World):
         self.taken: set[int] = set()
         self.busy: set[str] = set()
         Case.world = self
-        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.ownership.reclaim.ORPHANED_AFTER_S = 5.0
 
     def restart(self, name):
         """No strategy moves agents here, so a node keeps its name."""

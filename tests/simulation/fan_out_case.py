@@ -17,10 +17,10 @@ import threading
 from collections import Counter
 
 import headwater
-from headwater.life.children import Children
+from headwater.concurrency.waves import WAVE_SIZE
+from headwater.lifecycle.family.children import Children
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.waves import WAVE_SIZE
 from tests.simulation import family, services
 from tests.simulation.world import World
 

@@ -22,14 +22,14 @@ from functools import partial
 from unittest.mock import patch
 
 import headwater
-from consumers.retention.finished import Expirer
-from headwater.agent.pending import Pending
+from consumers.retention.agent_expiry import Expirer
 from headwater.errors import AgentCancelled, AgentNotFound
-from headwater.fleet.audit import read_audit
+from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.records import RouteStatus
-from headwater.life.deleting import _FamilyDeletion
-from headwater.log.inboxes import inbox_id
+from headwater.lifecycle.delete import _FamilyDeletion
+from headwater.log.messages.inboxes import inbox_id
 from headwater.node.hosted import kind_of
+from headwater.producer.publish.pending import Pending
 from tests.simulation import family, services
 from tests.simulation.expiring import expire_now
 from tests.simulation.world import World

@@ -13,8 +13,8 @@ from consumers.detectors.service import DetectionService
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
 from headwater.errors import HeadwaterError, Unavailable
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import CommandKind, FailureEvent, ProcessRole
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node

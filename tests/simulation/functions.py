@@ -2,7 +2,7 @@
 
 import threading
 
-from headwater.recovery.timeline import TimelineReader
+from headwater.recovery.history.timeline import TimelineReader
 from tests.programs.functions.drawing import draw_function
 from tests.programs.functions.judging import FunctionJudge
 from tests.simulation.programs import TRANSIENT, NodeJudge, NodeStage, ProgramWorld

@@ -20,9 +20,9 @@ from dataclasses import replace
 
 import headwater
 from headwater.errors import ResultTimeout, RetryableError
-from headwater.life.confirming import ask_again
+from headwater.lifecycle.queries.confirmation import ask_again
 from headwater.recovery.bulk import noted_life
-from headwater.state.runtime import NEXT, set_runtime
+from headwater.state.runtime.entries import NEXT, set_runtime
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.world import World
 

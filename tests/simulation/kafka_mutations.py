@@ -7,7 +7,7 @@ from tests.simulation.mutation import Mutation
 OF_KAFKA = (
     Mutation(
         name="report-without-offset-trusted",
-        module="headwater.kafka.producer",
+        module="headwater.kafka.produce.checked_producer",
         replace={
             'self._holds = "transactional.id" not in properties': "self._holds = False",
             "        error = self.error_of(error, message)\n": (
@@ -29,7 +29,7 @@ OF_KAFKA = (
     Mutation(
         name="resent-end-unnoticed",
         # The delayed original of a commit ends the producer's next transaction halfway.
-        module="headwater.kafka.resent_ends",
+        module="headwater.kafka.health.resent_ends",
         replace={"self.was_unanswered = True": "pass"},
         seeds=20,
         found_by=13,
@@ -38,7 +38,7 @@ OF_KAFKA = (
     Mutation(
         name="failed-writer-kept",
         # After a fatal error, a writer fails until its process restarts.
-        module="headwater.kafka.writer",
+        module="headwater.kafka.produce.writer",
         replace={"BaseException:\n            self.close()\n": "BaseException:\n"},
         seeds=10,
         only=("archives",),
@@ -54,7 +54,7 @@ OF_KAFKA = (
     Mutation(
         name="leaders-sought-by-a-timer",
         # After 50 ms of silence, a client asks for metadata every 30 ms.
-        module="headwater.kafka.leaders",
+        module="headwater.kafka.health.leaders",
         replace={
             "if seconds < max(usual_s, self.known.patience_s(_SILENCE_S)):": "if False:",
             "jittered(self.known.patience_s(gap_s))": "0.03",
@@ -67,7 +67,7 @@ OF_KAFKA = (
     Mutation(
         name="offsets-asked-by-a-timer",
         # A reader repeats a request for offsets after 250 ms.
-        module="headwater.kafka.scanner",
+        module="headwater.kafka.consume.scanner",
         replace={
             "back_off(attempt, patience_s, longest_s)": "0.25",
             "self._consumer, topic, timeout_s)": "self._consumer, topic, 0.25)",
@@ -78,7 +78,7 @@ OF_KAFKA = (
     Mutation(
         name="repeated-note-counted",
         # A note that is stored twice moves its checkpoint to a later version.
-        module="streams.snapshots.ledger",
+        module="streams.snapshots.accumulator",
         replace={"elif self._noted.add(agent, change, note.id):": "elif True:"},
         seeds=60,
         found_by=8,

@@ -5,21 +5,21 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-import headwater.kafka.encrypted
-import headwater.kafka.key_cache
+import headwater.kafka.encryption.clients
+import headwater.kafka.encryption.key_cache
 from headwater.encryption import DataKey
 from headwater.encryption.keys import LocalMasterKey
 from headwater.encryption.records import RecordOpener, data_key_of, record_place
 from headwater.errors import RetryableError
-from headwater.kafka.data_keys import rotate_keys
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.encryption.data_keys import rotate_keys
+from headwater.kafka.topics.setup import connect_topics
 from headwater.wire import codec
 from tests.simulation import kernel
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.broker import log
 from tests.simulation.ledger import BrokenPromise
 
-headwater.kafka.key_cache._REFRESH_S = 3.0
+headwater.kafka.encryption.key_cache._REFRESH_S = 3.0
 _MOST_MASTERS = 4
 service: KeyService | None = None
 

@@ -4,10 +4,10 @@ from collections import Counter
 
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.fold import genesis
-from headwater.log.lists import key_in, rows_of, stage_of
-from headwater.log.snapshots import decode_entry
-from headwater.log.waits import wait_names_in
-from streams.snapshots.rebuilding import facts_of
+from headwater.log.lifecycle.waits import wait_names_in
+from headwater.log.snapshots.index_lists import key_in, rows_of, stage_of
+from headwater.log.snapshots.proof import decode_entry
+from streams.snapshots.index.derivation import facts_of
 
 
 def mislisted(hw):

@@ -12,18 +12,18 @@ from dataclasses import dataclass
 from functools import partial
 
 import headwater
-import headwater.node.reclaim
+import headwater.node.ownership.reclaim
 from headwater.backup import Archive
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.errors import AgentExists, AgentNotFound, PointNotFound, RetryableError
-from headwater.fleet.deriving import labels_in
-from headwater.fleet.feed import decoded
+from headwater.fleet.clients import decoded
 from headwater.fleet.records import HOLDS, Route
-from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
-from headwater.life.selecting import resting
-from headwater.state.belongings import attached_to
-from headwater.state.life import children_of, outcome_of, start_of
+from headwater.fleet.routes.derivation import labels_in
+from headwater.fleet.routes.table import LABELS, SET_ASIDE, RouteTable
+from headwater.lifecycle.queries.finder import resting
 from headwater.state.model import new_document
+from headwater.state.runtime.belongings import attached_to
+from headwater.state.runtime.lifecycle import children_of, outcome_of, start_of
 from headwater.tiers import open_tier
 from tests.simulation import callers, family, services
 from tests.simulation.biographies import Biographies, reports_in, token_of, wrong_reports
@@ -64,7 +64,7 @@ class LivesWorld(World):
         """The callers that may be within a call, or are about to be replaced."""
         self._is_recovered = False
         callers.LoopBoss.world = self
-        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0  # idle time costs as much as any
+        headwater.node.ownership.reclaim.ORPHANED_AFTER_S = 5.0  # idle time costs as much as any
 
     def restart(self, name):
         """No strategy moves agents here, so a node keeps its name."""

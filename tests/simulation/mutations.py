@@ -14,7 +14,7 @@ _ALL = (
     Mutation(
         name="missing-key-is-damage",
         # A record whose key is missing counts as undecodable, and readers pass over it.
-        module="headwater.kafka.encrypted",
+        module="headwater.kafka.encryption.clients",
         replace={
             "except KeyUnavailable as error:": "except ZeroDivisionError as error:",
             "except CorruptData as error:": "except (CorruptData, KeyUnavailable) as error:",
@@ -25,7 +25,7 @@ _ALL = (
     Mutation(
         name="silence-before-position",
         # A claimer counts silence before its reader is positioned: heartbeats in between are lost.
-        module="headwater.agent.heartbeats",
+        module="headwater.producer.ownership.heartbeats",
         replace={
             'self._ends = ends_of(readers, "heartbeats")\n        self.tracker.start()\n': (
                 'self.tracker.start()\n        self._ends = ends_of(readers, "heartbeats")\n'
@@ -39,7 +39,7 @@ _ALL = (
     Mutation(
         name="lease-unchecked",
         # An acknowledgement counts though the lease has expired and another process owns the agent.
-        module="headwater.agent.lease",
+        module="headwater.producer.ownership.lease",
         replace={"return self.clock.holds(generation)": "return True"},
         seeds=30,
         found_by=15,
@@ -48,7 +48,7 @@ _ALL = (
     Mutation(
         name="sent-and-withdrawn",
         # A signal's exception after produce() withdraws a record that was sent.
-        module="headwater.agent.session",
+        module="headwater.producer.sessions.session",
         replace={"        except NOT_SENT:\n": "        except BaseException:\n"},
         seeds=30,
         found_by=2,
@@ -57,7 +57,7 @@ _ALL = (
     Mutation(
         name="unused-and-owned",
         # A process keeps agents that it owns and has no session for.
-        module="headwater.agent.releasing",
+        module="headwater.producer.ownership.held_claims",
         replace={"        self._given_up.put((agent_id, unused))\n": ""},
         seeds=600,
         found_by=78,
@@ -67,7 +67,7 @@ _ALL = (
         name="deleted-under-a-session",
         # A session that was quiet reports a change that was made as an error for good: it reads on
         # where events have been deleted meanwhile.
-        module="headwater.recovery.followed",
+        module="headwater.recovery.followers.followed_agent",
         replace={"with suppress(Unprovable):  # the next": "with suppress():  # the next"},
         seeds=10,
         found_by=1,
@@ -106,7 +106,7 @@ _ALL = (
     Mutation(
         name="intent-not-awaited",
         # A call with effects outside begins before the log has its intent.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"WEAK if self._idempotent and not is_first else EVENTUAL": "WEAK"},
         seeds=90,
         found_by=8,
@@ -143,7 +143,7 @@ _ALL = (
     Mutation(
         name="past-unread",
         # Readers do not learn what a change depends on.
-        module="headwater.kafka.follower",
+        module="headwater.kafka.consume.follower",
         replace={"value := headers.get(PAST_HEADER)": "value := None"},
         seeds=60,
         found_by=3,
@@ -152,7 +152,7 @@ _ALL = (
     Mutation(
         name="report-awaited",
         # A delivery report that an exception took away is waited for, on a whole core.
-        module="headwater.agent.publisher",
+        module="headwater.producer.publish.publisher",
         replace={"if not self._flush():\n                    return done()\n": "self._flush()\n"},
         seeds=60,
         found_by=9,
@@ -161,7 +161,7 @@ _ALL = (
     Mutation(
         name="half-committed",
         # A transaction commits though another change of one of its agents came first.
-        module="headwater.agent.transaction",
+        module="headwater.producer.transactions.transaction",
         replace={"return all(member is None or member._comes_first(p)": "return all(True"},
         seeds=30,
         only=("transactions", "unclaimed"),
@@ -193,7 +193,7 @@ _ALL = (
     Mutation(
         name="reads-unvalidated",
         # A transaction commits though an agent that it has only read was changed meanwhile.
-        module="headwater.agent.transaction",
+        module="headwater.producer.transactions.transaction",
         replace={"for member in self._unchanged:": "for member in ():"},
         seeds=5,
         found_by=2,
@@ -226,7 +226,7 @@ _ALL = (
     Mutation(
         name="barrier-taken-for-lost",
         # A read that waited for another thread's barrier fails when that one is acknowledged.
-        module="headwater.agent.barriers",
+        module="headwater.producer.consistency.barriers",
         replace={"        if too_early:\n": "            break\n        if too_early:\n"},
         seeds=5,
         only=("crowds",),
@@ -235,7 +235,7 @@ _ALL = (
     Mutation(
         name="input-unchecked",
         # A consumer commits a message of a partition that it has lost.
-        module="headwater.agent.inputs",
+        module="headwater.producer.transactions.inputs",
         replace={
             "if refused := sorted(self._refused(positions)):": "if refused := []:",
             "self._by_place(found)\n": "dict.fromkeys(self.offsets, 0)\n",
@@ -248,7 +248,7 @@ _ALL = (
     Mutation(
         name="no-turns",
         # Callers of one session do not wait for each other.
-        module="headwater.agent.turns",
+        module="headwater.producer.sessions.mutex",
         replace={
             "return queue[0] is ticket": "return True",
             "return self._queue[0]() is holder": "return ref(holder) in self._queue",
@@ -260,7 +260,7 @@ _ALL = (
     Mutation(
         name="drop-unreported",
         # A change or a flush returns though a change was found to be dropped.
-        module="headwater.agent.session",
+        module="headwater.producer.sessions.session",
         replace={"report.settled) if lost else None": "report.settled) if False else None"},
         seeds=60,
         found_by=6,
@@ -269,7 +269,7 @@ _ALL = (
     Mutation(
         name="falsely-dropped",
         # A change that is in the log is reported as dropped.
-        module="headwater.agent.doubt",
+        module="headwater.producer.publish.in_doubt",
         replace={"number < applied, number >= applied": "False, True"},
         seeds=20,
         found_by=2,
@@ -279,7 +279,7 @@ _ALL = (
     Mutation(
         name="copy-trusted",
         # A change without a claim that changes nothing, or raises, does not read the log.
-        module="headwater.agent.unclaimed",
+        module="headwater.producer.sessions.unclaimed",
         replace={"if self._refresh() and": "if False and"},
         seeds=5,
         only=("decisions",),
@@ -288,7 +288,7 @@ _ALL = (
     Mutation(
         name="attempts-equal",
         # Equal changes without a claim have equal bytes: each caller takes the first for its own.
-        module="headwater.agent.append",
+        module="headwater.producer.publish.appender",
         replace={"secrets.token_bytes(": "bytes("},
         seeds=5,
         only=("decisions",),
@@ -296,7 +296,7 @@ _ALL = (
     Mutation(
         name="key-runs-twice",
         # Callers of one key do not wait for each other.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"self._held = self._turn()": "self._held = type(self._turn)('')()"},
         seeds=10,
         only=("effects",),
@@ -305,7 +305,7 @@ _ALL = (
     Mutation(
         name="anothers-result",
         # An effect returns the result that another one has recorded under its key.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"found.name != self._name or ": ""},
         seeds=10,
         found_by=2,
@@ -315,7 +315,7 @@ _ALL = (
     Mutation(
         name="keyless-stale",
         # After a restart, an effect without a key returns the result for other arguments.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"note.inputs is not None and": "False and"},
         seeds=10,
         found_by=2,
@@ -325,7 +325,7 @@ _ALL = (
     Mutation(
         name="restore-repeats",
         # After a restore, an effect without a key is made again.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"if forgotten:": "if False:"},
         seeds=10,
         only=("effects",),
@@ -334,7 +334,7 @@ _ALL = (
     Mutation(
         name="stuck-after-lapse",
         # After a lease has expired, an effect fails instead of claiming the agent again.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"ensure_ownership()\n            try:": "check_ownership()\n            try:"},
         seeds=10,
         only=("effects",),
@@ -343,7 +343,7 @@ _ALL = (
     Mutation(
         name="result-lost",
         # A call whose result cannot be stored is not recorded as made.
-        module="headwater.agent.effect_blocks",
+        module="headwater.producer.effects.blocks",
         replace={"except Exception as error:  # noqa": "except () as error:  # noqa"},
         seeds=10,
         only=("effects",),
@@ -352,7 +352,7 @@ _ALL = (
     Mutation(
         name="step-reset",
         # After the step was reset, effects without a key are taken for earlier ones.
-        module="headwater.state.ledger",
+        module="headwater.state.runtime.ledger",
         replace={"self.enter_round(self.rounds.current + 1)": "pass"},
         seeds=10,
         only=("effects",),
@@ -361,7 +361,7 @@ _ALL = (
     Mutation(
         name="send-not-read-back",
         # A send is acknowledged although a rival's record came first.
-        module="headwater.agent.inbox_writer",
+        module="headwater.producer.messages.inbox_writer",
         replace={"        return is_admitted\n": "        return True\n"},
         seeds=40,
         found_by=3,
@@ -370,7 +370,7 @@ _ALL = (
     Mutation(
         name="key-forgotten",
         # A key is forgotten once its message was taken.
-        module="headwater.log.inboxes",
+        module="headwater.log.messages.inboxes",
         replace={"known[0] if known else ": ""},
         seeds=10,
         found_by=2,
@@ -379,7 +379,7 @@ _ALL = (
     Mutation(
         name="other-topics-skipped",
         # Taking a message also takes earlier ones of other topics.
-        module="headwater.state.inbox",
+        module="headwater.state.runtime.inbox",
         replace={"if self.last < each.id < last": "if False"},
         seeds=10,
         only=("messages",),
@@ -388,7 +388,7 @@ _ALL = (
         name="wake-up-lost",
         # Messages that were sent while no node ran the agent do not wake it. Without the prefetch,
         # which mostly has them before the agent is scheduled.
-        module="headwater.agent.inboxes",
+        module="headwater.producer.messages.inboxes",
         replace={"        self._notify()\n": "", "if behind:": "if False:"},
         seeds=30,
         found_by=5,
@@ -397,7 +397,7 @@ _ALL = (
     Mutation(
         name="wait-forgotten",
         # A new owner ignores the stored wait.
-        module="headwater.agent.steps",
+        module="headwater.producer.steps.cycle",
         replace={"None if failure else wait_of(session._document)": "None"},
         seeds=10,
         only=("children", "kills"),
@@ -405,7 +405,7 @@ _ALL = (
     Mutation(
         name="outcome-without-key",
         # A child that is repeated after its report sends it again.
-        module="headwater.life.reporting",
+        module="headwater.lifecycle.family.child_reports",
         replace={"key=report_key(self.child, round_),": ""},
         seeds=60,
         found_by=2,
@@ -417,7 +417,7 @@ _OF_LIVES = (
     # Only the caller completes an act.
     Mutation(
         name="spawn-left-to-caller",
-        module="headwater.life.settling",
+        module="headwater.lifecycle.reconcile",
         replace={"if not (found.head.exists and set(life.owed) - {Duty.INBOX}):": "if True:"},
         seeds=100,
         found_by=8,
@@ -425,7 +425,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="deletion-left-to-caller",
-        module="headwater.life.deleting",
+        module="headwater.lifecycle.delete",
         replace={"not stopped.belongings and parent_of(session._document) is None:": "True:"},
         seeds=100,
         found_by=3,
@@ -434,7 +434,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="inbox-left-to-caller",
-        module="headwater.life.settling",
+        module="headwater.lifecycle.reconcile",
         replace={"if Duty.INBOX in life.owed and (": "if False and ("},
         seeds=100,
         found_by=9,
@@ -443,14 +443,14 @@ _OF_LIVES = (
     ),
     Mutation(
         name="attached-not-erased",
-        module="headwater.state.belongings",
+        module="headwater.state.runtime.belongings",
         replace={"attached.items() if kept or not keep}": "attached.items() if False}"},
         seeds=100,
         only=("lives", "erasures", "attachments"),
     ),
     Mutation(
         name="stop-only-in-routes",
-        module="headwater.fleet.directory",
+        module="headwater.fleet.routes.directory",
         replace={"{route.agent_id: route}, status_note(route))": "{route.agent_id: route})"},
         seeds=100,
         found_by=8,
@@ -458,7 +458,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="stop-undone-by-route",
-        module="headwater.node.routing",
+        module="headwater.node.ownership.route_checks",
         replace={"return is_halted and max(": "return False and max("},
         seeds=100,
         found_by=27,
@@ -467,14 +467,14 @@ _OF_LIVES = (
     # Several callers complete it, unfenced.
     Mutation(
         name="spawn-repeated",
-        module="headwater.life.children",
+        module="headwater.lifecycle.family.children",
         replace={"if not child.head.sequence:": "if True:"},
         seeds=100,
         only=("lives", "crowds", "erasures", "pauses"),
     ),
     Mutation(
         name="spawn-outlives-parent",
-        module="headwater.life.deleting",
+        module="headwater.lifecycle.delete",
         replace={"yield from self._prevent_creation(owner, belonging)": "pass"},
         seeds=100,
         found_by=5,
@@ -492,7 +492,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="report-names-an-id",
-        module="headwater.agent.inbox_writer",
+        module="headwater.producer.messages.inbox_writer",
         replace={"if parcel.life is not None and": "if False and"},
         seeds=100,
         found_by=17,
@@ -501,7 +501,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="route-outlives-agent",
-        module="headwater.life.settling",
+        module="headwater.lifecycle.reconcile",
         replace={
             "records = recorded.corrections(life, head)": (
                 "records = recorded.corrections(life, head) if life.kind else {}"
@@ -515,7 +515,7 @@ _OF_LIVES = (
     # Compaction keeps a late route of an older epoch.
     Mutation(
         name="late-route-kept",
-        module="headwater.fleet.deriving",
+        module="headwater.fleet.routes.derivation",
         replace={"self._shadowed.add(key)": "pass"},
         seeds=100,
         found_by=26,
@@ -533,7 +533,7 @@ _OF_LIVES = (
     # A restore rewinds part of a life.
     Mutation(
         name="restore-loses-reports",
-        module="headwater.life.restoring",
+        module="headwater.lifecycle.restore",
         replace={"if not (children := children_of(document) | children_of(past)):": "if True:"},
         seeds=100,
         found_by=2,
@@ -541,7 +541,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="undone-deletion-repeats-work",
-        module="headwater.life.restoring",
+        module="headwater.lifecycle.restore",
         replace={"_last_of_life(target, last).agent.document": "target.agent.document"},
         seeds=100,
         found_by=3,
@@ -549,7 +549,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="undoing-loses-messages",
-        module="headwater.life.restoring",
+        module="headwater.lifecycle.restore",
         replace={"if returning.inbox is not None:": "if False:"},
         seeds=100,
         found_by=2,
@@ -557,7 +557,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="undoing-loses-labels",
-        module="headwater.life.undeleting",
+        module="headwater.lifecycle.undelete",
         replace={"if are_unknown or life.labels == implied:": "if True:"},
         seeds=100,
         found_by=14,
@@ -565,7 +565,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="undoing-left-to-caller",
-        module="headwater.life.settling",
+        module="headwater.lifecycle.reconcile",
         replace={"if Duty.UNDO in life.owed and": "if False and"},
         seeds=100,
         found_by=3,
@@ -574,7 +574,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="seal-ignored",
-        module="headwater.agent.inbox_writer",
+        module="headwater.producer.messages.inbox_writer",
         replace={"if not self._may_unseal():": "if False:"},
         seeds=30,
         found_by=14,
@@ -582,7 +582,7 @@ _OF_LIVES = (
     ),
     Mutation(
         name="cancellation-left-to-caller",
-        module="headwater.life.settling",
+        module="headwater.lifecycle.reconcile",
         replace={"if life.cancel is not None:": "if False:"},
         seeds=30,
         only=("lives", "cancellations", "crashes"),
@@ -595,7 +595,7 @@ _OF_SCALE = (
     # A message arrives between a node's last look at the inbox and its note.
     Mutation(
         name="sleep-misses-a-message",
-        module="headwater.log.life_table",
+        module="headwater.log.snapshots.life_table",
         replace={"if inbox.version != sleep.inbox_version or self": "if self"},
         seeds=100,
         found_by=8,
@@ -604,7 +604,7 @@ _OF_SCALE = (
     Mutation(
         name="run-request-not-owed",
         # The compactor does not reopen an agent whose sender died after its message.
-        module="headwater.log.lives",
+        module="headwater.log.lifecycle.entry",
         replace={"if life.outcome or life.is_finished else life": "if False else life"},
         seeds=40,
         found_by=6,
@@ -612,14 +612,14 @@ _OF_SCALE = (
     ),
     Mutation(
         name="source-commits-what-it-has-read",
-        module="headwater.kafka.source_consumer",
+        module="headwater.kafka.groups.source_consumer",
         replace={"(self.position, self.unfinished, self.marks)": "(self.position, (), self.marks)"},
         seeds=20,
         only=("sources", "kills"),
     ),
     Mutation(
         name="due-time-forgotten",
-        module="streams.snapshots.ledger",
+        module="streams.snapshots.accumulator",
         replace={"self.lives.committed(batch.rows)": "pass"},
         seeds=10,
         only=("children", "sleep"),
@@ -627,7 +627,7 @@ _OF_SCALE = (
     Mutation(
         name="live-holder-evicted",
         # A permit is taken back by the clock alone, though its holder sends heartbeats.
-        module="headwater.agent.permits",
+        module="headwater.producer.limits.permits",
         replace={
             "self._probes.has_expired(holder, tracker, not_before_s)": "began_s >= not_before_s"
         },
@@ -647,14 +647,14 @@ _OF_SCALE = (
     ),
     Mutation(
         name="agent-forgotten-before-its-page",
-        module="streams.snapshots.recent",
+        module="streams.snapshots.index.recent",
         replace={"if self.older.is_current:": "if True:"},
         seeds=10,
         only=("lives", "sleep"),
     ),
     Mutation(
         name="takeover-forgets-woken-agents",
-        module="streams.snapshots.reconciler",
+        module="streams.snapshots.routes.reconciler",
         replace={"for prefix in (stage_prefix(LifeStage.ROUTED), OWING):": "for prefix in ():"},
         seeds=60,
         only=("lives", "sleep", "routes", "kills", "crashes"),

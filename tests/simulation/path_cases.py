@@ -20,10 +20,10 @@ from functools import partial
 from unittest.mock import patch
 
 import headwater
-from headwater.agent import inbox_writer
 from headwater.fleet.records import RouteStatus
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.producer.messages import inbox_writer
 from tests.simulation import family, services
 from tests.simulation.world import World
 

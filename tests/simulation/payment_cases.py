@@ -29,9 +29,9 @@ import headwater
 from consumers.strategies import performance_degradation, resource_exhaustion
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Feed, Sender, decoded
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Feed, Sender, decoded
 from headwater.fleet.records import Command, CommandKind, FailureEvent, FailureType, Severity
 from headwater.fleet.tables import read_tables
 from headwater.node import node as nodes

@@ -16,10 +16,10 @@ from functools import partial
 from itertools import count
 
 import headwater
-import headwater.node.agent_slot
 import headwater.node.node
-import headwater.node.reclaim
-from consumers.strategies.admission import RecoveryLimits
+import headwater.node.ownership.reclaim
+import headwater.node.steps.agent_slot
+from consumers.strategies.runs.admission import RecoveryLimits
 from headwater.errors import (
     AgentExists,
     AgentNotFound,
@@ -30,10 +30,10 @@ from headwater.errors import (
     RetryableError,
     SessionClosed,
 )
-from headwater.fleet.alerts import firing
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import effects_component
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.failures.alerts import firing
 from headwater.fleet.records import (
     CommandKind,
     Escalation,
@@ -41,9 +41,9 @@ from headwater.fleet.records import (
     RecoveryResult,
     RouteStatus,
 )
-from headwater.log.causes import PERSON
-from headwater.node.agent_slot import back_off_s
+from headwater.log.lifecycle.causes import PERSON
 from headwater.node.hosted import kind_of
+from headwater.node.steps.agent_slot import back_off_s
 from tests.programs.drawing import draw
 from tests.programs.functions.drawing import OUTAGE
 from tests.programs.judging import CLEAN_UP, KEEP_DAYS, Judge
@@ -67,8 +67,8 @@ class ProgramWorld(World):
         self.kinds, self.is_calm = {}, False
         self.disaster, self._disaster_s = None, kernel.FOREVER_S
         self._stops: dict[kernel.Process, threading.Event] = {}
-        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
-        headwater.node.agent_slot._FIRST_BACK_OFF_S = 0.15
+        headwater.node.ownership.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.steps.agent_slot._FIRST_BACK_OFF_S = 0.15
         headwater.node.node.exit_after = lambda _: None
 
     def config(self, name):

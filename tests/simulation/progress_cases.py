@@ -22,11 +22,12 @@ from confluent_kafka import Producer, TopicPartition
 
 import headwater
 from headwater.backup import Archive
-from headwater.backup.restore import plan_restore, restore
-from headwater.kafka import clients, source_consumer
-from headwater.kafka.access import source_group
-from headwater.kafka.identity import id_by_full_name
-from headwater.life.delivering import Deliveries
+from headwater.backup.restore.cluster import plan_restore, restore
+from headwater.kafka import clients
+from headwater.kafka.groups import source_consumer
+from headwater.kafka.topics.acls import source_group
+from headwater.kafka.topics.identity import id_by_full_name
+from headwater.lifecycle.messages.start_on_message import Deliveries
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.tiers import open_tier

@@ -7,13 +7,13 @@ from functools import partial
 import headwater
 from headwater.errors import CodeMismatch
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.deriving import FAILED_REASON
 from headwater.fleet.processes import read_nodes
 from headwater.fleet.records import ASLEEP_REASON, CommandKind
-from headwater.life.failures import BLOCKED, timed_out
-from headwater.log.causes import ERROR, NO_ROOM, PERSON, Cause
+from headwater.fleet.routes.derivation import FAILED_REASON
+from headwater.lifecycle.step_failures import BLOCKED, timed_out
+from headwater.log.lifecycle.causes import ERROR, NO_ROOM, PERSON, Cause
 from headwater.node.hosted import kind_of
-from headwater.node.routing import OTHER_LIFE
+from headwater.node.ownership.route_checks import OTHER_LIFE
 from tests.simulation import family, fleet, services
 from tests.simulation.faults import brokers
 from tests.simulation.world import World

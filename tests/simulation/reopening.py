@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 import headwater
-import headwater.node.reclaim
+import headwater.node.ownership.reclaim
 from headwater.errors import InboxFull, RetryableError
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
@@ -45,7 +45,7 @@ class ReopeningWorld(World):
         self.tried: dict[int, tuple[str, str]] = {}
         self.acknowledged: set[int] = set()
         self.busy: set[str] = set()
-        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.ownership.reclaim.ORPHANED_AFTER_S = 5.0
 
     def restart(self, name):
         """No strategy moves agents here, so a node keeps its name."""

@@ -29,16 +29,16 @@ from consumers.strategies import node_failure, performance_degradation, resource
 from consumers.strategies.app import built_in
 from consumers.strategies.context import RecoveryContext
 from consumers.strategies.fleet_view import FleetView
-from consumers.strategies.recovery_run import RecoveryRun
+from consumers.strategies.runs.recovery_run import RecoveryRun
 from consumers.strategies.service import RecoveryService
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Sender
 from headwater.fleet.commands import CommandClient
-from headwater.fleet.feed import Sender
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, Severity
 from headwater.fleet.tables import read_tables
 from headwater.node.command_queue import ReplyStream
 from headwater.node.hosted import kind_of
-from headwater.node.sleeping import Sleepers
+from headwater.node.ownership.sleepers import Sleepers
 from tests.simulation import family, kernel, services
 from tests.simulation.world import World
 

@@ -10,21 +10,21 @@ from typing import TYPE_CHECKING
 
 import consumers.backup.copier
 import consumers.backup.job
-import headwater.agent.large
-import headwater.fleet.directory
-import headwater.log.life_table
-import headwater.log.pages
-import headwater.node.sleeping
+import headwater.fleet.routes.directory
+import headwater.log.snapshots.index_pages
+import headwater.log.snapshots.life_table
+import headwater.node.ownership.sleepers
+import headwater.producer.publish.large_patches
 import headwater.recovery.index
 import streams.snapshots.caches
-import streams.snapshots.paging
-import streams.snapshots.retiring
+import streams.snapshots.index.page_writer
+import streams.snapshots.routes.spare_routes
 from consumers.backup import Backup
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import HeadwaterError
 from headwater.fleet.records import ProcessRole
-from headwater.kafka.broker_clock import deletion_time_ms
+from headwater.kafka.health.broker_clock import deletion_time_ms
 from headwater.process.program import heartbeats_of
 from headwater.tiers import memory, open_tier
 from streams.snapshots import Compactor, Timing
@@ -58,15 +58,24 @@ POLICY = RetentionPolicy(
 )
 PARTS_KEEP = timedelta(seconds=20)
 """Where changes are larger than a record."""
-headwater.agent.large.LONGEST_S = 2.0
-streams.snapshots.paging.TAIL, streams.snapshots.paging.MOST_ROWS = 40, (2, 4, 8)
-headwater.log.pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 2
-streams.snapshots.paging.MOST_LISTED, streams.snapshots.paging.LIST_PAGE_BYTES = (4, 8), 40
-headwater.recovery.index._SMALL = streams.snapshots.paging.TAIL
+headwater.producer.publish.large_patches.LONGEST_S = 2.0
+streams.snapshots.index.page_writer.TAIL, streams.snapshots.index.page_writer.MOST_ROWS = (
+    40,
+    (2, 4, 8),
+)
+headwater.log.snapshots.index_pages.ROWS_A_PAGE, headwater.recovery.index.FOLLOWED_ENTRIES = 4, 2
+(
+    streams.snapshots.index.page_writer.MOST_LISTED,
+    streams.snapshots.index.page_writer.LIST_PAGE_BYTES,
+) = (4, 8), 40
+headwater.recovery.index._SMALL = streams.snapshots.index.page_writer.TAIL
 streams.snapshots.caches.AGENT_BYTES = streams.snapshots.caches.CACHE_BYTES // 6  # two are kept
-headwater.fleet.directory._RECENT = 4
-streams.snapshots.retiring.MOST_KEPT = 1
-headwater.log.life_table.WAKE_AHEAD_MS, headwater.node.sleeping._SHORTEST_S = 200, 0.4
+headwater.fleet.routes.directory._RECENT = 4
+streams.snapshots.routes.spare_routes.MOST_KEPT = 1
+headwater.log.snapshots.life_table.WAKE_AHEAD_MS, headwater.node.ownership.sleepers._SHORTEST_S = (
+    200,
+    0.4,
+)
 BACKUP = "backup"
 BACKUP_INTERVAL = timedelta(seconds=1)
 BACKUP_HOLD = timedelta(seconds=10)

@@ -13,13 +13,13 @@ from contextlib import closing, suppress
 
 import headwater
 import headwater.node.node
-import headwater.node.reclaim
+import headwater.node.ownership.reclaim
 from headwater.errors import HeadwaterError
-from headwater.fleet.alerts import firing
-from headwater.fleet.feed import Feed, decoded
-from headwater.fleet.overdue import OVERDUE_ALERTS
+from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.failures.alerts import firing
+from headwater.fleet.failures.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import Escalation
-from headwater.life.schedules import agent_of
+from headwater.lifecycle.schedules import agent_of
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.recovery.bulk import noted_agent
@@ -95,7 +95,7 @@ class SilenceWorld(World):
         self._stops: dict[str, threading.Event] = {}
         self._away = {}
         Observed.world = self
-        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.ownership.reclaim.ORPHANED_AFTER_S = 5.0
         headwater.node.node.exit_after = lambda _: None
 
     def config(self, name):

@@ -12,10 +12,10 @@ from functools import partial
 from confluent_kafka import Producer
 
 import headwater
-import headwater.node.intake
-import headwater.node.reclaim
+import headwater.node.ownership.reclaim
+import headwater.node.sources.intake
 from headwater.errors import AgentNotFound
-from headwater.log.deadletters import decode_letter
+from headwater.log.messages.dead_letters import decode_letter
 from headwater.node.hosted import kind_of
 from tests.simulation import family, kernel, services
 from tests.simulation.broker import cluster as brokers
@@ -62,8 +62,8 @@ class SourcesWorld(World):
             self._launch(name, self.jobs[name])
 
     def _populate(self):
-        headwater.node.reclaim.ORPHANED_AFTER_S = 5.0
-        headwater.node.intake.MOST_PENDING = 2
+        headwater.node.ownership.reclaim.ORPHANED_AFTER_S = 5.0
+        headwater.node.sources.intake.MOST_PENDING = 2
         self.start("compactor", services.run_compactor)
         for _ in range(2):
             self.start("node", partial(family.run_home, kinds=KINDS))

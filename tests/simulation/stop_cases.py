@@ -16,9 +16,10 @@ runner.make_repeatable()
 runner.prepare()
 
 import headwater
-from headwater.node import SHUTDOWN_S, handover
+from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.node.ownership import handover
 from tests.programs.language import Case, Program
 from tests.simulation.broker import cluster as brokers
 from tests.simulation.programs import NodeStage, ProgramWorld

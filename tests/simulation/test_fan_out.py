@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import headwater
-from headwater.life.children import Children
+from headwater.lifecycle.family.children import Children
 from headwater.testing import Harness
 
 

@@ -13,7 +13,7 @@ from collections import defaultdict
 import pytest
 from msgspec import msgpack
 
-from headwater.kafka.topics import ALL, FLEET
+from headwater.kafka.topics.setup import ALL, FLEET
 from streams.insights.cells import metric_key
 from streams.insights.samples import encode_sample
 from tests.support.insights import Player, made_up

@@ -7,12 +7,12 @@ from functools import partial
 
 import headwater
 from headwater.backup import Archive
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.errors import ConfigError, HeadwaterError, TerminalError, Unavailable, Unprovable
 from headwater.kafka import clients
-from headwater.kafka.topics import TopicSpec, create_missing
-from headwater.kafka.writer import OnDemandWriter, open_writer
-from headwater.recovery.layers import BACKUP
+from headwater.kafka.produce.writer import OnDemandWriter, open_writer
+from headwater.kafka.topics.setup import TopicSpec, create_missing
+from headwater.recovery.fallbacks import BACKUP
 from headwater.tiers import open_tier
 from headwater.tiers.memory import MemoryStore
 from tests.simulation import kernel

@@ -7,7 +7,7 @@ from functools import partial
 
 import headwater
 from headwater.errors import AgentNotFound
-from headwater.life.schedules import run_id
+from headwater.lifecycle.schedules import run_id
 from tests.simulation import kernel
 from tests.simulation.family import PATIENCE_S, _persist
 from tests.simulation.ledger import BrokenPromise

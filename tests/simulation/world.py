@@ -13,12 +13,12 @@ from functools import partial
 from typing import Any
 
 import headwater
-import headwater.crash
-import headwater.loops
+import headwater.concurrency.loops
+import headwater.diagnostics.crash_points
 from consumers.detectors.failure_log import FailureTable
 from headwater import STRONG, Config
 from headwater.backup import Archive
-from headwater.backup.restore import plan_restore, restore
+from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.checking import Answer
 from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import (
@@ -28,12 +28,12 @@ from headwater.errors import (
     PointNotFound,
     RetryableError,
 )
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.components import nodes_of
-from headwater.fleet.feed import Feed, decoded
 from headwater.fleet.records import FailureEvent, FailureType
-from headwater.kafka import round_trips
-from headwater.kafka.access import CLIENT, OPERATOR, ROLES
-from headwater.kafka.round_trips import _DISTANT_S
+from headwater.kafka.health import round_trips
+from headwater.kafka.health.round_trips import _DISTANT_S
+from headwater.kafka.topics.acls import CLIENT, OPERATOR, ROLES
 from headwater.log.checkpoints import Checkpoint
 from headwater.recovery import Recovered
 from headwater.tiers import open_tier
@@ -266,8 +266,8 @@ class World:
         """Until all checks are done, or a promise is broken."""
         logging.disable(logging.CRITICAL)
         gc.disable()
-        headwater.crash.hook = self.faults.crash_point
-        headwater.loops.log = _LoopLog("loops")
+        headwater.diagnostics.crash_points.hook = self.faults.crash_point
+        headwater.concurrency.loops.log = _LoopLog("loops")
         self._populate()
         problem: BaseException | None = None
         details = ""

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 import msgspec
 
 from headwater import Config
-from headwater.fleet.feed import Feed, Sender, decoded
+from headwater.fleet.clients import Feed, Sender, decoded
 from headwater.fleet.records import AgentResult, Command, CommandKind, CommandReply
 from headwater.kafka import clients
-from headwater.log.snapshots import encode_entry
+from headwater.log.snapshots.proof import encode_entry
 from headwater.recovery import Recovery
 from tests.support.damage import flipped
 

@@ -11,15 +11,15 @@ from confluent_kafka import Message
 
 from consumers.backup.copier import Copier
 from consumers.backup.moments import MomentTaker
-from consumers.backup.source import Pins, Source
+from consumers.backup.source_cluster import Pins, Source
 from headwater import Config
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Kept
 from headwater.backup.live import Live, live, values
 from headwater.backup.names import Manifest
 from headwater.backup.pin import BackupPin
-from headwater.backup.relocate import Relocation
-from headwater.log.sealing import is_chunk_key
+from headwater.backup.restore.relocate import Relocation
+from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.tiers import Tier, open_tier
 from tests.support.rig import Rig
 

@@ -8,8 +8,8 @@ from contextlib import suppress
 import cramjam
 
 from headwater.backup.format import open_segment
-from headwater.backup.source import decode_replica
-from headwater.log.exports import decode_export
+from headwater.backup.snapshot_sources import decode_replica
+from headwater.log.snapshots.exports import decode_export
 from headwater.tiers import open_tier
 
 _BATCH_HEADER = 61

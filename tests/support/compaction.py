@@ -11,11 +11,11 @@ from confluent_kafka import Message
 from headwater.errors import HeadwaterError
 from headwater.log.chain import genesis_hash, hash_after_claim, record_digest
 from headwater.log.fold import OUTSIDE, Agent, fold, new_agent
-from headwater.log.large import ReadEvents, encode_large, joined
-from headwater.log.lists import apply_changes
+from headwater.log.large_patches import ReadEvents, encode_large, joined
 from headwater.log.records import Encoder, parse
-from headwater.log.sealing import Fetch
-from headwater.log.snapshots import (
+from headwater.log.snapshots.chunks import Fetch
+from headwater.log.snapshots.index_lists import apply_changes
+from headwater.log.snapshots.proof import (
     POSITION_KEY,
     IndexEntry,
     Pointer,

@@ -15,8 +15,8 @@ from confluent_kafka.admin import (
 from headwater import Config
 from headwater.errors import ConfigError
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import Reader
 from tests.support.processes import eventually
 
 _AT_ONCE = {"min.compaction.lag.ms": "0", "min.cleanable.dirty.ratio": "0.01", "segment.ms": "100"}

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import headwater
-from headwater import DONE, AsyncSession, HostedAgent, Session, crash
+from headwater import DONE, AsyncSession, HostedAgent, Session
+from headwater.diagnostics import crash_points as crash
 from headwater.node.hosted import DoneType
 
 KEY = "invoice-1"

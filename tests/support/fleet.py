@@ -12,9 +12,9 @@ from confluent_kafka.admin import AdminClient
 
 import headwater
 from headwater import Client, Config
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from headwater.kafka import clients
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
 from headwater.recovery.index import read_index

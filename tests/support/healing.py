@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from consumers.strategies import RecoveryService, ServiceSettings, Strategy
-from consumers.strategies.recovery_run import RetryPolicy
+from consumers.strategies.runs.recovery_run import RetryPolicy
 from headwater import Config
-from headwater.clock import wall_ms
-from headwater.fleet.audit import read_audit
-from headwater.fleet.feed import Feed, Sender, decoded
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Feed, Sender, decoded
+from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.records import (
     DEFAULT_SEVERITY,
     FailureEvent,
@@ -21,7 +21,7 @@ from headwater.fleet.records import (
     RecoveryResult,
     RecoveryStatus,
 )
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.processes import eventually
 from tests.support.scripted import ScriptedNode

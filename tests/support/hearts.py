@@ -12,11 +12,11 @@ from typing import Any
 import msgspec
 
 from headwater import Config
-from headwater.agent.lease import heartbeat_partition
-from headwater.clock import wall_ms
-from headwater.fleet.feed import Feed, decoded
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.records import AuditRecord, FailureEvent, Heartbeat, ProcessRole
 from headwater.kafka import clients
+from headwater.producer.ownership.lease import heartbeat_partition
 from tests.support.processes import eventually
 
 PATIENCE_S = 90.0

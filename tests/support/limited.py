@@ -5,7 +5,7 @@ import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from headwater.log.limits import PermitQueue, PermitStage
+from headwater.log.messages.limits import PermitQueue, PermitStage
 
 
 @contextmanager

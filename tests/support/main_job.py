@@ -6,9 +6,9 @@ from datetime import timedelta
 from confluent_kafka import KafkaException
 
 from headwater.backup.pin import read_pins
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.fleet.records import FailureType
-from headwater.kafka.groups import describe_group
+from headwater.kafka.groups.coordinator import describe_group
 from tests.support.faulty_agents import DEADLINE_MS, PAUSE_MS
 from tests.support.fleet import spread
 from tests.support.nodes import nodes_on

@@ -10,8 +10,8 @@ from typing import Any
 
 import headwater
 from headwater import Client, Config
-from headwater.fleet.audit import read_audit
 from headwater.fleet.commands import CommandClient
+from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
     AgentReport,
@@ -23,7 +23,7 @@ from headwater.fleet.records import (
     NodeMode,
     RouteStatus,
 )
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support import faulty_agents
 from tests.support.fleet import PATIENCE_S, Fleet
 from tests.support.history import Record, all_violations

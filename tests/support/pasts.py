@@ -11,13 +11,13 @@ import pytest
 
 from headwater.errors import HeadwaterError
 from headwater.log.fold import Agent, fold, new_agent
-from headwater.log.large import joined
+from headwater.log.large_patches import joined
 from headwater.log.records import parse
-from headwater.log.snapshots import POSITION_KEY, decode_entry
+from headwater.log.snapshots.proof import POSITION_KEY, decode_entry
 from headwater.recovery.chains import SnapshotReader
-from headwater.recovery.past import Missing, Past, Point
+from headwater.recovery.history.past import Missing, Past, Point
 from headwater.state.model import state_hash
-from headwater.state.values import copy_value
+from headwater.state.values.codec import copy_value
 from tests.support.compaction import Author, reading
 from tests.support.rig import Rig
 

@@ -17,8 +17,8 @@ from typing import Any
 
 import headwater
 from headwater import EVENTUAL, WEAK, Client, RetryableError
-from headwater.agent.session import Session
-from headwater.state.draft import StateView
+from headwater.producer.sessions.session import Session
+from headwater.state.drafts.draft import StateView
 from tests.support.runs import Run, name_of, read_runs
 
 log = logging.getLogger("tests.player")

@@ -15,12 +15,12 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.kafka import clients
+from headwater.log.checkpoint_markers import Note, encode_note
 from headwater.log.fold import fold, new_agent
-from headwater.log.notes import Note, encode_note
 from headwater.log.records import parse
 from headwater.recovery import Recovery
-from headwater.recovery.checkpoints import list_checkpoints
-from headwater.recovery.travel import at
+from headwater.recovery.history.checkpoints import list_checkpoints
+from headwater.recovery.history.time_travel import at
 from headwater.state.model import state_hash
 from headwater.state.patch import whole_patch
 from tests.support.compaction import Author

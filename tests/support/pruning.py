@@ -23,12 +23,12 @@ from consumers.retention.inventory import (
 from consumers.retention.model import PartitionRecords, State, Stored
 from consumers.retention.plan import Hold, RetentionPlan, make_plan
 from headwater.errors import HeadwaterError
+from headwater.log.checkpoint_markers import Note, encode_note
 from headwater.log.checkpoints import decode_state
 from headwater.log.fold import Admission, Agent, fold, new_agent
-from headwater.log.notes import Note, encode_note
 from headwater.log.records import parse
-from headwater.log.sealing import decode_snapshot
-from headwater.log.snapshots import Pointer, extend_agent, extend_partly, start_agent
+from headwater.log.snapshots.chunks import decode_snapshot
+from headwater.log.snapshots.proof import Pointer, extend_agent, extend_partly, start_agent
 from headwater.recovery.chains import SnapshotReader
 from headwater.state.model import new_document, state_hash
 from headwater.state.patch import whole_patch

@@ -5,8 +5,8 @@ from contextlib import closing
 import headwater
 from consumers.backup import run_once
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.topics.setup import connect_topics
 from headwater.tiers import open_tier
 from headwater.upgrade.topic_set import TopicSet
 from tests.support.damage import delete_events

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from consumers.backup import Backup, BackupStats, run_once
 from headwater import Client, Config
 from headwater.backup import Archive
-from headwater.backup.restore import RestoredCluster, plan_restore, restore
+from headwater.backup.restore.cluster import RestoredCluster, plan_restore, restore
 from headwater.cli import cli
 from headwater.recovery import Failed
 from headwater.tiers import open_tier

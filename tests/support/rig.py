@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from headwater.log.chain import record_digest
-from headwater.log.sealing import decode_snapshot
 from headwater.log.skips import Skip, encode_skip
+from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.recovery.chains import SnapshotCache
+from streams.snapshots.accumulator import Ledger
 from streams.snapshots.commit import Commit, CommitSettings, Counts
-from streams.snapshots.ledger import Ledger
 from streams.snapshots.planner import Limits
 from streams.snapshots.strategy import Outweigh, SnapshotStrategy
 from streams.snapshots.tracked import Batch

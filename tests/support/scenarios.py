@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from headwater.kafka import clients
-from headwater.kafka.reader import Reader
+from headwater.kafka.consume.reader import Reader
 from headwater.log.chain import partition_of
 from tests.support.fleet import Fleet
 from tests.support.rivals import inject

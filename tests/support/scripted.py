@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Iterator
 
 from headwater import Config
-from headwater.clock import suspended_clock, wall_ms
-from headwater.fleet.feed import Feed, Sender, decoded
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.fleet.clients import Feed, Sender, decoded
 from headwater.fleet.records import (
     AgentReport,
     AgentResult,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from headwater.agent.session import Session
-from headwater.agent.unclaimed import UnclaimedSession
 from headwater.config.levels import Level
+from headwater.producer.sessions.session import Session
+from headwater.producer.sessions.unclaimed import UnclaimedSession
 
 
 def append(

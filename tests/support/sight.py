@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from headwater import Config
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.nodes import HeartbeatFeed, NodeProcess
 from headwater.fleet.records import (
     AgentMode,
@@ -22,7 +22,7 @@ from headwater.fleet.records import (
     RecoveryStatus,
     Route,
 )
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.routes.table import RouteTable
 
 _ENDED = frozenset(RecoveryStatus) - {RecoveryStatus.RUNNING}
 # A failure that nobody had to do anything about.

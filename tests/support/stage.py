@@ -14,11 +14,11 @@ from confluent_kafka import Message
 
 from headwater import Config
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.reader import Reader
-from headwater.kafka.topics import connect_topics
+from headwater.kafka.topics.setup import connect_topics
 from headwater.log.chain import partition_of
-from headwater.log.snapshots import IndexEntry, decode_entry
+from headwater.log.snapshots.proof import IndexEntry, decode_entry
 from streams.snapshots import Compactor, Timing
 from streams.snapshots.store import decode_position
 from tests.support.compaction import Author, check_entry, check_previous, folded, skips_of

@@ -11,11 +11,6 @@ from pathlib import PurePosixPath
 
 import headwater
 from headwater import checking, local, web
-from headwater.agent.call_errors import dump_error
-from headwater.agent.notes import Emergency
-from headwater.agent.pending import Settled
-from headwater.agent.restored import Restored
-from headwater.agent.session import Opened
 from headwater.client.aio import AsyncOpened
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.consumers import detectors, strategies
@@ -27,23 +22,28 @@ from headwater.fleet.records import (
     RouteStatus,
     StepState,
 )
-from headwater.functions import identity
+from headwater.functions.calls import identity
 from headwater.functions.children import FailedChild
-from headwater.functions.messages import ReceivedMessage
-from headwater.life.repair import Dropped, Reconstructed, Repaired
-from headwater.log.causes import Cause
+from headwater.functions.waits import ReceivedMessage
+from headwater.lifecycle.repair import Dropped, Reconstructed, Repaired
+from headwater.log.checkpoint_markers import CheckpointType
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.notes import CheckpointType
+from headwater.log.lifecycle.causes import Cause
+from headwater.producer.effects.call_errors import dump_error
+from headwater.producer.publish.markers import Emergency
+from headwater.producer.publish.pending import Settled
+from headwater.producer.sessions.restored import Restored
+from headwater.producer.sessions.session import Opened
 from headwater.recovery.derive import Dependencies, TopicRecord
-from headwater.recovery.layers import Attempt
-from headwater.recovery.listing import SnapshotInfo
+from headwater.recovery.fallbacks import Attempt
+from headwater.recovery.history.snapshots import SnapshotInfo
 from headwater.recovery.predict import FleetPrediction, Prediction
 from headwater.recovery.rehearse import Rehearsed
 from headwater.shared import Resolution, VersionVector
 from headwater.state.compare import Difference, Place
 from headwater.state.describe import Changes
-from headwater.state.ledger import RecordedEffect
-from headwater.state.objects import name_of
+from headwater.state.runtime.ledger import RecordedEffect
+from headwater.state.values.objects import name_of
 from headwater.streams.snapshots import Decision
 from headwater.testing import SentRecord
 from headwater.tiers import TierEntry

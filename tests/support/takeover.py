@@ -9,8 +9,8 @@ from confluent_kafka import ConsumerGroupState, KafkaException, Message, TopicPa
 
 from headwater.kafka import clients
 from headwater.kafka.errors import is_retryable
-from headwater.kafka.groups import describe_group
-from headwater.log.sealing import decode_snapshot
+from headwater.kafka.groups.coordinator import describe_group
+from headwater.log.snapshots.chunks import decode_snapshot
 from tests.support.fleet import Fleet
 from tests.support.flood import Flood
 from tests.support.processes import Program, eventually

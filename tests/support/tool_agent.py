@@ -13,7 +13,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from headwater import crash
+from headwater.diagnostics import crash_points as crash
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "tool_agent.py"
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sys
 
 import headwater
-from headwater.agent import transaction
+from headwater.producer.transactions import transaction
 
 NEVER_MS = 900_000
 """A transaction timeout that no test outlasts: Headwater has to end the transaction."""

@@ -14,7 +14,7 @@ from functools import partial
 
 from headwater.fleet.records import FailureType
 from headwater.kafka import clients
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
 from headwater.recovery.index import read_entry

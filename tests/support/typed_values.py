@@ -12,7 +12,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 
-from headwater.state.tags import INT_KEY, TIMEDELTA
+from headwater.state.values.tags import INT_KEY, TIMEDELTA
 
 
 class Phase(StrEnum):

@@ -3,9 +3,9 @@
 import dataclasses
 from types import SimpleNamespace
 
-from headwater.clock import suspended_clock
-from headwater.node.agent_slot import AgentSlot
+from headwater.concurrency.clock import suspended_clock
 from headwater.node.commands import CommandExecutor
+from headwater.node.steps.agent_slot import AgentSlot
 from headwater.node.wiring import HostWiring
 
 _OPEN = HostWiring(

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import headwater
 from headwater import AgentOwned, ChangesDropped, Client, Fenced, RetryableError
-from headwater.agent.session import Session
+from headwater.producer.sessions.session import Session
 from tests.support.history import SESSION, Notes, payload
 
 log = logging.getLogger("tests.worker")

@@ -6,7 +6,7 @@ from itertools import islice
 
 import pytest
 
-from headwater.clock import back_off, back_offs, next_in_phase
+from headwater.concurrency.clock import back_off, back_offs, next_in_phase
 from headwater.errors import Unavailable
 from streams.snapshots.partition import Bounds, Partition, Timing
 

@@ -6,8 +6,8 @@ import pytest
 
 import headwater
 from headwater import CallFailed, ChangeRejected, ReplyExpired, ResultTimeout
-from headwater.state import replies
-from headwater.state.runtime import RUNTIME
+from headwater.state.runtime import replies
+from headwater.state.runtime.entries import RUNTIME
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.cashier import Cashier, Customer, Receipt
 

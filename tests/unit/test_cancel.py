@@ -17,10 +17,10 @@ from headwater import (
     HostedAgent,
     Wait,
 )
-from headwater.kafka.reader import LogEndsEarlier
-from headwater.life.cancelling import Cancellation
+from headwater.kafka.consume.reader import LogEndsEarlier
+from headwater.lifecycle.cancel import Cancellation
 from headwater.log.fold import genesis
-from headwater.log.lives import NO_LIFE, CancelNote, Duty, LifeNote, after_note
+from headwater.log.lifecycle.entry import NO_LIFE, CancelNote, Duty, LifeNote, after_note
 from headwater.testing import Harness, crash_at_every_point
 
 calls = Counter()

@@ -4,8 +4,8 @@ import pytest
 
 from headwater import Config
 from headwater.errors import TopicMismatch
-from headwater.kafka.checked import checking_once, unchecked
-from headwater.kafka.topics import ALL, FLEET
+from headwater.kafka.topics.settings_cache import checking_once, unchecked
+from headwater.kafka.topics.setup import ALL, FLEET
 
 CONFIG = Config(bootstrap_servers="unused")
 
@@ -16,7 +16,7 @@ def check(specs, config=CONFIG):
 
 
 def test_only_topics_that_passed_are_skipped(monkeypatch):
-    monkeypatch.setattr("headwater.kafka.checked._START_S", 3600.0)
+    monkeypatch.setattr("headwater.kafka.topics.settings_cache._START_S", 3600.0)
     with checking_once():
         with pytest.raises(TopicMismatch), unchecked(CONFIG, ALL):
             raise TopicMismatch("wrong")
@@ -26,6 +26,6 @@ def test_only_topics_that_passed_are_skipped(monkeypatch):
 
 
 def test_a_later_restart_of_a_service_checks_again(monkeypatch):
-    monkeypatch.setattr("headwater.kafka.checked._START_S", -1.0)
+    monkeypatch.setattr("headwater.kafka.topics.settings_cache._START_S", -1.0)
     with checking_once():
         assert [check(ALL), check(ALL)] == [ALL, ALL]

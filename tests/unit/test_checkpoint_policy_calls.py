@@ -5,8 +5,8 @@ from datetime import timedelta
 import pytest
 
 from headwater import ConfigError
-from headwater.agent import notes
 from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.producer.publish import markers as notes
 from headwater.testing import Harness
 
 QUARTER = timedelta(days=90)

@@ -11,13 +11,13 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
 from benchmarks.child import checkout_environment
-from headwater.kafka.stranded import StrandedCheck
+from headwater.diagnostics.text import Throttle
+from headwater.kafka.health.stranded import StrandedCheck
 from headwater.process import program
-from headwater.text import Throttle
 
 FRAGMENTED = """
 import psutil
-from headwater.kafka.memory import trim_heap
+from headwater.kafka.health.memory import trim_heap
 
 kept = [b"x" * size for size in [50_000] * 1000][::50]
 before = psutil.Process().memory_info().rss

@@ -16,16 +16,16 @@ import yaml
 from compose.broker import broker_properties, host_listener
 from headwater import Config
 from headwater.cli import COMMANDS
-from headwater.cli.control import node
-from headwater.cli.services import compact, heal
-from headwater.cli.web import declarations
+from headwater.cli.agents.control import node
+from headwater.cli.run.services import compact, heal
+from headwater.cli.run.web import declarations
 from headwater.config.checkpoint_policy import PolicySettings
 from headwater.config.services import VARIABLES
 from headwater.config.sources import TABLES
 from headwater.demo.auditor import Auditor
-from headwater.local.paths import retention_dir
 from headwater.local.ports import FAVOURITE
 from headwater.local.settings import BrokerNode
+from headwater.machine.paths import retention_dir
 from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 
@@ -217,8 +217,8 @@ def test_the_image_can_fetch_kafka(tmp_path: Path) -> None:
         copy(ROOT / source, tmp_path / target)
     code = (
         "import sys; sys.path = ['.', *(p for p in sys.path if not p.endswith('/src'))]\n"
-        "import headwater.local.brokers, headwater.local.jars\n"
-        "print(headwater.local.jars.__file__)"
+        "import headwater.local.brokers, headwater.local.install.jars\n"
+        "print(headwater.local.install.jars.__file__)"
     )
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False

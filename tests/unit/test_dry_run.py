@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 import headwater
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
 from headwater.errors import AgentNotFound, CodeMismatch, Unprovable
 from headwater.node.hosted import kinds_of
 from headwater.testing import Harness, dry_run

@@ -11,18 +11,19 @@ import pytest
 
 from consumers.backup.copier import Copier, SnapshotCopier
 from consumers.backup.moments import MomentTaker
-from consumers.backup.reencrypting import of_backup
-from consumers.backup.source import begin
+from consumers.backup.reencryption import of_backup
+from consumers.backup.source_cluster import begin
 from consumers.retention.cache import RetentionCache
 from headwater import AgentState, Config
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, Kept
-from headwater.backup.hosted import load_hosted, save_hosted
+from headwater.backup.hosted_routes import load_hosted, save_hosted
 from headwater.backup.names import Manifest
 from headwater.backup.newest import newest_records
-from headwater.backup.prove import prove
-from headwater.backup.restore import plan_restore
-from headwater.backup.source import ReplicaSource, is_answer
+from headwater.backup.restore.cluster import plan_restore
+from headwater.backup.snapshot_sources import ReplicaSource, is_answer
+from headwater.backup.verify import prove
+from headwater.diagnostics.text import Content
 from headwater.encryption import Keyring
 from headwater.encryption.exports import decrypt_export, encrypt_export
 from headwater.encryption.local import temporary_cipher
@@ -30,7 +31,6 @@ from headwater.errors import CorruptData, KeyUnavailable, Unavailable
 from headwater.fleet.records import Route
 from headwater.process.logs import withholding_content
 from headwater.states import open_states
-from headwater.text import Content
 from headwater.tiers import Tier, open_tier
 from headwater.tiers.envelope import seal, unseal
 from headwater.upgrade.spool import ChainLink, open_spool

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from headwater import Config, CorruptData, KeyUnavailable, UnsupportedFormat
 from headwater.encryption import DataKey, Keyring, WrappedKey, new_key, open_object
 from headwater.encryption.records import RecordOpener, RecordSealer, record_place
-from headwater.kafka.access import ROLES
+from headwater.kafka.topics.acls import ROLES
 from headwater.wire import codec
 
 KEY = DataKey()

@@ -31,7 +31,7 @@ assert results == [value, value], "no second thread has decoded during the analy
 
 SETUPS = {
     "index root": """
-from headwater.log.pages import PageRoot, PageRun, decode_root, encode_root
+from headwater.log.snapshots.index_pages import PageRoot, PageRun, decode_root, encode_root
 value = PageRoot(runs=(PageRun(0, 1, 5),))
 data = encode_root(value)
 decode = lambda: decode_root(data)

@@ -5,13 +5,13 @@ import threading
 import pytest
 
 from headwater.errors import ConfigError
-from headwater.process.hosting import hosting
+from headwater.process.service_threads import hosting
 from tests.support.processes import eventually
 
 
 @pytest.mark.parametrize("error", [KeyError("x"), ConfigError("x"), SystemExit(1), None])
 def test_a_service_starts_again_alone(error, monkeypatch, caplog):
-    monkeypatch.setattr("headwater.loops._RETRY_S", 0.01)
+    monkeypatch.setattr("headwater.concurrency.loops._RETRY_S", 0.01)
     steady, failing, ended = [], [], []
 
     def continues(stop):
@@ -38,7 +38,7 @@ def test_a_service_starts_again_alone(error, monkeypatch, caplog):
 
 
 def test_a_later_service_delays_neither_the_others_nor_the_end(monkeypatch):
-    monkeypatch.setattr("headwater.process.hosting._LATER_S", 3600.0)
+    monkeypatch.setattr("headwater.process.service_threads._LATER_S", 3600.0)
     ran = []
     services = {name: lambda stop, name=name: ran.append(name) or stop.wait() for name in "ab"}
     with hosting(services, later=["a"]):
@@ -47,7 +47,7 @@ def test_a_later_service_delays_neither_the_others_nor_the_end(monkeypatch):
 
 
 def test_the_end_does_not_wait_for_a_back_off(monkeypatch):
-    monkeypatch.setattr("headwater.loops.back_off", lambda *_: 3600.0)
+    monkeypatch.setattr("headwater.concurrency.loops.back_off", lambda *_: 3600.0)
     failed = threading.Semaphore(0)
 
     def fails(stop):

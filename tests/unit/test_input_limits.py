@@ -8,13 +8,14 @@ import pytest
 from click.testing import CliRunner
 
 from headwater import Config, ConfigError, Limit
-from headwater.agent.notes import check_type
-from headwater.cli import change, cli
+from headwater.cli import cli
+from headwater.cli.agents import change
 from headwater.config.checkpoint_policy import CheckpointPolicy
+from headwater.diagnostics.text import hide_passwords, without_password
 from headwater.kafka.login import oidc
-from headwater.log.past import parse_token
+from headwater.log.causal_past import parse_token
+from headwater.producer.publish.markers import check_type
 from headwater.states import TierStates
-from headwater.text import hide_passwords, without_password
 from headwater.tiers import open_tier
 
 DOTTED = ".".join("a" * 2000)

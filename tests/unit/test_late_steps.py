@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from headwater.agent.steps import StepCycle
 from headwater.errors import SessionClosed, Unavailable
-from headwater.node.holds import NodeHolds
+from headwater.node.steps.holds import NodeHolds
+from headwater.producer.steps.cycle import StepCycle
 from headwater.testing import Harness
 
 

@@ -14,12 +14,18 @@ from hypothesis import strategies as st
 
 import headwater
 from headwater import ConfigError, Done, HostedAgent, Limit, RetryAfter, Wait
-from headwater.agent.heartbeats import HeartbeatTracker
-from headwater.agent.lease import LeaseClock
-from headwater.agent.permits import HolderWatch, Permits
-from headwater.agent.tickets import Ticket
-from headwater.log.limits import Allowance, PermitHolder, PermitQueue, PermitStage, QueueEntry
-from headwater.node.limited import PermitWaits
+from headwater.log.messages.limits import (
+    Allowance,
+    PermitHolder,
+    PermitQueue,
+    PermitStage,
+    QueueEntry,
+)
+from headwater.node.limits.permit_waits import PermitWaits
+from headwater.producer.limits.permits import HolderWatch, Permits
+from headwater.producer.limits.tickets import Ticket
+from headwater.producer.ownership.heartbeats import HeartbeatTracker
+from headwater.producer.ownership.lease import LeaseClock
 from headwater.state.model import new_document
 from headwater.state.patch import apply_patch, decode_patch, encode_patch
 from headwater.testing import Harness, crash_at_every_point
@@ -442,7 +448,7 @@ def test_a_pause_and_a_period_last_their_whole_time_from_within_a_millisecond(mo
     permits = Permits(SimpleNamespace)
     monkeypatch.setattr(permits, "ask", lambda ticket: setattr(ticket, "is_granted", True))
     monkeypatch.setattr(permits, "end", tickets.append)
-    monkeypatch.setattr("headwater.agent.permits.wall_ms", lambda: int(now_ms))
+    monkeypatch.setattr("headwater.producer.limits.permits.wall_ms", lambda: int(now_ms))
     hw = SimpleNamespace(_check=lambda: None, _context=SimpleNamespace(permits=permits))
     with pytest.raises(RetryAfter), Limit("model", rate="5/4s").using(hw):
         raise RetryAfter(1.5)

@@ -4,8 +4,8 @@ import itertools
 import threading
 import time
 
+from headwater.concurrency.loops import End, LoopThreads, Restart
 from headwater.errors import TerminalError, Unavailable
-from headwater.loops import End, LoopThreads, Restart
 from tests.support.processes import eventually
 
 
@@ -87,7 +87,7 @@ def test_each_type_of_error_has_its_own_back_off(monkeypatch):
             raise error
 
     monkeypatch.setattr(loops.stopping, "wait", waits.append)
-    monkeypatch.setattr("headwater.loops.jittered", float)
+    monkeypatch.setattr("headwater.concurrency.loops.jittered", float)
     loops.start("it", loop, Restart(reports.append, longest_s=3, longest_retry_s=1)).join(30)
     assert waits == [0.5, 1, 1, 1, 0.5, 1, 2, 3, 0.5]
     assert [type(each) for each in reports] == [TerminalError] * 4 + [Unavailable]

@@ -8,9 +8,6 @@ from typing import Any
 import pytest
 
 from headwater import AgentState, Config, Migrations
-from headwater.agent.base import SessionBase
-from headwater.agent.causality import Causality
-from headwater.agent.claim import Claimant
 from headwater.client.migrations import upgrade_session
 from headwater.errors import (
     AgentNotFound,
@@ -20,9 +17,12 @@ from headwater.errors import (
     UpgradeFailed,
 )
 from headwater.log.fold import Agent, new_agent
+from headwater.producer.consistency.causality import Causality
+from headwater.producer.ownership.claim import Claimant
+from headwater.producer.sessions.base import SessionBase
 from headwater.recovery import Failed, Recovered
 from headwater.state.model import Document, new_document
-from headwater.state.types import NO_TYPES
+from headwater.state.values.conversion import NO_TYPES
 from headwater.state.version import STATE_VERSION
 from tests.support.memory_log import AGENT, memory_process
 

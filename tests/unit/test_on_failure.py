@@ -17,7 +17,7 @@ from headwater import (
     HostedAgent,
     Wait,
 )
-from headwater.state.ledger import CLEAN_UP
+from headwater.state.runtime.ledger import CLEAN_UP
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.agent.test_effect_promises import make
 

@@ -15,9 +15,9 @@ from headwater import (
     ResultTimeout,
     Wait,
 )
-from headwater.log import inboxes
-from headwater.state.inbox import CURSOR
-from headwater.state.runtime import RUNTIME
+from headwater.log.messages import inboxes
+from headwater.state.runtime.entries import RUNTIME
+from headwater.state.runtime.inbox import CURSOR
 from headwater.testing import Harness
 
 
@@ -280,7 +280,9 @@ def test_undoing_a_deletion_returns_the_keys_of_calls(harness, monkeypatch, is_i
     before = version(harness)
     harness.hw.delete("desk")
     if is_interrupted:
-        monkeypatch.setattr("headwater.agent.session.Session._write_restore", write_and_die)
+        monkeypatch.setattr(
+            "headwater.producer.sessions.session.Session._write_restore", write_and_die
+        )
     with suppress(SystemExit):
         harness.hw.restore("desk", before)
     harness.start("desk", kind=Desk)

@@ -16,9 +16,9 @@ import pytest
 from benchmarks.child import checkout_environment
 from headwater import ConfigError
 from headwater.cli import cli
-from headwater.cli.app_settings import AppSettings, keeping_settings
-from headwater.cli.local import existing_kafka
-from headwater.node.debugging import allowing_breakpoints
+from headwater.cli.run.app_settings import AppSettings, keeping_settings
+from headwater.cli.run.local import existing_kafka
+from headwater.node.debugger import allowing_breakpoints
 from headwater.node.hosted import load_kinds
 from headwater.process.supervise import headwater_command
 
@@ -64,7 +64,9 @@ def test_the_variables_of_an_import_that_fails_or_connects_are_adopted(rest):
 )
 def test_the_node_keeps_the_settings_of_the_services(later, warned, caplog):
     first = {"HEADWATER_PREFIX": "a.", "HEADWATER_LEASE": "9s"}
-    with mock.patch("headwater.cli.app_settings._after_import", return_value=os.environ | first):
+    with mock.patch(
+        "headwater.cli.run.app_settings._after_import", return_value=os.environ | first
+    ):
         settings = AppSettings(["shop.py"])
     chosen = dict(os.environ, HEADWATER_LEASE="5s")  # as an option does
     with mock.patch.dict(os.environ, settings.node_environment(chosen), clear=True):
@@ -138,7 +140,7 @@ def test_the_terminal_shows_each_line_once_after_the_application_configures_logg
     )
     done = python(f"""
         from logging.config import *
-        from headwater.cli.developing import _log_to_terminal, log
+        from headwater.cli.run.app_process import _log_to_terminal, log
         _log_to_terminal()
         {configure}
         _log_to_terminal()
@@ -203,7 +205,7 @@ def test_overlapping_hosts_share_one_debugger():
 def test_breakpoints_stop_again_after_q():
     code = """
         import bdb, contextlib, threading
-        from headwater.node.debugging import allowing_breakpoints, is_debugging
+        from headwater.node.debugger import allowing_breakpoints, is_debugging
 
         def steps():
             for _ in range(2):

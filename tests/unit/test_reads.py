@@ -14,11 +14,11 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from headwater import CAUSAL, EVENTUAL, STRONG, WEAK, AgentNotFound, Unavailable
-from headwater.agent.barriers import Barriers
 from headwater.client.reads import ReadOptions, ReadResult, Reads
 from headwater.errors import ChangeRejected, ConfigError, Fenced, InDoubt, TooStale
-from headwater.log.past import CausalPast, parse_token
+from headwater.log.causal_past import CausalPast, parse_token
 from headwater.log.records import READERS
+from headwater.producer.consistency.barriers import Barriers
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 

@@ -12,7 +12,7 @@ from benchmarks.child import checkout_environment
 from headwater.cli import cli
 from headwater.errors import ConfigError
 from headwater.loader import load_module
-from headwater.node.debugging import skip_breakpoints
+from headwater.node.debugger import skip_breakpoints
 
 
 @pytest.fixture(autouse=True)
@@ -78,7 +78,7 @@ def test_only_a_save_of_an_imported_file_counts():
     write({"desk.py": "RATE = 1"})
     code = """
         import importlib, os, pathlib, py_compile
-        from headwater.process.reloading import ImportedFiles
+        from headwater.process.file_watch import ImportedFiles
 
         py_compile.compile("desk.py")
         os.system("printf 'RATE = 2' > new; touch -r desk.py new; mv new desk.py")

@@ -23,10 +23,10 @@ from headwater import (
     Wait,
 )
 from headwater.fleet.records import RouteStatus
-from headwater.log.inboxes import inbox_id
-from headwater.state.life import FIRST_TASK
-from headwater.state.runtime import set_runtime
-from headwater.state.spawning import REQUESTS
+from headwater.log.messages.inboxes import inbox_id
+from headwater.state.drafts.spawn import REQUESTS
+from headwater.state.runtime.entries import set_runtime
+from headwater.state.runtime.lifecycle import FIRST_TASK
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, app
 

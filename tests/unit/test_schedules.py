@@ -9,7 +9,7 @@ import pytest
 from headwater import AgentNotFound, ConfigError, Done, HostedAgent, Migrations, TooLarge, Wait
 from headwater.config.cron import Cron, _zone_names
 from headwater.node.schedules import ScheduleAgent
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
 from headwater.testing import Harness, crash_at_every_point
 
 NOW = datetime(2027, 1, 4, 0, 30, tzinfo=UTC)

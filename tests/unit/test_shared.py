@@ -15,8 +15,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.agent import ownlog
-from headwater.agent.group_commit import QueuedWrite
 from headwater.errors import (
     ChangeRejected,
     ConfigError,
@@ -26,7 +24,9 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
-from headwater.recovery.agent_log import AgentLog
+from headwater.producer.publish import head_follower as ownlog
+from headwater.producer.publish.group_commit import QueuedWrite
+from headwater.recovery.followers.agent_log import AgentLog
 from headwater.shared import (
     LAST_WRITER_WINS,
     MULTI_VALUE,
@@ -43,7 +43,7 @@ from headwater.shared import (
     increment,
     merge,
 )
-from headwater.state.types import Types
+from headwater.state.values.conversion import Types
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 
 vectors = st.dictionaries(st.sampled_from("abc"), st.integers(1, 3)).map(VersionVector)

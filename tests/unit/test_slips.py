@@ -6,10 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from headwater import Config, ConfigError, Done, HostedAgent, Wait
-from headwater.fleet.deriving import route_without_node
 from headwater.fleet.processes import ProcessView
 from headwater.fleet.records import RouteStatus
-from headwater.node.developing import _awaited
+from headwater.fleet.routes.derivation import route_without_node
+from headwater.node.development import _awaited
 from headwater.testing import Harness
 
 

@@ -7,9 +7,9 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import interrupt
 
 from headwater import AsyncSession, current_agent
-from headwater.agent import stream_batches
 from headwater.ext.langgraph import HostedGraph
 from headwater.log.records import parse
+from headwater.producer.steps import stream_batches
 from headwater.state.json_patch import json_patch
 from headwater.state.patch import decode_patch
 from headwater.testing import Harness, crash_at_every_point

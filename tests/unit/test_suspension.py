@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from headwater import clock
-from headwater.agent.lease import Lease, LeaseClock
-from headwater.clock import ClockReading, PolledTimeout
+from headwater.concurrency import clock
+from headwater.concurrency.clock import ClockReading, PolledTimeout
 from headwater.config import Config
-from headwater.node.agent_slot import NEVER
-from headwater.node.watchdog import NodeWatchdog
+from headwater.node.steps.agent_slot import NEVER
+from headwater.node.steps.watchdog import NodeWatchdog
 from headwater.process.supervise import Patience, Supervisor
+from headwater.producer.ownership.lease import Lease, LeaseClock
 from headwater.upgrade.lock import UpgradeLock
 from tests.unit.node.test_fencing import Stage
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from headwater.text import clean_text, error_text
+from headwater.diagnostics.text import clean_text, error_text
 
 
 @pytest.mark.parametrize(

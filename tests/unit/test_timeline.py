@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from headwater import Done, Failed, HostedAgent, Wait
-from headwater.log.steps import StepMarks, decode_mark
-from headwater.node import observing
+from headwater.log.lifecycle.step_marks import StepMarks, decode_mark
+from headwater.node.steps import observer as observing
 from headwater.testing import Harness
 
 

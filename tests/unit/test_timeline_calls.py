@@ -7,10 +7,10 @@ import pytest
 
 from headwater import Done, HostedAgent, function
 from headwater.console.agent_page import bars_of
-from headwater.log.timeline import Activity, short_text
-from headwater.log.waits import QUESTION, shown_topics
-from headwater.node.developing import _awaited
-from headwater.state.life import wait_of
+from headwater.log.lifecycle.timeline import Activity, short_text
+from headwater.log.lifecycle.waits import QUESTION, shown_topics
+from headwater.node.development import _awaited
+from headwater.state.runtime.lifecycle import wait_of
 from headwater.testing import Harness
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from headwater import Config, Unavailable
-from headwater.kafka.topics import replicas
+from headwater.kafka.topics.setup import replicas
 
 
 def test_replicas_of_new_topics() -> None:

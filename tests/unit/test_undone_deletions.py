@@ -6,12 +6,15 @@ from datetime import timedelta
 import pytest
 
 import headwater
-from headwater import AgentNotFound, PointNotFound, crash
-from headwater.agent import inbox_writer
+from headwater import AgentNotFound, PointNotFound
 from headwater.config.checkpoint_policy import CheckpointPolicy
-from headwater.life import deleting, restoring, undeleting
-from headwater.log.inboxes import inbox_id
-from headwater.recovery.travel import at
+from headwater.diagnostics import crash_points as crash
+from headwater.lifecycle import delete as deleting
+from headwater.lifecycle import restore as restoring
+from headwater.lifecycle import undelete as undeleting
+from headwater.log.messages.inboxes import inbox_id
+from headwater.producer.messages import inbox_writer
+from headwater.recovery.history.time_travel import at
 from headwater.testing import Harness
 
 LABELS = {"user": "u1"}

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from headwater import waves
-from headwater.waves import WAVE_SIZE, Waves, alone, apart, in_wave, shared
+from headwater.concurrency import waves
+from headwater.concurrency.waves import WAVE_SIZE, Waves, alone, apart, in_wave, shared
 
 
 class Broker:

@@ -22,10 +22,10 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, HttpUrl,
 
 import headwater
 from headwater import ConfigError, Done, Failed, HostedAgent, Migrations, Wait
-from headwater.client.hosting import use_migrations
+from headwater.client.internals import use_migrations
 from headwater.ext.langgraph import HostedGraph
-from headwater.life.selecting import _common
-from headwater.state.values import MAX_DEPTH
+from headwater.lifecycle.queries.finder import _common
+from headwater.state.values.codec import MAX_DEPTH
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, WebAction, WebLimits, app, bearer, owner_of
 

@@ -24,7 +24,7 @@ import headwater
 from headwater import ConfigError, Failed, HostedAgent
 from headwater.ext.langgraph import HostedGraph
 from headwater.functions.chat.preview import text_digest
-from headwater.state.types import Types
+from headwater.state.values.conversion import Types
 from headwater.testing import Harness
 from headwater.web import Caller, Exposed, WebLimits, app
 from headwater.web.chat_events import ClientMessages

@@ -17,7 +17,7 @@ from headwater.config import Config
 from headwater.process.logs import withholding_content
 from headwater.process.program import end_forked_process
 from headwater.process.startup import prepare_process
-from headwater.text import log_to_stderr
+from headwater.diagnostics.text import log_to_stderr
 
 def error(name, base=Exception):
     return type(name, (base,), {})("secret of " + name)

@@ -32,10 +32,10 @@ from headwater.backup.names import (
     parse_name,
     stranded,
 )
-from headwater.clock import wall_ms
-from headwater.crash import crash_point
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import CorruptData, KeyNotFound, PointNotFound, Unavailable
-from headwater.log.snapshots import POSITION_KEY
+from headwater.log.snapshots.proof import POSITION_KEY
 from headwater.tiers import Tier
 from headwater.wire import codec
 

@@ -14,13 +14,13 @@ from glob import escape
 from headwater.backup.archive import Archive
 from headwater.backup.moment import tail_names
 from headwater.config import Config
+from headwater.diagnostics.text import shell_word, without_password
 from headwater.errors import HeadwaterError, KeyUnavailable
 from headwater.kafka import clients
-from headwater.kafka.binding import identities_in
-from headwater.kafka.layout import read_layout
-from headwater.kafka.reader import Reader
+from headwater.kafka.consume.reader import Reader
+from headwater.kafka.topics.binding import identities_in
+from headwater.kafka.topics.layout import read_layout
 from headwater.local import backup_dir
-from headwater.text import shell_word, without_password
 from headwater.tiers import open_tier
 
 log = logging.getLogger("headwater.backup")

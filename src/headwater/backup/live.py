@@ -11,7 +11,7 @@ from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Item
 from headwater.backup.names import SegmentName, stranded
 from headwater.errors import CorruptData
-from headwater.log.lives import LIFE_KEY
+from headwater.log.lifecycle.entry import LIFE_KEY
 
 
 @dataclass(slots=True)

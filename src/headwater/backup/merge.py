@@ -11,7 +11,7 @@ from headwater.backup.format import CHECKPOINTS, INDEX, SNAPSHOTS, TOPICS, Item,
 from headwater.backup.moment import reach_of_moment
 from headwater.backup.names import START, SegmentName, chain, up_to
 from headwater.backup.newest import NewestRecords, newest_records
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import CorruptData
 
 MOST_SEGMENTS = 32

@@ -32,8 +32,8 @@ from headwater.backup.archive import Archive, end_of
 from headwater.backup.format import Kept, Segment, encode_segment, open_segment
 from headwater.backup.names import ROOT, Offsets, SegmentName, chain, up_to
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
+from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.outcomes import headers_of
 
 FOLDER = f"{ROOT}/moment/"
 TAILS = f"{ROOT}/tail/"

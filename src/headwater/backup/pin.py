@@ -20,7 +20,7 @@ import msgspec
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
 from headwater.kafka import clients
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.consume.reader import ReaderPool
 
 BACKUP_KEY = b"!backup"
 

@@ -22,7 +22,7 @@ from headwater.backup.moment import (
 from headwater.backup.names import Offsets, SegmentName, chain, is_behind, up_to
 from headwater.errors import CorruptData, KeyNotFound, Unavailable
 from headwater.loader import load_app
-from headwater.log.deletions import copy_key, is_deletion_key
+from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
 
 _ATTEMPTS = 5
 _APART = "so transactions, messages and children may be restored in part"

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from html import escape
 
 from headwater.checking.history import NEVER, Operation
-from headwater.text import printable
+from headwater.diagnostics.text import printable
 
 _MAX_SPANS = 100
 

@@ -16,7 +16,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from headwater.text import install_hint
+from headwater.diagnostics.text import install_hint
 
 try:
     import click
@@ -27,9 +27,9 @@ from headwater._version import __version__
 from headwater.cli.epilogs import with_epilogs
 from headwater.cli.errors import Exit, exit_code
 from headwater.cli.output import echo, emit_exactly, say
+from headwater.diagnostics.text import log_to_stderr, printable
 from headwater.errors import HeadwaterError
 from headwater.process.startup import prepare_process
-from headwater.text import log_to_stderr, printable
 
 log = logging.getLogger("headwater.cli")
 

@@ -8,9 +8,9 @@ if TYPE_CHECKING:
     import consumers.backup
     import consumers.retention
     import consumers.retention.app
-    import consumers.strategies.notifiers
+    import consumers.strategies.alerts.notifiers
     import streams.rebuild
-    import streams.snapshots.reindex
+    import streams.snapshots.index.reindex
     import streams.snapshots.skip
     import streams.snapshots.strategy
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     rebuild = streams.rebuild
     retention = consumers.retention
     retention_app = consumers.retention.app
-    snapshots_reindex = streams.snapshots.reindex
+    snapshots_reindex = streams.snapshots.index.reindex
     snapshots_skip = streams.snapshots.skip
     snapshots_strategy = streams.snapshots.strategy
-    strategies_notifiers = consumers.strategies.notifiers
+    strategies_notifiers = consumers.strategies.alerts.notifiers
 else:
     _FOLDERS = {
         "backup": "consumers",

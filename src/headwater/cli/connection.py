@@ -30,7 +30,7 @@ from headwater.errors import (
 
 if TYPE_CHECKING:
     from headwater.client import Client
-    from headwater.kafka.topics import TopicSpec
+    from headwater.kafka.topics.setup import TopicSpec
     from headwater.recovery import Recovery
 
 _CLIENT_LOGS = ("headwater.kafka", "headwater.recovery")
@@ -94,7 +94,7 @@ def check_topics(config: Config) -> int:
 
     Raises :class:`NoTopics` if the cluster has no Headwater topics.
     """
-    from headwater.kafka.topics import connect_topics
+    from headwater.kafka.topics.setup import connect_topics
 
     with _connecting(config) as existing:
         return connect_topics(existing)
@@ -103,7 +103,7 @@ def check_topics(config: Config) -> int:
 @contextmanager
 def _connecting(config: Config) -> Iterator[Config]:
     """Settings that create no topics. The errors of the block get their causes."""
-    from headwater.kafka.topics import ALL, FLEET
+    from headwater.kafka.topics.setup import ALL, FLEET
 
     silence_client_logs()
     try:
@@ -124,7 +124,7 @@ def fleet_config(ctx: click.Context | None = None, **settings: Any) -> Config:
 
     Raises :class:`NoTopics` if no node, detector or strategy ever ran there.
     """
-    from headwater.kafka.topics import FLEET, connect_fleet
+    from headwater.kafka.topics.setup import FLEET, connect_fleet
 
     config = load_config(ctx, **settings)
     try:
@@ -236,9 +236,9 @@ def record_in_audit(
     The action has taken place: if this fails, the command has succeeded nevertheless. A command
     that ``is_connected`` has checked the topics.
     """
-    from headwater.fleet.audit import audit
-    from headwater.fleet.feed import Sender
-    from headwater.kafka.topics import connect_topics
+    from headwater.fleet.clients import Sender
+    from headwater.fleet.failures.audit import audit
+    from headwater.kafka.topics.setup import connect_topics
 
     if not is_connected:
         try:
@@ -262,8 +262,8 @@ def record_in_audit(
 
 def audit_request(client: Client, verb: str, agent_id: str, reason: str) -> None:
     """Write to the audit what the user has asked of an agent."""
-    from headwater.fleet.audit import audit_record
     from headwater.fleet.components import agent_component
+    from headwater.fleet.failures.audit import audit_record
 
     action, about = f"agent.{verb}_requested", agent_component(agent_id)
     client._publisher.audit(audit_record(user(client.config), action, about, reason=reason))

@@ -1,6 +1,6 @@
 """Output of commands: JSON, tables, lines, progress, and questions.
 
-Stored text is safe to print through these functions: :func:`~headwater.text.printable`, or
+Stored text is safe to print through these functions: :func:`~headwater.diagnostics.text.printable`, or
 JSON's own escapes, neutralise what could control a terminal.
 """
 
@@ -19,12 +19,12 @@ from typing import Any, Protocol
 
 import click
 
+from headwater.diagnostics.text import Throttle, printable
+from headwater.diagnostics.text import age as age
+from headwater.diagnostics.text import counted as counted
+from headwater.diagnostics.text import size as size
+from headwater.diagnostics.text import utc as utc
 from headwater.errors import InvalidState
-from headwater.text import Throttle, printable
-from headwater.text import age as age
-from headwater.text import counted as counted
-from headwater.text import size as size
-from headwater.text import utc as utc
 
 _GAP = "  "
 _MIN_TEXT_WIDTH = 16

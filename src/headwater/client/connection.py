@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 from headwater.client import Client
 from headwater.client.aio import AsyncClient
-from headwater.client.green import check_real_threads
+from headwater.client.green_threads import check_real_threads
 from headwater.client.migrations import Migrations
+from headwater.concurrency.threads import in_thread
 from headwater.config import Config, Settings
 from headwater.errors import ConfigError
-from headwater.threads import in_thread
 
 
 class Connection:

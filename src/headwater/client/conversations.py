@@ -12,14 +12,13 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from typing import NamedTuple
 
-from headwater.agent.context import Context
-from headwater.agent.session import Session
 from headwater.errors import AgentExists, CodeMismatch, ConfigError, HeadwaterError, PointNotFound
-from headwater.log.deletions import WITH_OWNER
+from headwater.log.lifecycle.deletions import WITH_OWNER
+from headwater.producer.sessions.context import Context
+from headwater.producer.sessions.session import Session
 from headwater.recovery import Recovered
-from headwater.recovery.thread_marks import WORK, ThreadMark, before_any_work
-from headwater.recovery.travel import at, last_state
-from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
+from headwater.recovery.history.thread_marks import WORK, ThreadMark, before_any_work
+from headwater.recovery.history.time_travel import at, last_state
 from headwater.state.conversations import (
     CONVERSATION_PREFIXES,
     FORK_COPY,
@@ -35,8 +34,9 @@ from headwater.state.conversations import (
 )
 from headwater.state.ids import prefixed_id
 from headwater.state.model import Document, new_document
-from headwater.state.runtime import runtime_of
-from headwater.state.values import copy_value, pack
+from headwater.state.runtime.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.values.codec import copy_value, pack
 
 
 class ConversationCopy(NamedTuple):

@@ -8,10 +8,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from headwater.agent.context import Context
-from headwater.agent.notes import send_note
-from headwater.agent.owning import releasing
-from headwater.agent.session import Session
 from headwater.client.conversations import ConversationCopier, check_exportable
 from headwater.encryption import keyring_of
 from headwater.encryption.exports import decrypt_export, encrypt_export
@@ -22,25 +18,29 @@ from headwater.errors import (
     PointNotFound,
     Unprovable,
 )
+from headwater.log.checkpoint_markers import MAX_REASON, Forget, Note
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.exports import encode_export
 from headwater.log.fold import Head
-from headwater.log.notes import MAX_REASON, Forget, Note
 from headwater.log.records import IdLike
+from headwater.log.snapshots.exports import encode_export
+from headwater.producer.publish.markers import send_note
+from headwater.producer.sessions.context import Context
+from headwater.producer.sessions.lifetime import releasing
+from headwater.producer.sessions.session import Session
 from headwater.recovery import Recovered
-from headwater.recovery.checkpoints import (
+from headwater.recovery.history.checkpoints import (
     find_checkpoint,
     head_of,
     list_checkpoints,
 )
-from headwater.recovery.travel import Moment, last_state, travel
+from headwater.recovery.history.time_travel import Moment, last_state, travel
 from headwater.state.ids import check_not_own
-from headwater.state.inheritance import note_inherited
-from headwater.state.journal import keep_outcome
-from headwater.state.ledger import LEDGER, LedgerEntries, restore_ledger
-from headwater.state.life import cancel_reason, is_failing, outcome_of, start_of
 from headwater.state.model import Document, check_structure
-from headwater.state.values import copy_value, pack
+from headwater.state.runtime.fork_calls import note_inherited
+from headwater.state.runtime.journal import keep_outcome
+from headwater.state.runtime.ledger import LEDGER, LedgerEntries, restore_ledger
+from headwater.state.runtime.lifecycle import cancel_reason, is_failing, outcome_of, start_of
+from headwater.state.values.codec import copy_value, pack
 from headwater.wire.compression import check_codec
 
 _CONVERSATION_SESSION = "copy"

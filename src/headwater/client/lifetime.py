@@ -14,7 +14,7 @@ from concurrent.futures import wait
 from contextlib import suppress
 from typing import Protocol
 
-from headwater.threads import ElasticThreads
+from headwater.concurrency.threads import ElasticThreads
 
 log = logging.getLogger("headwater.client")
 

@@ -8,8 +8,6 @@ from collections.abc import Callable, Mapping
 from copy import deepcopy
 from typing import Any, TypeVar
 
-from headwater.agent.session import Session
-from headwater.agent.unclaimed import UnclaimedSession
 from headwater.config.levels import EVENTUAL
 from headwater.errors import (
     ConfigError,
@@ -18,9 +16,14 @@ from headwater.errors import (
     StateTooNew,
     UpgradeFailed,
 )
+from headwater.producer.sessions.session import Session
+from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.recovery.recover import Failed, Recovered
-from headwater.state.draft import StateView, plain
-from headwater.state.journal import (
+from headwater.state.drafts.draft import StateView, plain
+from headwater.state.model import FIELDS, AgentState, Document, document_of
+from headwater.state.patch import keys_in_place
+from headwater.state.runtime.entries import NEXT, runtime_of
+from headwater.state.runtime.journal import (
     BEFORE_UPGRADE,
     DATA_BEFORE,
     JOURNAL,
@@ -33,11 +36,8 @@ from headwater.state.journal import (
     published_as,
     published_keys,
 )
-from headwater.state.life import FRESH, start_of
-from headwater.state.model import FIELDS, AgentState, Document, document_of
-from headwater.state.patch import keys_in_place
-from headwater.state.runtime import NEXT, runtime_of
-from headwater.state.types import Types
+from headwater.state.runtime.lifecycle import FRESH, start_of
+from headwater.state.values.conversion import Types
 from headwater.state.version import STATE_VERSION, version_of
 
 log = logging.getLogger("headwater.migrations")

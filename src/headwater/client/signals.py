@@ -14,9 +14,9 @@ from typing import Any
 
 from headwater.client import Client
 from headwater.client.aio import AsyncClient
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError, HeadwaterError
-from headwater.loops import LoopThreads, Restart
 
 log = logging.getLogger("headwater.signals")
 

@@ -12,7 +12,7 @@ from headwater.config.settings import (
     named_servers,
     wants_disk_sync,
 )
-from headwater.text import without_password
+from headwater.diagnostics.text import without_password
 
 __all__ = [
     "HEARTBEATS_IN_LEASE",

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from headwater.config.files import read_limited
+from headwater.diagnostics.text import shell_word
 from headwater.errors import ConfigError
-from headwater.text import shell_word
 
 TRUST_STORE, KEY_STORE = "ssl.truststore", "ssl.keystore"
 

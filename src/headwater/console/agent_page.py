@@ -18,22 +18,25 @@ from headwater.console.values import branches, descend
 from headwater.errors import AgentNotFound, ConfigError, HeadwaterError
 from headwater.ext.graph_threads.messages import thread_messages
 from headwater.fleet.components import agent_component, effects_component, kind_component
-from headwater.fleet.effects import STARTED, effect_status
-from headwater.fleet.overdue import OVERDUE_ALERTS
+from headwater.fleet.failures.overdue import OVERDUE_ALERTS
+from headwater.fleet.failures.unknown_effects import STARTED, effect_status
 from headwater.fleet.records import RouteStatus
-from headwater.life.status import StatusReader
+from headwater.lifecycle.queries.status import StatusReader
 from headwater.log.fold import Head
+from headwater.log.lifecycle.timeline import Activity, is_call, short_text
+from headwater.log.lifecycle.waits import open_question, wait_site
 from headwater.log.records import check_agent_id
-from headwater.log.timeline import Activity, is_call, short_text
-from headwater.log.waits import open_question, wait_site
 from headwater.recovery import Recovered
-from headwater.recovery.checkpoints import head_of, list_checkpoints
-from headwater.recovery.inboxes import unread_messages
-from headwater.state.chat_messages import turn_messages
+from headwater.recovery.followers.inboxes import unread_messages
+from headwater.recovery.history.checkpoints import head_of, list_checkpoints
 from headwater.state.compare import compare
-from headwater.state.journal import is_function, is_refusal
-from headwater.state.ledger import LedgerEntries, RecordedEffect, divergence_of
-from headwater.state.life import (
+from headwater.state.model import AgentState, Document
+from headwater.state.runtime.chat_messages import turn_messages
+from headwater.state.runtime.child_reports import AWAITED, RETRY, TOPICS, USUAL_TOPIC
+from headwater.state.runtime.entries import NEXT, RUNTIME, runtime_of
+from headwater.state.runtime.journal import is_function, is_refusal
+from headwater.state.runtime.ledger import LedgerEntries, RecordedEffect, divergence_of
+from headwater.state.runtime.lifecycle import (
     CHILDREN,
     REOPENED,
     STARTED_AT,
@@ -43,11 +46,8 @@ from headwater.state.life import (
     parent_of,
     wait_of,
 )
-from headwater.state.model import AgentState, Document
-from headwater.state.previews import preview
-from headwater.state.reports import AWAITED, RETRY, TOPICS, USUAL_TOPIC
-from headwater.state.runtime import NEXT, RUNTIME, runtime_of
-from headwater.state.tags import CONTAINERS
+from headwater.state.values.previews import preview
+from headwater.state.values.tags import CONTAINERS
 
 _ITEMS = 100
 _CHILDREN = 20

@@ -30,13 +30,13 @@ from headwater.console.partition_copy import AT_WORK, HeadAndLife, PartitionCopy
 from headwater.console.tables import FleetTables
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, Route
-from headwater.fleet.status import LifeStatus
-from headwater.life.selecting import Selection, listed_ids
-from headwater.life.status import ListedAgent, StatusReader
+from headwater.fleet.routes.status import LifeStatus
+from headwater.lifecycle.queries.finder import Selection, listed_ids
+from headwater.lifecycle.queries.status import ListedAgent, StatusReader
 from headwater.log.fold import Head
-from headwater.log.lists import LifeStage
-from headwater.log.lives import LifeEntry
-from headwater.log.snapshots import IndexEntry
+from headwater.log.lifecycle.entry import LifeEntry
+from headwater.log.snapshots.index_lists import LifeStage
+from headwater.log.snapshots.proof import IndexEntry
 from headwater.recovery import Recovery
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any
 
-from headwater.state.chat_messages import call_id, field_of, listed, name_and_arguments
-from headwater.state.previews import CUT, clipped, opened, preview
+from headwater.state.runtime.chat_messages import call_id, field_of, listed, name_and_arguments
+from headwater.state.values.previews import CUT, clipped, opened, preview
 
 _TEXT = 8000
 _MESSAGE = 30_000

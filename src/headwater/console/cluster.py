@@ -22,24 +22,24 @@ from datetime import timedelta
 
 from confluent_kafka.admin import AdminClient
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
+from headwater.console.agent_list import REST_FACTOR, AgentListing
 from headwater.console.census import AgentCensus, FollowedStatuses
-from headwater.console.listing import REST_FACTOR, AgentListing
 from headwater.console.plots import PLOTTED_MS
 from headwater.console.reads import PageReads
 from headwater.console.sources import SourceReads
 from headwater.console.tables import FleetTables
 from headwater.errors import HeadwaterError, TopicMismatch, Unavailable
-from headwater.fleet.feed import FeedStart
-from headwater.fleet.incidents import INCIDENT_TOPICS
+from headwater.fleet.clients import FeedStart
+from headwater.fleet.failures.incidents import INCIDENT_TOPICS
 from headwater.fleet.processes import HISTORY_S
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
-from headwater.kafka.layout import read_layout
-from headwater.kafka.topics import connect_topics
-from headwater.log.lists import LifeStage
-from headwater.loops import LoopThreads, Restart
+from headwater.kafka.topics.layout import read_layout
+from headwater.kafka.topics.setup import connect_topics
+from headwater.log.snapshots.index_lists import LifeStage
 from headwater.recovery import Recovery
 
 _TOPICS = ("heartbeats", "metrics", "routes", *INCIDENT_TOPICS)

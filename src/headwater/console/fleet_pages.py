@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from headwater.console.agent_list import ORDERS, AgentQuery
 from headwater.console.census import AgentCensus
 from headwater.console.cluster import ClusterWatch
-from headwater.console.listing import ORDERS, AgentQuery
 from headwater.console.markup import PageAddress, PageData
 from headwater.console.plots import plots_of
 from headwater.console.reads import NEXT_STEP
 from headwater.console.sources import limit_rows, source_rows
 from headwater.fleet.components import SERVICES, source_component
-from headwater.fleet.incidents import FINISHED, Incident, TimelineEntry, find, timeline
+from headwater.fleet.failures.incidents import FINISHED, Incident, TimelineEntry, find, timeline
 from headwater.fleet.metrics import FLEET
 from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole, Severity
-from headwater.fleet.status import LifeStatus
-from headwater.log.lists import LifeStage
+from headwater.fleet.routes.status import LifeStatus
+from headwater.log.snapshots.index_lists import LifeStage
 
 _TIMELINE_ROWS = 200
 

@@ -12,16 +12,25 @@ from urllib.parse import quote, urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import as_count
 from headwater.console.values import differing
-from headwater.fleet.alerts import Alert
-from headwater.fleet.incidents import Incident
-from headwater.log.timeline import result_text
-from headwater.log.waits import short_site, shown_topics
-from headwater.state.previews import clipped, preview
-from headwater.text import age, command_line, counted, duration, printable, shell_line, size, utc
+from headwater.diagnostics.text import (
+    age,
+    command_line,
+    counted,
+    duration,
+    printable,
+    shell_line,
+    size,
+    utc,
+)
+from headwater.fleet.failures.alerts import Alert
+from headwater.fleet.failures.incidents import Incident
+from headwater.log.lifecycle.timeline import result_text
+from headwater.log.lifecycle.waits import short_site, shown_topics
+from headwater.state.values.previews import clipped, preview
 
 _IN_LINE = re.compile(r"[^\t\r\n]+")
 _TONES = {

@@ -11,10 +11,11 @@ from itertools import islice
 from confluent_kafka import Message
 
 from headwater.errors import UndecodableRecord
-from headwater.life.selecting import in_batches
+from headwater.lifecycle.queries.finder import in_batches
 from headwater.log.fold import Head, genesis
-from headwater.log.inboxes import is_inbox
-from headwater.log.lists import (
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, life_in
+from headwater.log.messages.inboxes import is_inbox
+from headwater.log.snapshots.index_lists import (
     EXISTING,
     AgentFacts,
     LifeStage,
@@ -25,8 +26,7 @@ from headwater.log.lists import (
     stage_of,
     stage_prefix,
 )
-from headwater.log.lives import LIFE_KEY, LifeEntry, life_in
-from headwater.log.snapshots import decode_entry
+from headwater.log.snapshots.proof import decode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import next_life
 from headwater.recovery.index import IndexTail

@@ -9,15 +9,15 @@ from dataclasses import dataclass, field
 from functools import lru_cache, partial
 
 from headwater.errors import HeadwaterError, UndecodableRecord, UnsupportedFormat
-from headwater.fleet.audit import read_audit
-from headwater.fleet.incidents import Incident, TimelineEntry, timeline
+from headwater.fleet.failures.audit import read_audit
+from headwater.fleet.failures.incidents import Incident, TimelineEntry, timeline
 from headwater.fleet.records import AuditRecord, FailureType
 from headwater.log.fold import Head
+from headwater.log.lifecycle.timeline import Activity
 from headwater.log.records import StateChange, parse
-from headwater.log.timeline import Activity
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.timeline import TimelineReader
-from headwater.recovery.travel import at
+from headwater.recovery.history.time_travel import at
+from headwater.recovery.history.timeline import TimelineReader
 
 NEXT_STEP = "next.step"
 _LARGE_BYTES = 1 << 20

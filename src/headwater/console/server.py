@@ -22,8 +22,8 @@ from headwater.console.access import TOKEN_VARIABLE, TrustedProxy
 from headwater.console.cluster import ClusterWatch, EmptyCluster, StillConnecting
 from headwater.console.markup import PageAddress, PageData, templates
 from headwater.console.visitors import ANONYMOUS, WRONG_TOKEN, Visitor
+from headwater.diagnostics.text import printable
 from headwater.process.endpoint import PATHS, Monitor
-from headwater.text import printable
 
 log = logging.getLogger("headwater.console")
 _http_log = logging.getLogger("headwater.console.http")

@@ -6,14 +6,14 @@ from collections import Counter
 
 from msgspec.structs import replace
 
-from headwater.clock import wall_ms
-from headwater.fleet.alerts import Alert, condition_name, current_alerts, firing
-from headwater.fleet.incidents import INCIDENT_TOPICS, Incident, join_incidents
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.failures.alerts import Alert, condition_name, current_alerts, firing
+from headwater.fleet.failures.incidents import INCIDENT_TOPICS, Incident, join_incidents
 from headwater.fleet.metrics import MetricSummary
 from headwater.fleet.processes import HISTORY_S, ProcessView, process_views
 from headwater.fleet.records import FailureType, ProcessRole, RecoveryResult, RouteStatus
 from headwater.fleet.tables import TableUpdate, TopicTables
-from headwater.log.rules import Situation
+from headwater.log.lifecycle.rules import Situation
 
 _ITEMS_KEPT = 50
 _UNRESOLVED = {

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from headwater.diagnostics.text import counted, size
 from headwater.errors import PointNotFound
-from headwater.state.objects import StoredObject
-from headwater.state.previews import (
+from headwater.state.values.objects import StoredObject
+from headwater.state.values.previews import (
     CUT,
     KEY_LENGTH,
     LINE_LENGTH,
@@ -19,8 +20,7 @@ from headwater.state.previews import (
     opened,
     preview,
 )
-from headwater.state.tags import CONTAINERS
-from headwater.text import counted, size
+from headwater.state.values.tags import CONTAINERS
 
 Steps = tuple[str | int, ...]
 """The way to a value: short keys, and positions for anything else."""

@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from headwater.demo.plan import AgentPlan, FileEntry, Step, metadata_of, normalised
-from headwater.state.draft import StateView
+from headwater.state.drafts.draft import StateView
 from headwater.state.model import AgentState
 
 SESSION = "audit"

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import msgspec
 
-from headwater.agent.session import Session
 from headwater.demo import audit
 from headwater.demo.plan import AgentPlan, Plan, installed_packages, make_plan
 from headwater.drill.step_log import BEGUN, DONE, StepLog
 from headwater.node import hosted
+from headwater.producer.sessions.session import Session
 
 DIRECTORY = "HEADWATER_DEMO_DIRECTORY"
 PLAN_FILE = "plan.json"

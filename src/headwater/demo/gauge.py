@@ -8,13 +8,13 @@ from functools import partial
 from types import TracebackType
 from typing import Self
 
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.errors import RetryableError
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import Reader
-from headwater.log.snapshots import OWNER_KEY, POSITION_KEY
-from headwater.loops import LoopThreads, Restart
+from headwater.log.snapshots.proof import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.demo.gauge")

@@ -27,16 +27,16 @@ from headwater.demo.plan import Plan, installed_packages, make_plan
 from headwater.demo.scenario import FIRST_COMPACTOR, SECOND_COMPACTOR, Scenario, scenario
 from headwater.demo.timeline import Narrator
 from headwater.demo.verdict import Kill, Verdict, judge
+from headwater.diagnostics.text import counted
 from headwater.errors import AgentNotFound
 from headwater.fleet.records import FailureType
 from headwater.kafka import clients
-from headwater.kafka.topics import ALL, FLEET, key_topics
+from headwater.kafka.topics.setup import ALL, FLEET, key_topics
 from headwater.local import VERSION, ExistingKafka, LocalKafka, kafka_or_existing
-from headwater.node.resources import cpu_limit
+from headwater.node.monitoring.resources import cpu_limit
 from headwater.recovery import Failed, Recovered
 from headwater.recovery.verify import Verified, verify
 from headwater.state.model import AgentState
-from headwater.text import counted
 
 PARTITIONS = 4
 _PROBE_ROUNDS, _PROBE_S = 2_000_000, 0.3

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from headwater.clock import PolledTimeout, wall_ms
+from headwater.concurrency.clock import PolledTimeout, wall_ms
 from headwater.config import Config
 from headwater.config.services import VARIABLES
 from headwater.demo.auditor import DIRECTORY, HOLD_FILE, PLAN_FILE, Auditor
@@ -20,6 +20,7 @@ from headwater.demo.gauge import Gauge
 from headwater.demo.plan import Plan
 from headwater.demo.timeline import Narrator, Timeline
 from headwater.demo.verdict import Kill
+from headwater.diagnostics.text import counted
 from headwater.drill.observer import FleetObserver
 from headwater.drill.step_log import BEGUN
 from headwater.errors import TerminalError
@@ -32,9 +33,8 @@ from headwater.fleet.records import (
     RecoveryStatus,
     RouteStatus,
 )
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.supervise import ChildProcesses, child_environment, headwater_command
-from headwater.text import counted
 
 FIRST_COMPACTOR, SECOND_COMPACTOR = "compactor-1", "compactor-2"
 

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from functools import partial
 
 from headwater.backup.pin import read_pins
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.drill.model import (
     CORRUPTION,
     DISK_FULL,
@@ -24,9 +25,9 @@ from headwater.drill.sandbox import DrillSandbox
 from headwater.drill.shadow_agent import FILL, SPOIL, free_disk, request_fault
 from headwater.drill.step_log import resumed_s
 from headwater.errors import DrillNotHeld
+from headwater.fleet.clients import partitions_of
 from headwater.fleet.components import agent_component
-from headwater.fleet.drills import SHADOW_KIND
-from headwater.fleet.feed import partitions_of
+from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.fleet.records import (
     FailureEvent,
     FailureType,
@@ -34,10 +35,9 @@ from headwater.fleet.records import (
     RecoveryStatus,
     Severity,
 )
-from headwater.local.process import Identity
 from headwater.log.chain import partition_of
-from headwater.loops import LoopThreads, Restart
-from headwater.recovery.layers import BACKUP, LOG, REPLICA
+from headwater.machine.process import Identity
+from headwater.recovery.fallbacks import BACKUP, LOG, REPLICA
 
 _STOPPED_S, _RUNNING_S = 0.6, 0.02
 _LEAST_CPU_S, _MOST_TURNS = 0.015, 10

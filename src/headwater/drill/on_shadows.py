@@ -11,8 +11,8 @@ from functools import partial
 from random import Random
 
 from headwater.client import Client
-from headwater.client.hosting import lifecycle_of
-from headwater.clock import wall_ms
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.clock import wall_ms
 from headwater.drill.faults import FAULTS, WARM_UP_S, DrillFault
 from headwater.drill.model import TYPES, DrillReport, DrillTargets, judge
 from headwater.drill.observer import FleetObserver
@@ -22,7 +22,7 @@ from headwater.drill.step_log import losses
 from headwater.drill.wake import rehearse_wake
 from headwater.errors import DrillNotHeld
 from headwater.fleet.records import ProcessRole
-from headwater.life.selecting import resting
+from headwater.lifecycle.queries.finder import resting
 
 # Events are awaited for longer than their targets, so that the report has their times.
 _LONGER = 1.5

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from headwater.client import Client
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.drill.faults import IntermittentStop
 from headwater.drill.model import NODE_FAILURE, TYPES, DrillReport, DrillTargets, judge
 from headwater.drill.observer import FleetObserver
@@ -21,7 +21,7 @@ from headwater.drill.on_shadows import milliseconds, new_drill_id, patience_s
 from headwater.errors import DrillNotHeld
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, RecoveryStatus, RouteStatus
-from headwater.local.process import Identity, began_at
+from headwater.machine.process import Identity, began_at
 from headwater.recovery import Recovered
 
 _ASK_S = 2.0

@@ -8,14 +8,14 @@ from dataclasses import replace
 
 import msgspec
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.drill.model import DrillReport
 from headwater.drill.records import save_abandoned, save_report
 from headwater.drill.standing import StandingWriter
 from headwater.errors import HeadwaterError
-from headwater.fleet.drills import ABANDONED, DrillRun
-from headwater.fleet.feed import Sender
-from headwater.loops import LoopThreads, Restart
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.drills import ABANDONED, DrillRun
 
 log = logging.getLogger("headwater.drill")
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.drill.model import DrillReport
-from headwater.fleet.audit import audit, read_audit
-from headwater.fleet.drills import abandoned_runs
-from headwater.fleet.feed import Sender
-from headwater.fleet.routes import read_routes
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.audit import audit, read_audit
+from headwater.fleet.failures.drills import abandoned_runs
+from headwater.fleet.routes.table import read_routes
 
 FINISHED = "drill.finished"
 

@@ -8,8 +8,8 @@ from itertools import chain, islice, zip_longest
 from random import Random
 
 from headwater.drill.shadow_agent import is_shadow
-from headwater.life.selecting import AgentFinder, Selection
-from headwater.log.lists import LifeStage, ListRun, key_in, stage_prefix
+from headwater.lifecycle.queries.finder import AgentFinder, Selection
+from headwater.log.snapshots.index_lists import LifeStage, ListRun, key_in, stage_prefix
 from headwater.recovery import Recovery
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in

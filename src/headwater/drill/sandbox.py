@@ -20,8 +20,10 @@ from typing import Any, Self
 import msgspec
 
 from headwater.client import Client
-from headwater.client.hosting import lifecycle_of
-from headwater.clock import wall_ms
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.threads import ElasticThreads
+from headwater.diagnostics.text import Content
 from headwater.drill.observer import FleetObserver
 from headwater.drill.shadow_agent import (
     DIRECTORY,
@@ -37,9 +39,9 @@ from headwater.drill.shadow_agent import (
 from headwater.drill.step_log import DONE, StepRecord, read_step_log
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import AgentNotFound, DrillNotHeld, HeadwaterError, TerminalError
+from headwater.fleet.clients import Sender
 from headwater.fleet.commands import AgentReplies, CommandClient
 from headwater.fleet.components import agent_named
-from headwater.fleet.feed import Sender
 from headwater.fleet.records import (
     CommandKind,
     CommandReply,
@@ -48,15 +50,13 @@ from headwater.fleet.records import (
     FailureEvent,
 )
 from headwater.fleet.tables import read_tables
-from headwater.life.selecting import Selection
+from headwater.lifecycle.queries.finder import Selection
 from headwater.local.ports import choose_nodes
-from headwater.local.process import Child, Identity
+from headwater.machine.process import Child, Identity
 from headwater.process.supervise import ChildProcesses, headwater_command
 from headwater.recovery import Recovered
-from headwater.state.types import Stored
-from headwater.state.values import pack
-from headwater.text import Content
-from headwater.threads import ElasticThreads
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import Stored
 
 log = logging.getLogger("headwater.drill")
 

@@ -16,15 +16,15 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, ClassVar
 
-from headwater.agent.session import Session
-from headwater.agent.steps import Wait
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.drill.step_log import BEGUN, DONE, StepLog
-from headwater.fleet.drills import SHADOW_KIND
-from headwater.loops import LoopThreads, Restart
+from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.node.hosted import HostedAgent
+from headwater.producer.sessions.session import Session
+from headwater.producer.steps.cycle import Wait
 from headwater.state.ids import prefixed_id
 from headwater.state.model import Document
-from headwater.state.runtime import is_reserved
+from headwater.state.runtime.entries import is_reserved
 
 DIRECTORY = "HEADWATER_DRILL_DIRECTORY"
 DISK = "HEADWATER_DRILL_DISK"

@@ -8,11 +8,11 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.drills import DrillStanding, standings_in
-from headwater.fleet.feed import Sender
-from headwater.fleet.routes import DRILLS, read_routes
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.drills import DrillStanding, standings_in
+from headwater.fleet.routes.table import DRILLS, read_routes
 
 _SPARE_MS = 120_000
 

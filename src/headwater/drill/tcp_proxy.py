@@ -8,7 +8,7 @@ import contextlib
 import socket
 import threading
 
-from headwater.loops import LoopThreads, Restart
+from headwater.concurrency.loops import LoopThreads, Restart
 
 _CHUNK = 1 << 16
 _CONNECT_S = 1.0

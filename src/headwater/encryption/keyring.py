@@ -20,6 +20,7 @@ import zlib
 from collections.abc import Callable
 
 from headwater.config import Config
+from headwater.diagnostics.text import Throttle, error_text
 from headwater.encryption.keys import (
     NONCE_BYTES,
     SALT_BYTES,
@@ -32,7 +33,6 @@ from headwater.encryption.keys import (
 )
 from headwater.encryption.sources import key_source
 from headwater.errors import CorruptData, KeyUnavailable, UnsupportedFormat
-from headwater.text import Throttle, error_text
 
 log = logging.getLogger("headwater.encryption")
 

@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 
 from headwater.config.files import read_text
+from headwater.diagnostics.text import error_text
 from headwater.encryption.keys import KEY_BYTES, LocalMasterKey, MasterKey, parse_keys, without_keys
 from headwater.errors import ConfigError, KeyUnavailable
 from headwater.loader import load_named
-from headwater.text import error_text
 
 _FUNCTION = re.compile(r"[^\W\d][\w.]*:[^\W\d]\w*")
 _PATH = re.compile(r"file:(.+)|((?:/|\.\.?/|~).*)")

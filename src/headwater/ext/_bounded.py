@@ -6,8 +6,8 @@ import dataclasses
 from functools import lru_cache
 from typing import Any
 
-from headwater.state.ledger import MAX_RESULT_BYTES
-from headwater.state.repeats import check_repeats
+from headwater.state.runtime.ledger import MAX_RESULT_BYTES
+from headwater.state.values.repeats import check_repeats
 
 
 def bounded[T](value: T) -> T:

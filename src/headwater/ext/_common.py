@@ -12,8 +12,8 @@ from typing import Any, NoReturn
 
 import headwater
 from headwater import AsyncClient, Client, ConfigError
+from headwater.diagnostics.text import install_hint
 from headwater.state.ids import prefixed_id
-from headwater.text import install_hint
 
 _TESTED = {
     "langgraph": {"langgraph": "1.3.7", "langgraph-checkpoint": "4.4.2"},

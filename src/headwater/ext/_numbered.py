@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ChangeRejected, Session
-from headwater.agent.effect_blocks import running_call
+from headwater.producer.effects.blocks import running_call
 
 _Body = Callable[[], Awaitable[object]]
 

@@ -6,11 +6,11 @@ import asyncio
 import threading
 
 from headwater import ChangeRejected, InDoubt, Session, SessionClosed
-from headwater.agent.current import enclosing_agents
 from headwater.config.levels import EVENTUAL
-from headwater.state.belongings import ATTACHED, attach
+from headwater.producer.sessions.current import enclosing_agents
 from headwater.state.conversations import own_conversations
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime.belongings import ATTACHED, attach
+from headwater.state.runtime.entries import runtime_of
 
 
 def _owner_of(conversation_id: str) -> Session | None:

@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 from headwater import AsyncSession, ConfigError, Session, current_agent
 from headwater.ext._bounded import dump
 from headwater.ext._common import needs_extra
-from headwater.recovery.thread_marks import MARK
+from headwater.recovery.history.thread_marks import MARK
 
 with needs_extra("langchain"):
     from langchain.agents.middleware import AgentMiddleware, ModelRequest, ModelResponse

@@ -49,7 +49,7 @@ from headwater.state.conversations import (
     TOKEN_EFFECT,
     session_effects,
 )
-from headwater.state.types import NO_TYPES
+from headwater.state.values.conversion import NO_TYPES
 
 with needs_extra("openai-agents"):
     from agents import (

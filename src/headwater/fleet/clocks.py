@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, Unavailable
-from headwater.fleet.feed import Feed
-from headwater.kafka.broker_clock import SKEW_HEADER, broker_clock, check_clock
-from headwater.kafka.outcomes import headers_of
-from headwater.kafka.skew import WARNED_MS
+from headwater.fleet.clients import Feed
+from headwater.kafka.consume.transaction_outcomes import headers_of
+from headwater.kafka.health.broker_clock import SKEW_HEADER, broker_clock, check_clock
+from headwater.kafka.health.clock_skew import WARNED_MS
 
 _HISTORY_MS = 60_000
 

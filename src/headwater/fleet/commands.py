@@ -10,15 +10,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.feed import Feed, Sender, decoded
+from headwater.fleet.clients import Feed, Sender, decoded
 from headwater.fleet.records import Command, CommandAgent, CommandKind, CommandReply, Route
 from headwater.fleet.sizes import pieces
-from headwater.kafka.shared_consumer import SharedConsumer
-from headwater.log.causes import ERROR, NODE, PERSON, RECOVERY, Cause
-from headwater.threads import together
+from headwater.kafka.consume.shared_consumer import SharedConsumer
+from headwater.log.lifecycle.causes import ERROR, NODE, PERSON, RECOVERY, Cause
 
 EPOCHS = "epochs"
 """The argument with an epoch of each agent, which names the life that a command is for."""

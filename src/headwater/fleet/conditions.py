@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from headwater.text import clean_text
+from headwater.diagnostics.text import clean_text
 
 _HEADER = "alerts"
 _MOST = 100

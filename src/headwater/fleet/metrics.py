@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from confluent_kafka import Message
 
-from headwater.fleet.feed import decoded
+from headwater.fleet.clients import decoded
 from headwater.fleet.records import Metric
 
 FLEET = "fleet"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.fleet.records import AgentReport, NodeMode, ProcessRole, Route, RouteStatus
 
 if TYPE_CHECKING:  # `--help` does not load Kafka's client
@@ -91,7 +91,7 @@ def read_nodes(
     config: Config, processes: list[ProcessView] | None = None
 ) -> dict[str, ProcessView]:
     """All nodes by id, from the heartbeats of the last minute and the routes."""
-    from headwater.fleet.routes import read_routes
+    from headwater.fleet.routes.table import read_routes
 
     processes = read_processes(config) if processes is None else processes
     found = {view.node_id: view for view in processes if view.role is ProcessRole.NODE}

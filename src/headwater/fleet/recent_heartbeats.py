@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 import threading
 
-from headwater.clock import suspended_clock, wall_ms
-from headwater.fleet.feed import heartbeat_spans
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.fleet.clients import heartbeat_spans
 from headwater.fleet.nodes import NodeProcess, NodeTable
 from headwater.fleet.processes import HISTORY_S, process_views
-from headwater.kafka.reader import ReaderPool
+from headwater.kafka.consume.reader import ReaderPool
 
 _FEW = 128
 """To read so many records costs less than the request that would skip them."""

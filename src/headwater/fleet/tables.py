@@ -11,10 +11,11 @@ from typing import Any, NamedTuple, Self
 
 from confluent_kafka import Message
 
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.loops import End, LoopThreads
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.fleet.feed import Feed, FeedStart, decoded, partition_for, shared_consumer
+from headwater.fleet.clients import Feed, FeedStart, decoded, partition_for, shared_consumer
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import NodeTable
 from headwater.fleet.records import (
@@ -26,10 +27,9 @@ from headwater.fleet.records import (
     RecoveryResult,
     Route,
 )
-from headwater.fleet.routes import FINISHED_KEPT, RouteTable
+from headwater.fleet.routes.table import FINISHED_KEPT, RouteTable
 from headwater.kafka import clients
-from headwater.kafka.shared_consumer import SharedConsumer
-from headwater.loops import End, LoopThreads
+from headwater.kafka.consume.shared_consumer import SharedConsumer
 
 _RECORDS = {
     "routes": Route,

@@ -9,18 +9,21 @@ from types import GenericAlias
 from typing import Any
 
 from headwater.client import Client
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
 from headwater.config.levels import EVENTUAL
 from headwater.errors import AgentFailed, CodeMismatch, ConfigError
-from headwater.functions.actions import Mode
-from headwater.functions.identity import label_of
-from headwater.functions.messages import TurnWaits
+from headwater.functions.call_sites import CallSite
+from headwater.functions.calls.actions import Mode
+from headwater.functions.calls.identity import label_of
 from headwater.functions.replay import Replay, Suspension
-from headwater.functions.sites import CallSite
-from headwater.life.arguments import CLAIM_TIMEOUT
+from headwater.functions.waits import TurnWaits
+from headwater.lifecycle.arguments import CLAIM_TIMEOUT
 from headwater.recovery.bulk import look_many
+from headwater.state.drafts.spawn import add_child
 from headwater.state.ids import prefixed_id
-from headwater.state.journal import (
+from headwater.state.runtime.child_reports import AWAITED, USUAL_TOPIC
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.journal import (
     LATE_IN,
     OPENING,
     OUTCOME_OF,
@@ -29,7 +32,7 @@ from headwater.state.journal import (
     REPORTS,
     WAITS_AT,
 )
-from headwater.state.life import (
+from headwater.state.runtime.lifecycle import (
     CHILDREN,
     Failed,
     KindLike,
@@ -41,12 +44,9 @@ from headwater.state.life import (
     state_version_of,
     wait_of,
 )
-from headwater.state.reports import AWAITED, USUAL_TOPIC
-from headwater.state.runtime import runtime_of
-from headwater.state.spawning import add_child
-from headwater.state.spawns import report_key
-from headwater.state.types import Stored
-from headwater.state.values import unpack
+from headwater.state.runtime.spawns import report_key
+from headwater.state.values.codec import unpack
+from headwater.state.values.conversion import Stored
 
 _LATE = "it did not finish in time"
 _SHORTEST_POLL_MS, _LONGEST_POLL_MS = 10_000, 3_600_000

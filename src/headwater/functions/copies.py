@@ -6,17 +6,24 @@ from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any
 
-from headwater.agent.call_inputs import digest_of
 from headwater.errors import CodeMismatch, ConfigError
 from headwater.functions.inputs import from_json, is_json
 from headwater.functions.journal import QUESTIONS, STREAM
 from headwater.functions.replay import Replay
-from headwater.state.draft import StateView
-from headwater.state.dropped_fields import check_replacement
-from headwater.state.journal import APPENDED, DATA_BEFORE, JOURNAL, NOTES, TASK, data_at_start
-from headwater.state.types import Stored
-from headwater.state.unknown_fields import OUTDATED, Origins
-from headwater.state.values import pack
+from headwater.producer.effects.call_inputs import digest_of
+from headwater.state.drafts.draft import StateView
+from headwater.state.drafts.dropped_fields import check_replacement
+from headwater.state.runtime.journal import (
+    APPENDED,
+    DATA_BEFORE,
+    JOURNAL,
+    NOTES,
+    TASK,
+    data_at_start,
+)
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import Stored
+from headwater.state.values.unknown_fields import OUTDATED, Origins
 
 
 class TurnCopies:

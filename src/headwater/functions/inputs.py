@@ -8,7 +8,7 @@ from typing import Any, Union, get_args, get_origin
 
 import msgspec
 
-from headwater.state.objects import MODELS, classes_in, family_of
+from headwater.state.values.objects import MODELS, classes_in, family_of
 
 
 def is_json(value: Any) -> bool:

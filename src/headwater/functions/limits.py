@@ -8,15 +8,20 @@ from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import Any
 
-from headwater.agent.current import current_agent
-from headwater.agent.effect_blocks import running_call
-from headwater.agent.limit import Limit
-from headwater.agent.tickets import Ticket
-from headwater.functions.actions import Mode
-from headwater.functions.branches import BusyTask, note_ticket, put_off_cancellation, uninterrupted
+from headwater.concurrency.threads import current_caller
+from headwater.functions.calls.actions import Mode
 from headwater.functions.replay import Replay, at_once
-from headwater.state.journal import GRANTED, PARALLEL
-from headwater.threads import current_caller
+from headwater.functions.tasks.branches import (
+    BusyTask,
+    note_ticket,
+    put_off_cancellation,
+    uninterrupted,
+)
+from headwater.producer.effects.blocks import running_call
+from headwater.producer.limits.limit import Limit
+from headwater.producer.limits.tickets import Ticket
+from headwater.producer.sessions.current import current_agent
+from headwater.state.runtime.journal import GRANTED, PARALLEL
 
 _blocks: ContextVar[tuple[LimitBlock, ...]] = ContextVar("headwater_blocks", default=())
 

@@ -15,28 +15,28 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from headwater.agent.call_errors import causes_of
-from headwater.agent.hosting import SessionControl
-from headwater.agent.ledger_writer import LedgerEdit
-from headwater.agent.session import Session
+from headwater.concurrency.threads import current_caller, in_thread
 from headwater.config.levels import EVENTUAL
+from headwater.diagnostics.text import suggested
 from headwater.errors import CodeMismatch, ConfigError
-from headwater.functions.actions import Mode
-from headwater.functions.branches import Branches
-from headwater.functions.identity import function_in
+from headwater.functions.call_sites import CallSite
+from headwater.functions.calls.actions import Mode
+from headwater.functions.calls.identity import function_in
+from headwater.functions.calls.records import UnusedRecords
 from headwater.functions.journal import TurnJournal
-from headwater.functions.records import UnusedRecords
-from headwater.functions.sites import CallSite
-from headwater.functions.tasks import TaskNumbers
-from headwater.node.agent_slot import AgentSlot
+from headwater.functions.tasks.branches import Branches
+from headwater.functions.tasks.numbers import TaskNumbers
 from headwater.node.hosted import DryRunEnded
-from headwater.state.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, Note
-from headwater.state.ledger import LedgerEntries, RecordedEffect
-from headwater.state.ledger_notes import StepCall
-from headwater.state.life import cancel_reason, is_cleaning, parent_of
-from headwater.state.runtime import FAILING, runtime_of
-from headwater.text import suggested
-from headwater.threads import current_caller, in_thread
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.producer.effects.call_errors import causes_of
+from headwater.producer.effects.ledger_writer import LedgerEdit
+from headwater.producer.sessions.session import Session
+from headwater.producer.steps.session_control import SessionControl
+from headwater.state.runtime.entries import FAILING, runtime_of
+from headwater.state.runtime.journal import BARRED, CANCELLED, GRANTED, LATER, PARALLEL, Note
+from headwater.state.runtime.ledger import LedgerEntries, RecordedEffect
+from headwater.state.runtime.ledger_notes import StepCall
+from headwater.state.runtime.lifecycle import cancel_reason, is_cleaning, parent_of
 
 T = TypeVar("T")
 _Order = Note[list[int]]

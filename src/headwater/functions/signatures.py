@@ -9,10 +9,10 @@ from functools import lru_cache, partial
 from types import FunctionType, GenericAlias, SimpleNamespace
 from typing import Any, get_type_hints
 
-from headwater.agent.call_inputs import captured_by
 from headwater.errors import ConfigError
-from headwater.functions.identity import name_of
-from headwater.state.objects import classes_in
+from headwater.functions.calls.identity import name_of
+from headwater.producer.effects.call_inputs import captured_by
+from headwater.state.values.objects import classes_in
 
 
 def check_options(call: partial[Any], options: list[str]) -> None:

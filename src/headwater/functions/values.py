@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from headwater.functions.actions import Mode
+from headwater.functions.call_sites import CallSite
+from headwater.functions.calls.actions import Mode
 from headwater.functions.replay import Replay
-from headwater.functions.sites import CallSite
-from headwater.state.draft import StateView
-from headwater.state.journal import (
+from headwater.state.drafts.draft import StateView
+from headwater.state.runtime.journal import (
     BLOCK_OF,
     DRAWN_AFTER,
     JOURNAL,
@@ -24,7 +24,7 @@ from headwater.state.journal import (
     UUID_VALUE,
     VALUE,
 )
-from headwater.state.ledger import RecordedEffect
+from headwater.state.runtime.ledger import RecordedEffect
 
 
 class TurnValues:

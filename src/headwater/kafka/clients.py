@@ -21,18 +21,18 @@ from confluent_kafka.cimpl import Consumer, Producer
 
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
-from headwater.kafka.client_log import ClientLog
+from headwater.kafka.consume.scanner import Scanner
 from headwater.kafka.errors import is_refused_login, mapped, to_headwater
-from headwater.kafka.leaders import KnownLeaders, LeaderSearch
+from headwater.kafka.health.client_log import ClientLog
+from headwater.kafka.health.leaders import KnownLeaders, LeaderSearch
+from headwater.kafka.health.quotas import Throttling
+from headwater.kafka.health.resent_ends import EndTxnLog
+from headwater.kafka.health.round_trips import REQUEST_TIMEOUT_S, round_trips_of
+from headwater.kafka.health.stranded import StrandedCheck
 from headwater.kafka.login.startup import with_tokens
 from headwater.kafka.login.tokens import token_source
-from headwater.kafka.producer import CheckedProducer, ClosedProducer
+from headwater.kafka.produce.checked_producer import CheckedProducer, ClosedProducer
 from headwater.kafka.properties import ClientKind, client_properties, security_protocol
-from headwater.kafka.quotas import Throttling
-from headwater.kafka.resent_ends import EndTxnLog
-from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, round_trips_of
-from headwater.kafka.scanner import Scanner
-from headwater.kafka.stranded import StrandedCheck
 
 log = logging.getLogger("headwater.kafka")
 _client_log = ClientLog(log)
@@ -171,7 +171,7 @@ def producer(config: Config, **properties: Any) -> Producer:
         if config.encryption_key is None:
             client: Any = create(Producer)
         else:
-            from headwater.kafka import encrypted
+            from headwater.kafka.encryption import clients as encrypted
 
             client = encrypted.producer(config, create, key_scanner)
     return cast("Producer", CheckedProducer(client, merged, ends))
@@ -306,7 +306,7 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
         merged = _properties(config, "consumer", base, tuning, _dotted(properties))
         if config.encryption_key is None:
             return _create(Consumer, merged)
-        from headwater.kafka import encrypted
+        from headwater.kafka.encryption import clients as encrypted
 
         return encrypted.consumer(config, partial(_create, properties=merged), key_scanner)
 

@@ -21,7 +21,7 @@ from headwater.errors import (
     TopicMismatch,
     Unavailable,
 )
-from headwater.kafka.quotas import quota_clause
+from headwater.kafka.health.quotas import quota_clause
 
 CLOSED = KafkaError(KafkaError._STATE, "this connection was closed")
 NO_OFFSET = KafkaError(

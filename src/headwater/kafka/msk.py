@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
+from headwater.diagnostics.text import install_hint
 from headwater.errors import ConfigError, Unavailable
-from headwater.text import install_hint
 
 
 def token(options: str | None = None) -> tuple[str, float]:

@@ -25,12 +25,12 @@ from confluent_kafka import (
 )
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
-from headwater.clock import back_offs, jittered
+from headwater.concurrency.clock import back_offs, jittered
+from headwater.concurrency.threads import pause
 from headwater.errors import Unavailable
 from headwater.kafka.errors import is_retryable, mapped
-from headwater.kafka.leaders import KnownLeaders
-from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, RoundTrips
-from headwater.threads import pause
+from headwater.kafka.health.leaders import KnownLeaders
+from headwater.kafka.health.round_trips import REQUEST_TIMEOUT_S, RoundTrips
 
 EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]

@@ -8,17 +8,17 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from headwater.clock import PolledTimeout
+from headwater.concurrency.clock import PolledTimeout
 from headwater.errors import LocalKafkaError
 from headwater.local import layout
-from headwater.local.archive import broker_command, broker_environment, ensure_archive
 from headwater.local.diagnose import diagnose, read_tail
-from headwater.local.jars import Distribution, ensure_kafka
-from headwater.local.java import Java, find_java
+from headwater.local.install.class_archive import broker_command, broker_environment, ensure_archive
+from headwater.local.install.jars import Distribution, ensure_kafka
+from headwater.local.install.java import Java, find_java
 from headwater.local.layout import Cluster
 from headwater.local.probe import live_brokers, warm_up
-from headwater.local.process import Child, Identity, spawn
-from headwater.local.releases import VERSION, choose_version
+from headwater.machine.kafka_releases import VERSION, choose_version
+from headwater.machine.process import Child, Identity, spawn
 
 _POLL_S = 0.01
 #: Kafka writes this file last when it has closed a data directory, and removes it on opening.

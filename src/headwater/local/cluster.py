@@ -17,14 +17,15 @@ from types import TracebackType
 from typing import Self
 
 from headwater.errors import LocalKafkaError
-from headwater.local import layout, paths
+from headwater.local import layout
 from headwater.local.brokers import Brokers, PortTaken, Runtime, prepare
 from headwater.local.diagnose import LOCKED
 from headwater.local.lock import file_lock, is_locked
 from headwater.local.ports import choose_nodes, require_free
-from headwater.local.process import Identity, Watchdog
-from headwater.local.releases import VERSIONS, choose_version
 from headwater.local.settings import LOOPBACK, NO_SYNC, SIZES
+from headwater.machine import paths
+from headwater.machine.kafka_releases import VERSIONS, choose_version
+from headwater.machine.process import Identity, Watchdog
 
 logger = logging.getLogger(__name__)
 

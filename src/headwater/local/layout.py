@@ -30,9 +30,9 @@ from pathlib import Path
 from typing import Any
 
 from headwater.errors import LocalKafkaError
-from headwater.local.process import Identity
-from headwater.local.releases import VERSION
 from headwater.local.settings import BrokerNode, render, server_properties
+from headwater.machine.kafka_releases import VERSION
+from headwater.machine.process import Identity
 
 _FORMAT = 1
 _OWNER_ONLY = 0o700

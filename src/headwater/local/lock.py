@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from headwater.clock import PolledTimeout
+from headwater.concurrency.clock import PolledTimeout
+from headwater.concurrency.forks import closed_in_forks
 from headwater.errors import LocalKafkaError
-from headwater.forks import closed_in_forks
 
 
 @contextmanager

@@ -6,9 +6,9 @@ from typing import Any
 
 import msgspec
 
+from headwater.log.checkpoint_markers import Note
 from headwater.log.fold import Head
-from headwater.log.notes import Note
-from headwater.state.values import unpack
+from headwater.state.values.codec import unpack
 from headwater.wire import codec
 
 _STATE = b"state"

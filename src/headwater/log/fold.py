@@ -28,7 +28,7 @@ from headwater.log.chain import NO_RECORD, genesis_hash, hash_after_claim
 from headwater.log.records import SKIPPED, StateChange
 from headwater.state.model import Document, new_document
 from headwater.state.patch import apply_patch
-from headwater.state.values import decode_shallow
+from headwater.state.values.codec import decode_shallow
 
 
 class Admission(Enum):
@@ -194,7 +194,7 @@ def restored_agent(head: Head, patch: bytes) -> Agent:
 
 def is_in_parts(patch: bytes) -> bool:
     """Whether this is no patch, which is an array, but a map that refers to its parts in other
-    records; see :mod:`headwater.log.large`.
+    records; see :mod:`headwater.log.large_patches`.
     """
     return bool(patch) and patch[0] & 0xF0 == 0x80
 
@@ -203,7 +203,7 @@ def fold(agent: Agent, change: StateChange) -> Admission:
     """Apply one record to ``agent`` in place. A record that is not admitted changes nothing.
 
     The result depends only on the arguments, so all readers of the same records have the same
-    agent. Large patches must be joined before (:func:`~headwater.log.large.joined`), or this raises
+    agent. Large patches must be joined before (:func:`~headwater.log.large_patches.joined`), or this raises
     :class:`Unprovable`.
     """
     admission = admit(agent.head, change)

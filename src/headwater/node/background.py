@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from headwater.clock import back_off, jittered, suspended_clock
+from headwater.concurrency.clock import back_off, jittered, suspended_clock
 from headwater.errors import RetryableError
 
 log = logging.getLogger("headwater.node")

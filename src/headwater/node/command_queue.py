@@ -12,17 +12,17 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-from headwater.clock import suspended_clock, wall_ms
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.threads import pause, wait_until
 from headwater.config import Config
+from headwater.diagnostics.text import error_text
 from headwater.errors import HeadwaterError
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.records import HOLDS, AgentResult, Command, CommandKind, CommandReply
 from headwater.fleet.sizes import fitting
-from headwater.log.causes import ERROR, Cause
+from headwater.log.lifecycle.causes import ERROR, Cause
 from headwater.node.background import TaskPool
 from headwater.node.outbox import Outbox
-from headwater.text import error_text
-from headwater.threads import pause, wait_until
 
 log = logging.getLogger("headwater.node")
 

@@ -10,14 +10,13 @@ from functools import partial
 from hashlib import sha256
 from typing import Any
 
-from headwater.agent.current import current_agent
-from headwater.agent.notes import Sent, new_note, send_notes
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.waves import Staged, alone, apart
+from headwater.diagnostics.text import clean_text
 from headwater.errors import AgentNotFound, AgentOwned, HeadwaterError, SessionClosed, Unprovable
 from headwater.fleet.commands import EPOCHS, cause_of, epochs_of, new_command
 from headwater.fleet.components import node_component
 from headwater.fleet.nodes import NodeProcess, command_time_ms
-from headwater.fleet.placement import FULL_MEMORY
 from headwater.fleet.records import (
     HOLDS,
     AgentResult,
@@ -27,23 +26,24 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
-from headwater.log.causes import ERROR, NO_ROOM, PERSON, Cause
-from headwater.log.notes import CheckpointType
-from headwater.node.agent_slot import NEVER, AgentSlot
+from headwater.fleet.routes.placement import FULL_MEMORY
+from headwater.log.checkpoint_markers import CheckpointType
+from headwater.log.lifecycle.causes import ERROR, NO_ROOM, PERSON, Cause
 from headwater.node.background import TaskPool
-from headwater.node.claiming import ClaimResult
 from headwater.node.command_queue import CommandRefused, ReplyStream
-from headwater.node.handover import Handover
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
 from headwater.node.outbox import Reports
-from headwater.node.replicas import WarmReplicas
-from headwater.node.routing import OTHER_LIFE
-from headwater.node.sparing import as_calls_end, is_in_call
+from headwater.node.ownership.claim_rule import ClaimResult
+from headwater.node.ownership.handover import Handover
+from headwater.node.ownership.replicas import WarmReplicas
+from headwater.node.ownership.route_checks import OTHER_LIFE
+from headwater.node.steps.agent_slot import NEVER, AgentSlot
+from headwater.node.steps.safe_interrupt import as_calls_end, is_in_call
+from headwater.producer.publish.markers import Sent, new_note, send_notes
+from headwater.producer.sessions.current import current_agent
 from headwater.recovery import Recovered
 from headwater.state.model import state_hash
-from headwater.text import clean_text
-from headwater.waves import Staged, alone, apart
 
 _CLAIM_S = 30.0
 _GRACE_S = 5.0

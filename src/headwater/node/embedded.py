@@ -22,24 +22,24 @@ from typing import TYPE_CHECKING, Any, Unpack
 from headwater.client import Client
 from headwater.client.aio import AsyncClient
 from headwater.client.connection import resolved_config
-from headwater.client.green import check_real_threads
-from headwater.client.hosting import use_migrations
+from headwater.client.green_threads import check_real_threads
+from headwater.client.internals import use_migrations
 from headwater.client.lifetime import before_executors_stop, close_within, never_free
+from headwater.concurrency.loops import LoopThreads
+from headwater.concurrency.threads import close_in_thread, in_session_thread
+from headwater.concurrency.waves import Staged
 from headwater.config import Config, Settings
 from headwater.config.convert import DurationLike, as_address, as_count, as_duration
+from headwater.diagnostics.text import install_hint, keep_loggers_enabled
 from headwater.errors import ConfigError, LocalKafkaError, describe
 from headwater.local.lock import file_lock
-from headwater.local.paths import nodes_dir
-from headwater.loops import LoopThreads
+from headwater.machine.paths import nodes_dir
 from headwater.node import SHUTDOWN_S
-from headwater.node.debugging import allowing_breakpoints
+from headwater.node.debugger import allowing_breakpoints
 from headwater.node.hosted import AgentKind, HostedAgent, by_every_name, kinds_of
 from headwater.process.logs import withholding_content
 from headwater.state.ids import IdLike
-from headwater.state.life import KindLike, kind_name
-from headwater.text import install_hint, keep_loggers_enabled
-from headwater.threads import close_in_thread, in_session_thread
-from headwater.waves import Staged
+from headwater.state.runtime.lifecycle import KindLike, kind_name
 
 if TYPE_CHECKING:
     from headwater.node.node import Node, NodeSettings

@@ -15,13 +15,12 @@ from types import MappingProxyType
 from typing import Any
 from weakref import ref
 
-from headwater.agent.heartbeats import HeartbeatTracker
-from headwater.agent.hosting import SessionControl
-from headwater.agent.session import Session
 from headwater.client import Client
 from headwater.client.aio import AsyncSession
-from headwater.client.hosting import claim_many, lifecycle_of
-from headwater.clock import suspended_clock, wall_ms
+from headwater.client.internals import claim_many, lifecycle_of
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.waves import Staged, alone, apart
+from headwater.diagnostics.text import Content
 from headwater.errors import (
     AgentOwned,
     EffectUnknown,
@@ -33,29 +32,30 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.fleet.records import NodeMode, Route, RouteStatus
-from headwater.life import failures
-from headwater.life.failures import FailureAction, FailureStreak, FailureVerdict
-from headwater.log.causes import NO_ROOM, PERSON, Cause
+from headwater.lifecycle import step_failures as failures
+from headwater.lifecycle.step_failures import FailureAction, FailureStreak, FailureVerdict
 from headwater.log.fold import Head
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import AgentSlot
+from headwater.log.lifecycle.causes import NO_ROOM, PERSON, Cause
 from headwater.node.background import TaskPool
-from headwater.node.claiming import ClaimResult, Pauses, is_lasting
 from headwater.node.hosted import DONE, AgentKind, HostedAgent, ReplayedAgent, by_every_name
-from headwater.node.limited import deferral_s
+from headwater.node.limits.permit_waits import deferral_s
+from headwater.node.limits.queue_places import Places
 from headwater.node.outbox import Outbox
-from headwater.node.places import Places
-from headwater.node.route_hold import RouteHold
-from headwater.node.routing import RouteChecks
+from headwater.node.ownership.claim_rule import ClaimResult, Pauses, is_lasting
+from headwater.node.ownership.route_checks import RouteChecks
 from headwater.node.schedules import BlockedSchedules, built_in_kinds
-from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.node.steps.drivers import AsyncStepDriver, ThreadStepDriver
+from headwater.node.steps.route_hold import RouteHold
 from headwater.node.wiring import HostWiring
+from headwater.producer.ownership.heartbeats import HeartbeatTracker
+from headwater.producer.sessions.session import Session
+from headwater.producer.steps.session_control import SessionControl
 from headwater.recovery import Recovered
-from headwater.recovery.layers import SourceUnanswered
-from headwater.state.life import BLOCKS
-from headwater.state.runtime import runtime_of
-from headwater.text import Content
-from headwater.waves import Staged, alone, apart
+from headwater.recovery.fallbacks import SourceUnanswered
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.lifecycle import BLOCKS
 
 log = logging.getLogger("headwater.node")
 

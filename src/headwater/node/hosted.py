@@ -14,21 +14,24 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 from weakref import ref
 
-from headwater.agent.hosting import SessionControl
-from headwater.agent.limit import as_most
-from headwater.agent.session import Session
-from headwater.agent.steps import DONE as DONE
-from headwater.agent.steps import DoneType as DoneType
-from headwater.agent.steps import StepCycle
 from headwater.client import Client
 from headwater.client.migrations import Migrations, is_fresh, upgrade_session
 from headwater.config.convert import DurationLike, as_count, as_duration, as_switch
+from headwater.diagnostics.text import clean_text
 from headwater.errors import ConfigError, describe
 from headwater.fleet.latency import bucket_of
 from headwater.loader import add_project_folder, load_module
-from headwater.node.sources import Source, sources_of
-from headwater.state.ledger import RecordedEffect
-from headwater.state.life import (
+from headwater.node.sources.source import Source, sources_of
+from headwater.producer.limits.limit import as_most
+from headwater.producer.sessions.session import Session
+from headwater.producer.steps.cycle import DONE as DONE
+from headwater.producer.steps.cycle import DoneType as DoneType
+from headwater.producer.steps.cycle import StepCycle
+from headwater.producer.steps.session_control import SessionControl
+from headwater.state.model import Document
+from headwater.state.runtime.entries import UNDOES, runtime_of
+from headwater.state.runtime.ledger import RecordedEffect
+from headwater.state.runtime.lifecycle import (
     CLEANS,
     STRICT,
     as_selector,
@@ -37,9 +40,6 @@ from headwater.state.life import (
     kind_name,
     outcome_of,
 )
-from headwater.state.model import Document
-from headwater.state.runtime import UNDOES, runtime_of
-from headwater.text import clean_text
 
 log = logging.getLogger("headwater.node")
 
@@ -92,8 +92,8 @@ class HostedAgent:
     - ``transitions`` are audited, but not enforced. A forbidden change of ``state.status`` is
       accepted, and a detector reports it. The report stays in ``headwater failures`` until you run
       ``headwater acknowledge``.
-    - For more, pass one of these names to ``help()``: "headwater.life.children",
-      "headwater.agent.waits" (waiting within a step), or "headwater.node.kind_queue"
+    - For more, pass one of these names to ``help()``: "headwater.lifecycle.family.children",
+      "headwater.producer.steps.waits" (waiting within a step), or "headwater.node.limits.kind_queue"
       (``max_running``).
     """
 

@@ -35,47 +35,47 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from headwater.client import Client
-from headwater.client.hosting import close_client, lifecycle_of, share_heartbeats
-from headwater.clock import suspended_clock, wall_ms
+from headwater.client.internals import close_client, lifecycle_of, share_heartbeats
+from headwater.concurrency.clock import suspended_clock, wall_ms
+from headwater.concurrency.loops import LoopThreads
 from headwater.config import Config
+from headwater.diagnostics.text import Content, error_text
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed
+from headwater.fleet.clients import Sender
 from headwater.fleet.conditions import condition_headers
-from headwater.fleet.feed import Sender
 from headwater.fleet.records import Command, Route
 from headwater.fleet.usage import SourceReport
 from headwater.kafka.clients import flush_log
-from headwater.kafka.topics import connect_fleet
-from headwater.loops import LoopThreads
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.node import SHUTDOWN_S
-from headwater.node.admission import Admission
-from headwater.node.agent_slot import AgentSlot
 from headwater.node.background import TaskPool
 from headwater.node.command_queue import CommandFeed, CommandQueue, ReplyStream
 from headwater.node.commands import CommandExecutor
-from headwater.node.fencing import LeaseGuard, remove_erased
-from headwater.node.fleet import FleetFollower, RouteListeners
-from headwater.node.handover import Handover
-from headwater.node.health import HealthEndpoint
-from headwater.node.holds import NodeHolds
+from headwater.node.fleet_follower import FleetFollower, RouteListeners
 from headwater.node.host import AgentHost
 from headwater.node.hosted import AgentKind
-from headwater.node.intake import SourceIntake
-from headwater.node.metrics import NodeMetrics
+from headwater.node.limits.admission import Admission
+from headwater.node.monitoring.health import HealthEndpoint
+from headwater.node.monitoring.heartbeat_report import HeartbeatReporter
+from headwater.node.monitoring.metrics import NodeMetrics
+from headwater.node.monitoring.resources import ResourceMeter
 from headwater.node.outbox import Outbox
-from headwater.node.reclaim import OrphanClaimer, Reclaimer
-from headwater.node.replicas import WarmReplicas
-from headwater.node.report import HeartbeatReporter
-from headwater.node.resources import ResourceMeter
-from headwater.node.returning import DisplacedAgents
-from headwater.node.sleeping import SLEEP_AFTER_S, Sleepers, release_queued
-from headwater.node.sparing import barring_calls, is_in_call
-from headwater.node.starting import PendingStarts
-from headwater.node.watchdog import NodeWatchdog
+from headwater.node.ownership.displaced_agents import DisplacedAgents
+from headwater.node.ownership.fencing import LeaseGuard, remove_erased
+from headwater.node.ownership.handover import Handover
+from headwater.node.ownership.pending_starts import PendingStarts
+from headwater.node.ownership.reclaim import OrphanClaimer, Reclaimer
+from headwater.node.ownership.replicas import WarmReplicas
+from headwater.node.ownership.sleepers import SLEEP_AFTER_S, Sleepers, release_queued
+from headwater.node.sources.intake import SourceIntake
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.node.steps.holds import NodeHolds
+from headwater.node.steps.safe_interrupt import barring_calls, is_in_call
+from headwater.node.steps.watchdog import NodeWatchdog
 from headwater.node.wiring import HostWiring
 from headwater.process.endpoint import Monitor
 from headwater.process.program import exit_after, outlast
 from headwater.process.supervise import predecessor_killed_by
-from headwater.text import Content, error_text
 from headwater.tiers.files import open_files
 
 log = logging.getLogger("headwater.node")

@@ -12,25 +12,25 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from headwater.agent.lease import Lease
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics.text import suggested
 from headwater.errors import EffectUnknown, HeadwaterError, RetryableError
-from headwater.fleet.audit import audit_record
+from headwater.fleet.clients import Sender
 from headwater.fleet.components import agent_component, node_component
-from headwater.fleet.deriving import DERIVED_HEADERS, route_without_node, status_note
-from headwater.fleet.directory import NoteWriter
-from headwater.fleet.effects import unknown_effects_failure
-from headwater.fleet.feed import Sender
+from headwater.fleet.failures.audit import audit_record
+from headwater.fleet.failures.unknown_effects import unknown_effects_failure
 from headwater.fleet.records import Command, CommandReply, FailureEvent, Route, RouteStatus
-from headwater.kafka.delivery import DeliveryReport
-from headwater.log.causes import NEWER_STATE, NODE, QUEUED, Cause
-from headwater.log.lives import SleepNote
-from headwater.log.steps import FAILURE_HEADER, encode_step
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import AgentSlot
-from headwater.node.observing import FailureNotes
-from headwater.state.ledger import LedgerEntries
-from headwater.text import suggested
+from headwater.fleet.routes.derivation import DERIVED_HEADERS, route_without_node, status_note
+from headwater.fleet.routes.directory import NoteWriter
+from headwater.kafka.produce.delivery import DeliveryReport
+from headwater.log.lifecycle.causes import NEWER_STATE, NODE, QUEUED, Cause
+from headwater.log.lifecycle.entry import SleepNote
+from headwater.log.lifecycle.step_marks import FAILURE_HEADER, encode_step
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.node.steps.observer import FailureNotes
+from headwater.producer.ownership.lease import Lease
+from headwater.state.runtime.ledger import LedgerEntries
 
 log = logging.getLogger("headwater.node")
 

@@ -14,25 +14,25 @@ from typing import Any, ClassVar
 
 from msgspec.structs import asdict
 
-from headwater.agent.hosting import SessionControl
-from headwater.agent.session import Session
-from headwater.agent.steps import Wait
-from headwater.client.hosting import lifecycle_of
-from headwater.clock import suspended_clock
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.clock import suspended_clock
 from headwater.config.levels import EVENTUAL
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentExists, Fenced, SessionClosed, TerminalError, Unavailable
 from headwater.fleet.components import agent_component
 from headwater.fleet.conditions import Condition
-from headwater.fleet.drills import SHADOW_KIND
-from headwater.life.schedules import CHANGES, SchedulePlan, name_of, run_id
+from headwater.fleet.failures.drills import SHADOW_KIND
+from headwater.lifecycle.schedules import CHANGES, SchedulePlan, name_of, run_id
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
+from headwater.producer.sessions.session import Session
+from headwater.producer.steps.cycle import Wait
+from headwater.producer.steps.session_control import SessionControl
 from headwater.recovery import Recovered
 from headwater.state.ids import SCHEDULE_KIND
-from headwater.state.life import STARTED_AT, StartRecord, outcome_of, start_of
-from headwater.state.runtime import runtime_of
-from headwater.state.types import Stored
-from headwater.state.values import unpack
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.lifecycle import STARTED_AT, StartRecord, outcome_of, start_of
+from headwater.state.values.codec import unpack
+from headwater.state.values.conversion import Stored
 
 log = logging.getLogger("headwater.node")
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from headwater.fleet.records import Route
-from headwater.node.agent_slot import AgentSlot, StepChecks
+from headwater.node.steps.agent_slot import AgentSlot, StepChecks
 from headwater.recovery import Recovered
 
 

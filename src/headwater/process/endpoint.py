@@ -34,15 +34,15 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 from typing import Any, NamedTuple, Protocol
 
-from headwater.agent.lease import Heartbeats
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.forks import closed_in_forks
 from headwater.config import Config
 from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.conditions import Condition
-from headwater.forks import closed_in_forks
-from headwater.kafka.guard import guard_of
-from headwater.kafka.round_trips import round_trips_of
+from headwater.kafka.health.round_trips import round_trips_of
+from headwater.kafka.topics.guard import guard_of
+from headwater.producer.ownership.lease import Heartbeats
 
 log = logging.getLogger("headwater.monitoring")
 

@@ -1,7 +1,7 @@
 """Logs without agents' content, for the services and nodes of an encrypted installation.
 
 Any exception may quote a task, a message or a result. So Headwater's log records keep only its type
-and its frames, and leave out the arguments that are marked as :class:`~headwater.text.Content`. The
+and its frames, and leave out the arguments that are marked as :class:`~headwater.diagnostics.text.Content`. The
 same goes for what Python reports by itself: errors of tasks, threads and finalizers, and warnings.
 
 The text of those reports is not stored anywhere, so catch the errors that you need to read.
@@ -28,8 +28,8 @@ from confluent_kafka import KafkaException
 
 from headwater import errors
 from headwater.config import Config
+from headwater.diagnostics.text import Content, error_text, printable
 from headwater.process import startup
-from headwater.text import Content, error_text, printable
 
 log = logging.getLogger("headwater.python")
 

@@ -28,21 +28,21 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
-from headwater.agent.lease import HeartbeatCarrier, Heartbeats
-from headwater.clock import PolledTimeout
+from headwater.concurrency.clock import PolledTimeout
+from headwater.concurrency.loops import LoopThreads
 from headwater.config import Config
+from headwater.diagnostics.text import Throttle
 from headwater.errors import RetryableError
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import ProcessRole
-from headwater.kafka.guard import guard_of
-from headwater.kafka.memory import trim_heap
-from headwater.kafka.topics import connect_topics
-from headwater.loops import LoopThreads
+from headwater.kafka.health.memory import trim_heap
+from headwater.kafka.topics.guard import guard_of
+from headwater.kafka.topics.setup import connect_topics
 from headwater.process.endpoint import Monitor
 from headwater.process.logs import shown_error, withholding_content
 from headwater.process.signals import STOPS, SignalEvent, exit_now, handling, noticing_stops
 from headwater.process.startup import is_own_program
-from headwater.text import Throttle
+from headwater.producer.ownership.lease import HeartbeatCarrier, Heartbeats
 
 log = logging.getLogger("headwater")
 

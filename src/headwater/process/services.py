@@ -9,9 +9,9 @@ from importlib.util import find_spec
 from typing import Any
 
 from headwater.config import Config
+from headwater.diagnostics.text import install_hint
 from headwater.errors import ConfigError
 from headwater.loader import load_app
-from headwater.text import install_hint
 
 Environment = Mapping[str, str]
 Arguments = dict[str, Any]

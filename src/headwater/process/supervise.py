@@ -16,10 +16,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from headwater.clock import PolledTimeout, back_off
+from headwater.concurrency.clock import PolledTimeout, back_off
 from headwater.config import Config
 from headwater.config.sources import EMPTY
-from headwater.local.process import Child, Watchdog, spawn
+from headwater.machine.process import Child, Watchdog, spawn
 from headwater.process.signals import STOPS, handling
 
 log = logging.getLogger("headwater")

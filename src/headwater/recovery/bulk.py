@@ -12,7 +12,8 @@ from itertools import chain, islice, pairwise
 
 from confluent_kafka import Message
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics.tracing import span
 from headwater.errors import (
     AgentNotFound,
     HeadwaterError,
@@ -20,9 +21,9 @@ from headwater.errors import (
     Unprovable,
     UnsupportedFormat,
 )
+from headwater.kafka.consume.overlap import across_partitions
+from headwater.kafka.consume.transaction_outcomes import raw_headers
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.outcomes import raw_headers
-from headwater.kafka.overlap import across_partitions
 from headwater.log.fold import (
     PATCHING,
     Admission,
@@ -33,17 +34,17 @@ from headwater.log.fold import (
     genesis,
     new_agent,
 )
-from headwater.log.inboxes import is_inbox
-from headwater.log.lives import (
+from headwater.log.lifecycle.entry import (
     LIFE_HEADER,
     LifeEntry,
     after_note,
     after_record,
     decode_life_note,
 )
+from headwater.log.messages.inboxes import is_inbox
 from headwater.log.races import Losers
 from headwater.log.records import parse
-from headwater.log.snapshots import (
+from headwater.log.snapshots.proof import (
     PROOF_ERRORS,
     IndexEntry,
     check_time,
@@ -55,7 +56,6 @@ from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.ids import is_built_in
 from headwater.state.model import new_document
-from headwater.tracing import span
 
 log = logging.getLogger("headwater.index")
 

@@ -12,9 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from headwater.errors import AgentNotFound, HeadwaterError
-from headwater.log.inboxes import is_inbox
-from headwater.log.lists import EXISTING, key_in
-from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
+from headwater.log.messages.inboxes import is_inbox
+from headwater.log.snapshots.index_lists import EXISTING, key_in
+from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.bulk import recover_partition
 from headwater.recovery.index import IndexPartition
 from headwater.recovery.pages import PagesOutdated

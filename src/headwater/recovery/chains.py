@@ -10,8 +10,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from headwater.errors import InvalidState
-from headwater.log.sealing import Fetch, decode_snapshot
-from headwater.log.snapshots import (
+from headwater.log.snapshots.chunks import Fetch, decode_snapshot
+from headwater.log.snapshots.proof import (
     INCREMENTAL,
     PROOF_ERRORS,
     IndexEntry,

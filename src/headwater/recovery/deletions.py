@@ -18,7 +18,8 @@ from headwater.errors import (
     Unprovable,
     UnsupportedFormat,
 )
-from headwater.log.deletions import (
+from headwater.log.fold import Admission, Head, admit, advance, genesis
+from headwater.log.lifecycle.deletions import (
     DELETION_KEYS,
     ERASES,
     KEEPS,
@@ -27,9 +28,8 @@ from headwater.log.deletions import (
     deletion_mark,
     is_deletion_key,
 )
-from headwater.log.fold import Admission, Head, admit, advance, genesis
 from headwater.log.records import parse
-from headwater.log.snapshots import POSITION_KEY, IndexEntry
+from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry
 from headwater.recovery.log_reader import LogReader
 
 # A record ends with its patch, behind the patch's length, and a time of at most 10 bytes.

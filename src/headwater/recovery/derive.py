@@ -10,9 +10,9 @@ from graphlib import CycleError, TopologicalSorter
 from headwater.config import Config
 from headwater.errors import ConfigError, describe
 from headwater.kafka import clients
+from headwater.kafka.consume.reader import Reader
 from headwater.kafka.errors import mapped
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import Reader
 from headwater.loader import installed_plugins
 from headwater.log.records import check_agent_id
 from headwater.state.model import AgentState

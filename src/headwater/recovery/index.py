@@ -13,23 +13,30 @@ from itertools import chain, islice
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
+from headwater.diagnostics.text import suggested
 from headwater.errors import HeadwaterError, Unavailable, UndecodableRecord
 from headwater.kafka import clients
-from headwater.kafka.assigned import AssignedConsumer
+from headwater.kafka.consume.assigned import AssignedConsumer
+from headwater.kafka.consume.reader import OUT_OF_RANGE, LogEndsEarlier, ReaderPool
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.positions import index_records
-from headwater.kafka.reader import OUT_OF_RANGE, LogEndsEarlier, ReaderPool
-from headwater.log.lists import CHANGES_KEY, Rows, apply_changes, decode_rows
-from headwater.log.lives import LIFE_KEY, LifeEntry, life_in
-from headwater.log.pages import NO_ROOT, ROOT_KEY, PageRoot, RootPointer, decode_root, is_paged
+from headwater.kafka.topics.positions import index_records
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, life_in
 from headwater.log.skips import SKIP_KEY, decode_skip
-from headwater.log.snapshots import POSITION_KEY, IndexEntry, decode_entry
-from headwater.loops import LoopThreads, Restart
+from headwater.log.snapshots.index_lists import CHANGES_KEY, Rows, apply_changes, decode_rows
+from headwater.log.snapshots.index_pages import (
+    NO_ROOT,
+    ROOT_KEY,
+    PageRoot,
+    RootPointer,
+    decode_root,
+    is_paged,
+)
+from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
-from headwater.text import suggested
 from headwater.wire import codec
 
 # Brokers answer as soon as there is a record. A shorter wait would only make idle followers fetch

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 
 from confluent_kafka import Message
 
+from headwater.concurrency.threads import ElasticThreads, call_within, together
 from headwater.config import Config
 from headwater.errors import (
     TerminalError,
@@ -18,16 +19,16 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka import clients
-from headwater.kafka.follower import Follower
+from headwater.kafka.consume.follower import Follower
+from headwater.kafka.consume.overlap import overlap
+from headwater.kafka.consume.reader import ReaderPool
+from headwater.kafka.consume.transaction_outcomes import TransactionOutcomes
+from headwater.kafka.health.round_trips import round_trips_of
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.outcomes import TransactionOutcomes
-from headwater.kafka.overlap import overlap
-from headwater.kafka.positions import PositionCheck, ReaderSurvey
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.round_trips import round_trips_of
+from headwater.kafka.topics.positions import PositionCheck, ReaderSurvey
 from headwater.log.chain import partition_of
-from headwater.log.lives import NO_LIFE, LifeEntry
-from headwater.log.snapshots import POSITION_KEY, IndexEntry
+from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
+from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry
 from headwater.recovery.index import (
     IndexFollower,
     IndexPartition,
@@ -36,7 +37,6 @@ from headwater.recovery.index import (
     read_index,
 )
 from headwater.recovery.pages import IndexLists
-from headwater.threads import ElasticThreads, call_within, together
 
 T = TypeVar("T")
 
@@ -113,7 +113,7 @@ class LogReader:
 
     @property
     def is_distant(self) -> bool:
-        """Whether reads should overlap; see :mod:`headwater.kafka.overlap`."""
+        """Whether reads should overlap; see :mod:`headwater.kafka.consume.overlap`."""
         return self.points.is_distant
 
     def connect(self, *others: Callable[[], object]) -> None:

@@ -16,12 +16,19 @@ from itertools import chain, islice, pairwise, takewhile
 from confluent_kafka import Message
 
 from headwater.errors import UndecodableRecord
-from headwater.kafka.outcomes import raw_headers
-from headwater.kafka.overlap import begun, overlap
-from headwater.kafka.positions import index_records
-from headwater.kafka.reader import ReaderPool, Topic
-from headwater.log.lists import GONE, ListRun, Rows, counted, decode_rows, merged_rows
-from headwater.log.pages import (
+from headwater.kafka.consume.overlap import begun, overlap
+from headwater.kafka.consume.reader import ReaderPool, Topic
+from headwater.kafka.consume.transaction_outcomes import raw_headers
+from headwater.kafka.topics.positions import index_records
+from headwater.log.snapshots.index_lists import (
+    GONE,
+    ListRun,
+    Rows,
+    counted,
+    decode_rows,
+    merged_rows,
+)
+from headwater.log.snapshots.index_pages import (
     NO_ROOT,
     REMOVED,
     ROOT_HEADER,
@@ -33,7 +40,7 @@ from headwater.log.pages import (
     offset_in,
     page_number,
 )
-from headwater.log.snapshots import POSITION_KEY
+from headwater.log.snapshots.proof import POSITION_KEY
 
 _FIRST_LOOK, _FURTHER = 8, 8
 _CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32

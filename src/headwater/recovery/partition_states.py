@@ -10,7 +10,7 @@ from headwater.errors import UndecodableRecord, UnsupportedFormat
 
 if TYPE_CHECKING:
     from headwater.config import Config
-    from headwater.kafka.reader import ReaderPool
+    from headwater.kafka.consume.reader import ReaderPool
 
 COUNTS = ("repeats", "stale", "conflicts", "dead_letters")
 _NEW_TOPICS = (
@@ -42,7 +42,7 @@ class PartitionState:
 def partition_states(config: Config, partitions: int) -> list[PartitionState]:
     """The states of the first ``partitions`` partitions."""
     from headwater.kafka.clients import POINT_READS, SCANS
-    from headwater.kafka.reader import ReaderPool
+    from headwater.kafka.consume.reader import ReaderPool
 
     with (
         closing(ReaderPool(config, SCANS)) as scans,
@@ -55,8 +55,8 @@ def truncated_tables(config: Config, partitions: int) -> list[str]:
     """The partitions of the changelog tables that do not begin at offset 0. Compaction does not
     move their start, and neither does Headwater.
     """
-    from headwater.kafka.guard import TABLES
-    from headwater.kafka.survey import OffsetSurvey
+    from headwater.kafka.consume.offset_survey import OffsetSurvey
+    from headwater.kafka.topics.guard import TABLES
 
     survey, found = OffsetSurvey(config, soon_s=None), list[str]()
     for name in TABLES:
@@ -92,7 +92,7 @@ def _partition_state(scans: ReaderPool, points: ReaderPool, number: int) -> Part
 def _read_position(readers: ReaderPool, number: int) -> tuple[dict[str, Any], set[bytes]]:
     """The compactor's position record, and the digests of skipped records."""
     from headwater.log.skips import SKIP_KEY, decode_skip
-    from headwater.log.snapshots import POSITION_KEY
+    from headwater.log.snapshots.proof import POSITION_KEY
     from headwater.recovery.index import read_newest
     from headwater.wire import codec
 

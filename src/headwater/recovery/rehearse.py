@@ -23,7 +23,7 @@ from headwater.errors import (
 )
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import OUTSIDE, Admission, Agent, admit, genesis, new_agent
-from headwater.log.inboxes import is_inbox
+from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import StateChange, parse
 from headwater.recovery.recover import Failed, OnProgress, Recovery
 from headwater.recovery.replay import Replay, begin_at_oldest
@@ -32,9 +32,9 @@ from headwater.state.describe import describe
 from headwater.state.ids import is_built_in
 from headwater.state.model import FIELDS, AgentState, Document, document_of, state_hash
 from headwater.state.patch import Op, apply_patch, decode_patch
-from headwater.state.tags import MARK_BYTES
-from headwater.state.types import NO_TYPES, Types
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import NO_TYPES, Types
+from headwater.state.values.tags import MARK_BYTES
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 

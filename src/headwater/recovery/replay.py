@@ -9,10 +9,10 @@ from dataclasses import dataclass
 import msgspec
 from confluent_kafka import Message
 
-from headwater.backup.mends import WRITER
+from headwater.backup.restore.mends import WRITER
 from headwater.errors import HeadwaterError, UndecodableRecord, Unprovable, UnsupportedFormat
 from headwater.kafka.offsets import offset_of
-from headwater.log.deletions import ERASES
+from headwater.log.checkpoint_markers import Forget, read_note, read_policy
 from headwater.log.fold import (
     OUTSIDE,
     PATCHING,
@@ -25,9 +25,9 @@ from headwater.log.fold import (
     is_in_parts,
     new_agent,
 )
-from headwater.log.notes import Forget, read_note, read_policy
+from headwater.log.lifecycle.deletions import ERASES
 from headwater.log.records import SKIPPED, StateChange, parse
-from headwater.log.snapshots import (
+from headwater.log.snapshots.proof import (
     PROOF_ERRORS,
     IndexEntry,
     check_head,
@@ -36,8 +36,8 @@ from headwater.log.snapshots import (
 )
 from headwater.recovery.bulk import read_chains
 from headwater.recovery.chains import SnapshotChain, SnapshotReader, walk_back
-from headwater.recovery.layers import head_before
-from headwater.recovery.past import Missing
+from headwater.recovery.fallbacks import head_before
+from headwater.recovery.history.past import Missing
 from headwater.recovery.recover import OnProgress, Recovery
 from headwater.state.describe import describe
 from headwater.state.patch import decode_patch

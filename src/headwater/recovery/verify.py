@@ -10,13 +10,13 @@ from functools import partial
 
 from confluent_kafka import Message
 
-from headwater.backup.source import is_answer
+from headwater.backup.snapshot_sources import is_answer
 from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
+from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import offset_of
-from headwater.kafka.reader import LogEndsEarlier
 from headwater.log.fold import Admission, Agent, Head, admit
 from headwater.log.records import parse
-from headwater.log.snapshots import PROOF_ERRORS, IndexEntry, Snapshot, prove_chain
+from headwater.log.snapshots.proof import PROOF_ERRORS, IndexEntry, Snapshot, prove_chain
 from headwater.recovery.bulk import read_chains, recover_partition
 from headwater.recovery.recover import Failed, OnProgress, Recovered, Recovery
 from headwater.recovery.replay import (

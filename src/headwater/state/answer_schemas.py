@@ -19,8 +19,8 @@ from typing import Any, Union, get_args, get_origin
 from msgspec import inspect as types
 
 from headwater.errors import PathItem, format_path
-from headwater.state import tags
-from headwater.state.objects import MODELS, family_of
+from headwater.state.values import tags
+from headwater.state.values.objects import MODELS, family_of
 
 Schema = dict[str, Any]
 """The empty one admits everything."""

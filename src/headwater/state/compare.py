@@ -11,7 +11,7 @@ from headwater.state.describe import Changes, describe
 from headwater.state.diff import diff
 from headwater.state.model import FIELDS, Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
-from headwater.state.types import NO_TYPES, Types, shown_path
+from headwater.state.values.conversion import NO_TYPES, Types, shown_path
 
 Kind = Literal["added", "removed", "changed"]
 

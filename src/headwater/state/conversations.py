@@ -14,12 +14,12 @@ from typing import Any
 
 from msgspec import msgpack
 
-from headwater.state.belongings import ATTACHED, LAYOUT_KEY, THREAD_PREFIX
 from headwater.state.ids import prefixed_id
-from headwater.state.ledger import LedgerEntries, RecordedEffect
 from headwater.state.model import Document
-from headwater.state.runtime import RUNTIME
-from headwater.state.values import copy_value, shallow
+from headwater.state.runtime.belongings import ATTACHED, LAYOUT_KEY, THREAD_PREFIX
+from headwater.state.runtime.entries import RUNTIME
+from headwater.state.runtime.ledger import LedgerEntries, RecordedEffect
+from headwater.state.values.codec import copy_value, shallow
 
 SESSION_PREFIX = "openai-agents/"
 RECORD_PREFIX = "pydantic-ai/"

@@ -8,8 +8,8 @@ from typing import Any
 
 from headwater.errors import PathItem, format_path
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op
-from headwater.state.types import NO_TYPES, Types, shown_path
-from headwater.state.values import heaviest, pack
+from headwater.state.values.codec import heaviest, pack
+from headwater.state.values.conversion import NO_TYPES, Types, shown_path
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

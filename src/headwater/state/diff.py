@@ -15,7 +15,7 @@ from typing import Any
 from headwater.errors import UnsupportedValue
 from headwater.state.model import FIELDS, Document, wrong_type
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, TEXT_FROM, Op, keys_in_place
-from headwater.state.values import canonical, pack, same
+from headwater.state.values.codec import canonical, pack, same
 
 Place = tuple[Any, ...]
 Pair = tuple[int, int]

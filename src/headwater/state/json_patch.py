@@ -12,9 +12,9 @@ from typing import Any
 from headwater.errors import PathItem
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
-from headwater.state.tagged import to_tagged
-from headwater.state.tags import MARK
-from headwater.state.types import NO_TYPES
+from headwater.state.values.conversion import NO_TYPES
+from headwater.state.values.tagged_json import to_tagged
+from headwater.state.values.tags import MARK
 
 
 def json_patch(ops: Iterable[Op]) -> list[dict[str, Any]]:

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from headwater.errors import InvalidState, UnsupportedValue
-from headwater.state.equivalents import as_builtin
-from headwater.state.special import Refused, check_text
-from headwater.state.tags import MARK_BYTES
-from headwater.state.types import NO_TYPES, Proxy, Types
-from headwater.state.values import SCALARS, canonical, copy_and_pack, pack
+from headwater.state.values.codec import SCALARS, canonical, copy_and_pack, pack
+from headwater.state.values.conversion import NO_TYPES, Proxy, Types
+from headwater.state.values.equivalents import as_builtin
+from headwater.state.values.scalars import Refused, check_text
+from headwater.state.values.tags import MARK_BYTES
 
 Document = dict[str, Any]
 

@@ -11,7 +11,7 @@ the first of which names a field:
 ``(TEXT, path, text)``                     add to the end of the text at ``path``
 ========================================== =====================================================
 
-Packed, a patch is a MessagePack array of such arrays, values as in `headwater.state.values`.
+Packed, a patch is a MessagePack array of such arrays, values as in `headwater.state.values.codec`.
 Sets and tuples are values as a whole: no path leads into them. A field cannot be removed, and
 keeps its type.
 """
@@ -34,7 +34,7 @@ from headwater.errors import (
     format_path,
 )
 from headwater.state.model import FIELD_TYPES, Document
-from headwater.state.values import SCALARS, copy_value, decode_shallow, pack
+from headwater.state.values.codec import SCALARS, copy_value, decode_shallow, pack
 
 SET, REMOVE, APPEND, SPLICE, TEXT = range(5)
 

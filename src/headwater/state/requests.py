@@ -20,11 +20,11 @@ from typing import Any, NamedTuple
 import msgspec
 
 from headwater.errors import is_huge_number
-from headwater.state import tags
-from headwater.state.defaults import is_default
-from headwater.state.equivalents import as_builtin
-from headwater.state.objects import MODELS, StoredObject, family_of, unset_fields
-from headwater.state.types import Proxy, Stored, Types
+from headwater.state.values import tags
+from headwater.state.values.conversion import Proxy, Stored, Types
+from headwater.state.values.defaults import is_default
+from headwater.state.values.equivalents import as_builtin
+from headwater.state.values.objects import MODELS, StoredObject, family_of, unset_fields
 
 _DIGEST_BYTES = 8
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -10,25 +10,27 @@ from typing import Any, NoReturn
 
 from msgspec import structs
 
-from headwater.agent.claim import Claimant, ClaimPolicy
-from headwater.agent.inboxes import delete_inherited_inbox
-from headwater.agent.session import Session
-from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client import Client
-from headwater.client.watching import Watch
+from headwater.client.watches import Watch
+from headwater.concurrency.threads import stepped
+from headwater.concurrency.waves import Waves, alone
 from headwater.config.convert import DurationLike
 from headwater.errors import ConfigError, SessionClosed
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, ProcessRole, Route
-from headwater.life.calling import AgentCall
-from headwater.life.results import ResultWatch
-from headwater.life.status import StatusReader
+from headwater.lifecycle.messages.calls import AgentCall
+from headwater.lifecycle.queries.results import ResultWatch
+from headwater.lifecycle.queries.status import StatusReader
 from headwater.log.fold import Head
-from headwater.log.lives import LifeEntry
+from headwater.log.lifecycle.entry import LifeEntry
+from headwater.log.lifecycle.rules import Situation
 from headwater.log.records import IdLike, check_agent_id
-from headwater.log.rules import Situation
-from headwater.recovery.follower import Replica
-from headwater.state.life import kind_name
+from headwater.producer.messages.inboxes import delete_inherited_inbox
+from headwater.producer.ownership.claim import Claimant, ClaimPolicy
+from headwater.producer.sessions.session import Session
+from headwater.producer.sessions.unclaimed import UnclaimedSession
+from headwater.recovery.followers.replicas import Replica
+from headwater.state.runtime.lifecycle import kind_name
 from headwater.testing.memory import (
     Crash,
     MemoryClaimer,
@@ -40,8 +42,6 @@ from headwater.testing.memory import (
     Surroundings,
 )
 from headwater.testing.transactions import MemoryTransaction
-from headwater.threads import stepped
-from headwater.waves import Waves, alone
 
 
 def _taking_steps(call: Callable[..., Any]) -> Any:

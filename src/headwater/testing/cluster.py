@@ -12,15 +12,15 @@ from typing import Any
 from weakref import WeakSet
 
 from headwater.config import Config
-from headwater.fleet.deriving import RecordedRoutes, agent_of
 from headwater.fleet.records import HOLDS, Route
-from headwater.fleet.routes import LABELS, RouteTable
-from headwater.kafka.follower import Notify
+from headwater.fleet.routes.derivation import RecordedRoutes, agent_of
+from headwater.fleet.routes.table import LABELS, RouteTable
+from headwater.kafka.consume.follower import Notify
 from headwater.log.fold import PATCHING, Admission, Agent, Head, fold, genesis, new_agent
-from headwater.log.large import joined
-from headwater.log.life_table import LifeTable
-from headwater.log.lives import LIFE_HEADER, LIFE_KEY, LifeEntry, encode_life
+from headwater.log.large_patches import joined
+from headwater.log.lifecycle.entry import LIFE_HEADER, LIFE_KEY, LifeEntry, encode_life
 from headwater.log.records import READERS, StateChange, parse
+from headwater.log.snapshots.life_table import LifeTable
 from headwater.testing.limits import MemoryPermits
 
 

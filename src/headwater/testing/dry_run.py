@@ -13,27 +13,27 @@ from types import FrameType
 
 from msgspec.structs import replace
 
-from headwater.agent.async_session import AsyncSession
-from headwater.agent.call_errors import causes_of
-from headwater.agent.claim import same_session
-from headwater.agent.owning import own
-from headwater.agent.steps import DONE
 from headwater.client import Client
+from headwater.concurrency.threads import ElasticThreads, newest_frame
 from headwater.config import Config
+from headwater.diagnostics.text import error_text
 from headwater.errors import AgentNotFound, CodeMismatch, EffectUnknown
-from headwater.fleet.drills import SHADOW_KIND
-from headwater.life.selecting import AgentFinder, Selection, in_batches
+from headwater.fleet.failures.drills import SHADOW_KIND
+from headwater.lifecycle.queries.finder import AgentFinder, Selection, in_batches
 from headwater.log.fold import Agent
-from headwater.log.lists import LifeStage
-from headwater.log.lives import NO_LIFE, LifeEntry
-from headwater.node.agent_run import AgentRun
+from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
+from headwater.log.snapshots.index_lists import LifeStage
 from headwater.node.hosted import AgentKind, DryRunEnded, HostedAgent, by_every_name
+from headwater.node.steps.agent_run import AgentRun
+from headwater.producer.effects.call_errors import causes_of
+from headwater.producer.ownership.claim import same_session
+from headwater.producer.sessions.async_session import AsyncSession
+from headwater.producer.sessions.lifetime import own
+from headwater.producer.steps.cycle import DONE
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import agent_lives, recover_many
-from headwater.state.life import outcome_of
+from headwater.state.runtime.lifecycle import outcome_of
 from headwater.testing.harness import Harness
-from headwater.text import error_text
-from headwater.threads import ElasticThreads, newest_frame
 
 _UNFINISHED = Selection(stages=(LifeStage.ROUTED, LifeStage.ASLEEP), built_in=False)
 

@@ -8,8 +8,8 @@ import threading
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from headwater.agent.call_errors import causes_of
 from headwater.errors import ConfigError, describe
+from headwater.producer.effects.call_errors import causes_of
 
 CRASH, BEFORE, AFTER = "crash at", "error before call", "error after call"
 

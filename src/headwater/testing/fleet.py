@@ -15,27 +15,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from headwater.agent.limit import timeout_besides_waits
-from headwater.errors import ConfigError, HeadwaterError
-from headwater.fleet.commands import new_command
-from headwater.fleet.following import call_to_node
-from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.records import Command, CommandKind
-from headwater.fleet.status import STATUSES
-from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import AgentSlot
-from headwater.node.hosted import AgentKind
-from headwater.node.limited import PermitWaits, deferral_s
-from headwater.node.observing import ObservedStep
-from headwater.state.life import as_reason, outcome_of
-from headwater.testing.cluster import MemoryCluster
-from headwater.testing.faults import CRASH, FaultPlan, is_injected
-from headwater.testing.memory import Crash, MemoryProcess
-from headwater.testing.node import MemoryNode
-from headwater.testing.recovery import MemoryRecovery
-from headwater.testing.services import MemoryServices
-from headwater.threads import (
+from headwater.concurrency.threads import (
     ElasticThreads,
     check_cancelled,
     current_caller,
@@ -43,6 +23,26 @@ from headwater.threads import (
     retire_threads,
     wait_until,
 )
+from headwater.errors import ConfigError, HeadwaterError
+from headwater.fleet.command_redirects import call_to_node
+from headwater.fleet.commands import new_command
+from headwater.fleet.nodes import NodeProcess
+from headwater.fleet.records import Command, CommandKind
+from headwater.fleet.routes.status import STATUSES
+from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation
+from headwater.node.hosted import AgentKind
+from headwater.node.limits.permit_waits import PermitWaits, deferral_s
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.node.steps.observer import ObservedStep
+from headwater.producer.limits.limit import timeout_besides_waits
+from headwater.state.runtime.lifecycle import as_reason, outcome_of
+from headwater.testing.cluster import MemoryCluster
+from headwater.testing.faults import CRASH, FaultPlan, is_injected
+from headwater.testing.memory import Crash, MemoryProcess
+from headwater.testing.node import MemoryNode
+from headwater.testing.recovery import MemoryRecovery
+from headwater.testing.services import MemoryServices
 
 _THREADS_END_S = 5.0
 _PATIENCE_S, _POLL_S = 2.0, 0.005

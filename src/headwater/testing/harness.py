@@ -11,15 +11,10 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Self
 
-from headwater.agent.async_session import AsyncSession
-from headwater.agent.claim import same_session
-from headwater.agent.current import as_current
-from headwater.agent.owning import own, releasing
-from headwater.agent.session import Session
 from headwater.client import Client
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
 from headwater.client.migrations import upgrade_session
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.config.convert import DurationLike, as_count, as_duration
 from headwater.errors import (
@@ -29,28 +24,33 @@ from headwater.errors import (
 from headwater.fleet.records import (
     CommandKind,
 )
-from headwater.fleet.status import LifeStatus, StatusLike
-from headwater.life.arguments import CLAIM_TIMEOUT
-from headwater.log.deadletters import DeadLetter
+from headwater.fleet.routes.status import LifeStatus, StatusLike
+from headwater.lifecycle.arguments import CLAIM_TIMEOUT
+from headwater.log.lifecycle.timeline import Activity
+from headwater.log.messages.dead_letters import DeadLetter
 from headwater.log.records import IdLike, check_agent_id
-from headwater.log.timeline import Activity
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
-from headwater.node.sleeping import SLEEP_AFTER_S
-from headwater.recovery.timeline import TimelineReader
-from headwater.state.inbox import Message
-from headwater.state.life import (
+from headwater.node.ownership.sleepers import SLEEP_AFTER_S
+from headwater.producer.ownership.claim import same_session
+from headwater.producer.sessions.async_session import AsyncSession
+from headwater.producer.sessions.current import as_current
+from headwater.producer.sessions.lifetime import own, releasing
+from headwater.producer.sessions.session import Session
+from headwater.recovery.history.timeline import TimelineReader
+from headwater.state.model import AgentState
+from headwater.state.runtime.inbox import Message
+from headwater.state.runtime.lifecycle import (
     KindLike,
     LabelsLike,
     start_of,
 )
-from headwater.state.model import AgentState
-from headwater.state.types import Types
+from headwater.state.values.conversion import Types
 from headwater.testing.client import MemoryClient
 from headwater.testing.cluster import MemoryCluster
 from headwater.testing.faults import CRASH, FaultPlan, is_injected
-from headwater.testing.feeding import MemoryTopics, deliver_record
 from headwater.testing.fleet import MemoryFleet
 from headwater.testing.memory import MemoryProcess
+from headwater.testing.sources import MemoryTopics, deliver_record
 from headwater.testing.transactions import SentRecord
 
 _NOT_REACHED = "was not reached: does the scenario reset its mocks?"

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-from headwater.agent.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
-from headwater.log.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
-from headwater.node.limited import PermitWaits
+from headwater.log.messages.limits import PermitHolder, PermitQueue, QueueAddress, QueueEntry
+from headwater.node.limits.permit_waits import PermitWaits
+from headwater.producer.limits.tickets import PermitStore, Ticket, is_granted, is_settled, reconcile
 
 _HOLDER = PermitHolder(bytes(16), 1, "harness", 0)
 

@@ -8,21 +8,21 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from types import SimpleNamespace
 from typing import Any, Protocol
 
-from headwater.agent.claim import Claimant, Claimer, Taken, Takeover, release_command
-from headwater.agent.inboxes import FollowedInbox, Inboxes
-from headwater.agent.lease import INCARNATION_BYTES
-from headwater.agent.ledger_writer import LocalOutcomes, OutcomeId
-from headwater.agent.pending import Pending
-from headwater.agent.releasing import Claims
-from headwater.clock import wall_ms
-from headwater.fleet.deriving import DERIVED
-from headwater.fleet.directory import AgentDirectory
+from headwater.concurrency.clock import wall_ms
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, Command
-from headwater.kafka.delivery import DeliveryReport
+from headwater.fleet.routes.derivation import DERIVED
+from headwater.fleet.routes.directory import AgentDirectory
+from headwater.kafka.produce.delivery import DeliveryReport
 from headwater.log.fold import Head
-from headwater.log.inboxes import is_inbox
+from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import READERS
+from headwater.producer.effects.ledger_writer import LocalOutcomes, OutcomeId
+from headwater.producer.messages.inboxes import FollowedInbox, Inboxes
+from headwater.producer.ownership.claim import Claimant, Claimer, Taken, Takeover, release_command
+from headwater.producer.ownership.held_claims import Claims
+from headwater.producer.ownership.lease import INCARNATION_BYTES
+from headwater.producer.publish.pending import Pending
 from headwater.recovery import Recovered
 from headwater.testing.cluster import MemoryCluster
 from headwater.testing.recovery import MemoryRecovery

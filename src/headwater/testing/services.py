@@ -10,16 +10,16 @@ from datetime import timedelta
 from functools import cached_property, partial
 from itertools import filterfalse
 
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.waves import alone
 from headwater.errors import AgentOwned, Conflict
-from headwater.life.expiring import expired_family, is_shared
-from headwater.life.lifecycle import Lifecycle
-from headwater.life.settling import settle_life
-from headwater.log.inboxes import is_inbox
-from headwater.state.belongings import attached_to
+from headwater.lifecycle.expire import expired_family, is_shared
+from headwater.lifecycle.lifecycle import Lifecycle
+from headwater.lifecycle.reconcile import settle_life
+from headwater.log.messages.inboxes import is_inbox
+from headwater.state.runtime.belongings import attached_to
 from headwater.testing.client import MemoryClient
 from headwater.testing.memory import MemoryProcess, Surroundings
-from headwater.waves import alone
 
 
 class MemoryServices:

@@ -6,10 +6,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from headwater.agent.context import Context
-from headwater.agent.transaction import NamedWriter, Patches, Transaction, TransactionWriters
 from headwater.errors import ConfigError
-from headwater.kafka.user_records import RecordParts, check_record_size
+from headwater.kafka.produce.user_records import RecordParts, check_record_size
+from headwater.producer.sessions.context import Context
+from headwater.producer.transactions.transaction import (
+    NamedWriter,
+    Patches,
+    Transaction,
+    TransactionWriters,
+)
 from headwater.testing.memory import MemoryProcess
 
 _NAME = "headwater.harness"

@@ -14,8 +14,8 @@ from datetime import timedelta
 from itertools import islice
 from typing import TypeVar
 
+from headwater.diagnostics.text import hide_passwords, without_password
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.text import hide_passwords, without_password
 from headwater.tiers.store import ByteStore, TierEntry
 
 T = TypeVar("T")

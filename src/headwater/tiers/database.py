@@ -14,9 +14,9 @@ from sqlalchemy.dialects.mysql import LONGBLOB
 from sqlalchemy.engine import URL
 from sqlalchemy.exc import ArgumentError, IntegrityError, SQLAlchemyError
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics.text import without_password
 from headwater.errors import ConfigError, Unavailable
-from headwater.text import without_password
 from headwater.tiers import file_errors
 from headwater.tiers.database_errors import to_headwater
 from headwater.tiers.keys import MAX_KEY_BYTES

@@ -13,6 +13,7 @@ from sqlalchemy.exc import (
 )
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
+from headwater.diagnostics.text import install_hint
 from headwater.errors import (
     ConfigError,
     CorruptData,
@@ -20,7 +21,6 @@ from headwater.errors import (
     TerminalError,
     Unavailable,
 )
-from headwater.text import install_hint
 
 _EXTRAS = {"psycopg": "postgres"}
 

@@ -14,8 +14,8 @@ from typing import Any
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
+from headwater.diagnostics.text import install_hint, without_password
 from headwater.errors import ConfigError
-from headwater.text import install_hint, without_password
 from headwater.tiers.file_errors import mapped, s3_response
 from headwater.tiers.keys import SUFFIX, folder_of, key_of, path_of
 from headwater.tiers.store import TIMEOUT_S, TierEntry, vanished

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from datetime import timedelta
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.tiers.store import TierEntry
 
 Values = dict[str, tuple[bytes, int]]

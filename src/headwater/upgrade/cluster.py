@@ -19,13 +19,18 @@ from contextlib import closing
 import msgspec
 from msgspec.structs import replace
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import CorruptData, RetryableError, Unprovable
 from headwater.kafka import clients
-from headwater.kafka.layout import encode_layout, format_of_data, read_layout, recorded_format
-from headwater.kafka.topics import ALL, FLEET, connect_topics, partition_counts, sync_topics
+from headwater.kafka.topics.layout import (
+    encode_layout,
+    format_of_data,
+    read_layout,
+    recorded_format,
+)
+from headwater.kafka.topics.setup import ALL, FLEET, connect_topics, partition_counts, sync_topics
 from headwater.recovery.bulk import recover_partition
 from headwater.recovery.recover import Failed, Recovery
 from headwater.upgrade.lock import UpgradeLock, locked

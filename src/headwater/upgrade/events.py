@@ -19,11 +19,11 @@ from msgspec.structs import asdict, replace
 
 from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
 from headwater.log.chain import hash_after_claim, record_digest
+from headwater.log.checkpoint_markers import Forget, Note, encode_note, read_note
 from headwater.log.fold import OUTSIDE, PATCHING, RESETTING, Admission, Agent, fold, new_agent
-from headwater.log.large import PART_BYTES, cut, encode_large, joined
-from headwater.log.notes import Forget, Note, encode_note, read_note
+from headwater.log.large_patches import PART_BYTES, cut, encode_large, joined
 from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, parse
-from headwater.log.snapshots import PROOF_ERRORS, IndexEntry
+from headwater.log.snapshots.proof import PROOF_ERRORS, IndexEntry
 from headwater.state.model import new_document
 from headwater.state.patch import whole_patch
 from headwater.upgrade.records import decode

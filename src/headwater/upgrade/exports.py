@@ -6,8 +6,8 @@ from msgspec.structs import replace
 
 from headwater.errors import CorruptData
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
-from headwater.log.exports import decode_export, split_export
-from headwater.log.snapshots import PROOF_ERRORS, Pointer, check_pointer, start_agent
+from headwater.log.snapshots.exports import decode_export, split_export
+from headwater.log.snapshots.proof import PROOF_ERRORS, Pointer, check_pointer, start_agent
 from headwater.state.model import Document
 from headwater.upgrade.snapshots import OldSnapshots
 from headwater.upgrade.values import convert, convert_hash
@@ -15,7 +15,7 @@ from headwater.wire import is_outdated
 
 
 def read_export(data: bytes) -> tuple[Checkpoint, Document]:
-    """Like :func:`~headwater.log.exports.decode_export`, for a file of any format."""
+    """Like :func:`~headwater.log.snapshots.exports.decode_export`, for a file of any format."""
     record, value = split_export(data)
     if not is_outdated(value):
         return decode_export(data)

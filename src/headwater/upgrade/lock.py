@@ -15,15 +15,15 @@ from contextlib import closing, contextmanager, suppress
 import msgspec
 from confluent_kafka import Message
 
-from headwater.clock import ClockReading
+from headwater.concurrency.clock import ClockReading
+from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.errors import Conflict, Fenced, HeadwaterError
 from headwater.kafka import clients
-from headwater.kafka.layout import format_headers, read_layout
+from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import delete_before, offset_of
-from headwater.kafka.reader import Reader
-from headwater.kafka.writer import Headers, open_writer
-from headwater.loops import LoopThreads, Restart
+from headwater.kafka.produce.writer import Headers, open_writer
+from headwater.kafka.topics.layout import format_headers, read_layout
 
 _KEY = b"!lease"
 _RENEWALS = 4

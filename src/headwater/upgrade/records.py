@@ -9,7 +9,7 @@ from importlib.resources import files
 import fastavro
 
 from headwater.errors import UndecodableRecord, UnsupportedFormat
-from headwater.log.deadletters import dead_letter, encode_letter
+from headwater.log.messages.dead_letters import dead_letter, encode_letter
 from headwater.wire import Record, RecordCodec, codec
 
 FLEET_RECORDS = {"routes": "Route", "outcomes": "RecoveryResult", "dead-letters": "DeadLetter"}

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from headwater.errors import InvalidState, UndecodableRecord
 from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import Agent, apply_stored, new_agent
-from headwater.log.sealing import Fetch, decode_snapshot
-from headwater.log.snapshots import (
+from headwater.log.snapshots.chunks import Fetch, decode_snapshot
+from headwater.log.snapshots.proof import (
     FULL,
     INCREMENTAL,
     Snapshot,
@@ -28,7 +28,7 @@ from headwater.log.snapshots import (
     start_agent,
 )
 from headwater.state.model import Document
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
 from headwater.upgrade.records import decode
 from headwater.upgrade.values import convert, convert_hash
 from headwater.wire import codec

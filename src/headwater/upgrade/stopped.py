@@ -6,7 +6,7 @@ from headwater.config import Config
 from headwater.errors import Conflict, Unavailable
 from headwater.kafka import clients
 from headwater.kafka.errors import mapped
-from headwater.kafka.writer import take_over_id
+from headwater.kafka.produce.writer import take_over_id
 
 _GROUPS = ("compactor", "backup", "detectors", "strategies", "insights")
 

@@ -11,26 +11,26 @@ import msgspec
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import NewTopic
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.threads import wait_until
 from headwater.config import Config
-from headwater.crash import crash_point
+from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import Conflict, RetryableError, TopicMismatch, Unavailable
 from headwater.kafka import clients
+from headwater.kafka.consume.offset_survey import OffsetSurvey
+from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.offsets import delete_before, offset_of
-from headwater.kafka.reader import ReaderPool
-from headwater.kafka.survey import OffsetSurvey
-from headwater.kafka.topic_settings import MIN_IN_SYNC
-from headwater.kafka.topics import (
+from headwater.kafka.produce.writer import Writer, open_writer
+from headwater.kafka.topics.settings import MIN_IN_SYNC
+from headwater.kafka.topics.setup import (
     described_settings,
     is_own,
     partition_counts,
     sync_topics,
     takes_old_timestamps,
 )
-from headwater.kafka.writer import Writer, open_writer
-from headwater.log.deadletters import MESSAGE_BYTES
-from headwater.threads import wait_until
+from headwater.log.messages.dead_letters import MESSAGE_BYTES
 from headwater.upgrade.spool import FILLER_KEY, LogRecord
 
 _AGAIN_S = 0.05

@@ -17,9 +17,10 @@ from typing import TypedDict
 
 from msgspec.structs import replace
 
-from headwater.backup.relocate import Relocation
-from headwater.clock import wall_ms
+from headwater.backup.restore.relocate import Relocation
+from headwater.concurrency.clock import wall_ms
 from headwater.log.chain import partition_of
+from headwater.log.checkpoint_markers import Forget
 from headwater.log.checkpoints import (
     Checkpoint,
     decode_checkpoint,
@@ -30,9 +31,8 @@ from headwater.log.checkpoints import (
     is_held_key,
     is_state_key,
 )
-from headwater.log.notes import Forget
-from headwater.log.sealing import is_chunk_key, seal
-from headwater.log.snapshots import (
+from headwater.log.snapshots.chunks import is_chunk_key, seal
+from headwater.log.snapshots.proof import (
     POSITION_KEY,
     PROOF_ERRORS,
     IndexEntry,

@@ -15,8 +15,8 @@ from msgspec.msgpack import Ext, decode, encode
 
 from headwater.errors import ConfigError, InvalidState
 from headwater.state.model import Document, state_hash
-from headwater.state.special import DATETIME, FROZENSET, SET, TUPLE
-from headwater.state.values import canonical, pack, shallow
+from headwater.state.values.codec import canonical, pack, shallow
+from headwater.state.values.scalars import DATETIME, FROZENSET, SET, TUPLE
 
 _HASH_TAG = b"headwater.state.v1\0"
 _DATETIME_START = re.compile(rb"\x93\xba\d{4}-")

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from headwater.diagnostics.text import install_hint
 from headwater.errors import ConfigError
-from headwater.text import install_hint
 from headwater.web.declarations import (
     Authorize,
     Caller,

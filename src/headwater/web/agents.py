@@ -14,7 +14,9 @@ from itertools import islice
 from typing import Any, TypeVar, cast
 
 from headwater import AsyncClient, Update
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.threads import check_cancelled, in_thread, places_of_loop, task_within
+from headwater.diagnostics.text import Content
 from headwater.errors import (
     AgentExists,
     AgentFailed,
@@ -28,27 +30,25 @@ from headwater.errors import (
     ResultTimeout,
     Unavailable,
 )
-from headwater.fleet.status import LifeStatus, as_statuses, stages_of
+from headwater.fleet.routes.status import LifeStatus, as_statuses, stages_of
 from headwater.functions.journal import QUESTIONS
-from headwater.kafka.round_trips import round_trips_of
-from headwater.life.confirming import ask_again, confirmed
-from headwater.life.outcomes import WatchOutcome, stored_outcome
-from headwater.life.repetitions import check_repetition
-from headwater.life.selecting import Selection
-from headwater.log.lives import LifeEntry
-from headwater.log.waits import INTERRUPT
+from headwater.kafka.health.round_trips import round_trips_of
+from headwater.lifecycle.queries.confirmation import ask_again, confirmed
+from headwater.lifecycle.queries.finder import Selection
+from headwater.lifecycle.queries.outcomes import WatchOutcome, stored_outcome
+from headwater.lifecycle.repeated_starts import check_repetition
+from headwater.log.lifecycle.entry import LifeEntry
+from headwater.log.lifecycle.waits import INTERRUPT
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_life
 from headwater.state.ids import MAX_AGENT_ID_BYTES, check_not_own
 from headwater.state.json_patch import json_value, replacing
-from headwater.state.life import failure_of, outcome_of, start_of
-from headwater.state.replies import CLOSED_QUESTION, UNDONE, reply_to
-from headwater.state.runtime import FAILING, runtime_of
-from headwater.state.stopping import STOP_TOPIC, TurnPlace
-from headwater.state.types import Types
+from headwater.state.runtime.entries import FAILING, runtime_of
+from headwater.state.runtime.lifecycle import failure_of, outcome_of, start_of
+from headwater.state.runtime.replies import CLOSED_QUESTION, UNDONE, reply_to
+from headwater.state.runtime.turn_stop import STOP_TOPIC, TurnPlace
+from headwater.state.values.conversion import Types
 from headwater.state.version import STATE_VERSION
-from headwater.text import Content
-from headwater.threads import check_cancelled, in_thread, places_of_loop, task_within
 from headwater.web.bodies import ValidBody
 from headwater.web.declarations import Caller, Exposed, WebLimits
 from headwater.web.responses import (

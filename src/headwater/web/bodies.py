@@ -16,9 +16,9 @@ from pydantic import PydanticUserError, TypeAdapter, ValidationError
 from starlette.requests import ClientDisconnect
 
 from headwater.errors import ConfigError, UnsupportedValue
-from headwater.state.objects import classes_in
 from headwater.state.requests import ParsedJson
-from headwater.state.types import Types
+from headwater.state.values.conversion import Types
+from headwater.state.values.objects import classes_in
 from headwater.web.declarations import Exposed, WebLimits
 from headwater.web.responses import RequestRefused, invalid
 

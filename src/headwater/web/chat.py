@@ -10,17 +10,17 @@ from typing import Any, NamedTuple
 import msgspec
 from ag_ui import core as ag
 
+from headwater.concurrency.threads import in_thread
 from headwater.errors import AgentFailed, AgentNotFound, CallFailed, ReplyExpired, ResultTimeout
 from headwater.functions.chat.preview import CHAT_KEY, text_digest
-from headwater.log.inboxes import id_of_key, inbox_id, messages_of
-from headwater.log.waits import INTERRUPT
-from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.log.lifecycle.waits import INTERRUPT
+from headwater.log.messages.inboxes import id_of_key, inbox_id, messages_of
 from headwater.state.model import Document
 from headwater.state.requests import ParsedJson
-from headwater.state.runtime import runtime_of
-from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
-from headwater.state.values import pack
-from headwater.threads import in_thread
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage
+from headwater.state.runtime.turn_stop import STOP_TOPIC, TurnPlace, was_stopped
+from headwater.state.values.codec import pack
 from headwater.web.agents import CallerAgents, asks
 from headwater.web.bodies import ValidBody
 from headwater.web.chat_events import ClientMessages

@@ -13,27 +13,27 @@ from typing import Any, cast
 from ag_ui import core as ag
 
 from headwater import AsyncClient
-from headwater.client.hosting import lifecycle_of
-from headwater.client.watching import WatchedState
+from headwater.client.internals import lifecycle_of
+from headwater.client.watches import WatchedState
+from headwater.concurrency.threads import WakeUp, in_thread
+from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed, StateTooNew
 from headwater.fleet.records import RouteStatus
 from headwater.functions.journal import QUESTIONS, STREAM
-from headwater.functions.messages import NO_REPLY
-from headwater.kafka.follower import Subscription
-from headwater.life.outcomes import WatchOutcome, read_status
-from headwater.state.belongings import THREAD_PREFIX
+from headwater.functions.waits import NO_REPLY
+from headwater.kafka.consume.follower import Subscription
+from headwater.lifecycle.queries.outcomes import WatchOutcome, read_status
 from headwater.state.ids import prefixed_id
-from headwater.state.inbox import InboxCursor, StoredMessage
-from headwater.state.journal import RECORDS, journal_of
 from headwater.state.json_patch import json_value
-from headwater.state.life import StoredWait, wait_of
 from headwater.state.model import Document
-from headwater.state.replies import CLOSED_QUESTION, UNDONE, reply_to
-from headwater.state.runtime import runtime_of
-from headwater.state.stopping import STOP_TOPIC, STOPPED_REPLY, was_stopped
-from headwater.state.values import unpack
-from headwater.text import Content
-from headwater.threads import WakeUp, in_thread
+from headwater.state.runtime.belongings import THREAD_PREFIX
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage
+from headwater.state.runtime.journal import RECORDS, journal_of
+from headwater.state.runtime.lifecycle import StoredWait, wait_of
+from headwater.state.runtime.replies import CLOSED_QUESTION, UNDONE, reply_to
+from headwater.state.runtime.turn_stop import STOP_TOPIC, STOPPED_REPLY, was_stopped
+from headwater.state.values.codec import unpack
 from headwater.web.agents import reading_places, tagged, topic_of
 from headwater.web.chat_events import ClientMessages
 from headwater.web.conversation import Conversation

@@ -13,14 +13,21 @@ from typing import Any
 
 from headwater.functions.chat.preview import id_in_key, text_digest
 from headwater.functions.journal import STREAM
-from headwater.state import chat_messages as sdk
-from headwater.state.chat_messages import call_id, field_of, kind_of, listed, turn_messages
-from headwater.state.inbox import StoredMessage
-from headwater.state.journal import COVERED, MESSAGE_IDS, NOTES, RECORDS, REPLACED, journal_of
 from headwater.state.json_patch import json_value
 from headwater.state.model import Document
-from headwater.state.stopping import STOP_REPORT, STOP_REPORT_PARTS
-from headwater.state.values import unpack
+from headwater.state.runtime import chat_messages as sdk
+from headwater.state.runtime.chat_messages import call_id, field_of, kind_of, listed, turn_messages
+from headwater.state.runtime.inbox import StoredMessage
+from headwater.state.runtime.journal import (
+    COVERED,
+    MESSAGE_IDS,
+    NOTES,
+    RECORDS,
+    REPLACED,
+    journal_of,
+)
+from headwater.state.runtime.turn_stop import STOP_REPORT, STOP_REPORT_PARTS
+from headwater.state.values.codec import unpack
 
 ChatMessage = dict[str, Any]
 

@@ -11,11 +11,17 @@ from urllib.parse import quote, unquote
 from headwater.config.access import SHORTEST_TOKEN, same_secret
 from headwater.config.convert import DurationLike, as_duration
 from headwater.errors import ConfigError, describe
-from headwater.log.waits import INTERRUPT
+from headwater.log.lifecycle.waits import INTERRUPT
 from headwater.state.ids import IdLike, as_id
-from headwater.state.life import KindLike, LabelsLike, as_labels, former_names, kind_name
-from headwater.state.reports import USUAL_TOPIC
-from headwater.web.showing import ShownFields
+from headwater.state.runtime.child_reports import USUAL_TOPIC
+from headwater.state.runtime.lifecycle import (
+    KindLike,
+    LabelsLike,
+    as_labels,
+    former_names,
+    kind_name,
+)
+from headwater.web.shown_fields import ShownFields
 
 if TYPE_CHECKING:
     from fastapi import Request

@@ -15,8 +15,8 @@ from starlette.exceptions import HTTPException
 from starlette.routing import Match
 
 from headwater import errors
-from headwater.fleet.status import LifeStatus
-from headwater.text import Content, Throttle, printable
+from headwater.diagnostics.text import Content, Throttle, printable
+from headwater.fleet.routes.status import LifeStatus
 
 log = logging.getLogger("headwater.web")
 _outages = Throttle(5.0)

@@ -16,9 +16,9 @@ from starlette.exceptions import HTTPException
 from starlette.types import Message, Receive, Scope, Send
 
 from headwater._version import __version__
+from headwater.diagnostics.text import install_hint
 from headwater.errors import ConfigError, HeadwaterError, ResultTimeout
-from headwater.fleet.status import LifeStatus
-from headwater.text import install_hint
+from headwater.fleet.routes.status import LifeStatus
 from headwater.web import responses as web
 from headwater.web.agents import NO_VERSION, URL_ID, CallerAgents
 from headwater.web.bodies import AnswerType, BodyType, ValidBody

@@ -10,11 +10,11 @@ import headwater
 from consumers.retention import Retention
 from consumers.retention.kafka import Broker
 from headwater import AgentNotFound, HeadwaterError, PointNotFound
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.ext.graph_threads.store import StoredThread
 from headwater.ext.langgraph import HeadwaterSaver
-from headwater.fleet.feed import partitions_of
-from headwater.state.draft import StateView
+from headwater.fleet.clients import partitions_of
+from headwater.state.drafts.draft import StateView
 from tests.integration.test_erasure import report_failure
 from tests.support.clusters import fresh_config
 from tests.support.graphs import on, put, text
@@ -188,7 +188,7 @@ def test_a_stalled_erasure_leaves_the_thread_of_a_successor(hw, other, name, mon
 
     host(hw, name)
     hw.delete(name)
-    monkeypatch.setattr("headwater.life.deleting._FamilyDeletion._prevent_creation", stalled)
+    monkeypatch.setattr("headwater.lifecycle.delete._FamilyDeletion._prevent_creation", stalled)
     with pytest.raises(headwater.Conflict):
         hw.delete(name, erase=True)
     assert hw.recover(f"langgraph/{name}").state.data["host"] == name
@@ -211,7 +211,7 @@ def test_an_interrupted_erasure_is_completed_with_the_failures(headwater_kafka, 
         for each in names:
             report_failure(config, each)
         with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt):
-            patched.setattr("headwater.crash.hook", die)
+            patched.setattr("headwater.diagnostics.crash_points.hook", die)
             hw.delete("graph", erase=True)
         with compacting(config):
             eventually(lambda: not list(hw.agents()), 60, "the erasure is completed", 0.2)

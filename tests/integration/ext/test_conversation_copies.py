@@ -7,7 +7,7 @@ import pytest
 
 import headwater
 from headwater import ConfigError, PointNotFound
-from headwater.cli.left_conversations import find_left_conversations
+from headwater.cli.setup.left_conversations import find_left_conversations
 from tests.integration.test_cli_checkpoint import run
 from tests.integration.test_time_travel import caught_up
 from tests.support.clusters import fresh_config
@@ -83,7 +83,7 @@ def test_doctor_lists_the_conversations_of_deleted_agents(headwater_kafka, monke
         hw.delete("erased", erase=True)
         caught_up(hw)
         left = sorted([*(f"{each.prefix}deleted" for each in STORES), "openai-agents/erased"])
-        monkeypatch.setattr("headwater.cli.doctor.CHECKED_BY_DEFAULT", 2, raising=True)
+        monkeypatch.setattr("headwater.cli.setup.doctor.CHECKED_BY_DEFAULT", 2, raising=True)
         first = finding()
         assert first["details"] == {"agent_ids": left[:2] + left[3:], "complete": False}
         assert "--all-conversations" in first["message"]

@@ -12,7 +12,7 @@ import headwater
 from examples.mock_server import mock_server
 from examples.support_desk import topics
 from headwater.encryption import new_key
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from headwater.local import LocalKafka
 from headwater.process.services import is_installed
 from tests.support.clusters import fresh_config

@@ -6,8 +6,8 @@ import pytest
 from langgraph.checkpoint.base import empty_checkpoint
 
 import headwater
-from headwater.agent import notes
 from headwater.ext.langgraph import HeadwaterSaver
+from headwater.producer.publish import markers as notes
 from tests.support.clusters import fresh_config
 from tests.support.graphs import on
 from tests.support.processes import eventually

@@ -18,8 +18,8 @@ from headwater import CodeMismatch
 from headwater.ext.graph_threads.store import StoredThread
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver
-from headwater.recovery.thread_marks import MARK, ThreadMark
-from headwater.state.belongings import attached_to
+from headwater.recovery.history.thread_marks import MARK, ThreadMark
+from headwater.state.runtime.belongings import attached_to
 from tests.support.answers import answer_open
 from tests.support.clusters import fresh_config
 from tests.support.graphs import CHANNELS, chat, on, said

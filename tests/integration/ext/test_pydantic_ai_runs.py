@@ -11,7 +11,7 @@ from pydantic_ai.models.function import FunctionModel
 import headwater
 from headwater import AsyncClient, EffectUnknown
 from headwater.ext.pydantic_ai import HeadwaterDurability
-from headwater.state.ledger import recorded_effects
+from headwater.state.runtime.ledger import recorded_effects
 
 pytestmark = pytest.mark.kafka
 

@@ -20,7 +20,7 @@ import headwater
 from consumers.retention import Retention
 from examples.mock_server import FiveAtOnce, mock_server
 from examples.support_desk import topics
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.local import LocalKafka
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.verify import verify

@@ -8,7 +8,7 @@ import pytest
 
 import headwater
 from headwater import Client, Config
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.faulty_agents import DEADLINE_MS, PAUSE_MS
 from tests.support.nodes import NodeFleet, nodes_on

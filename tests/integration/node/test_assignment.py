@@ -9,9 +9,10 @@ import headwater
 from headwater import HostedAgent, Wait
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind
-from headwater.node import returning, starting
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.node.ownership import displaced_agents as returning
+from headwater.node.ownership import pending_starts as starting
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 

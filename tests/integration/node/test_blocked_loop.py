@@ -3,7 +3,7 @@
 import pytest
 
 import headwater
-from headwater.fleet.audit import read_audit
+from headwater.fleet.failures.audit import read_audit
 from tests.support import blocking
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually, programs

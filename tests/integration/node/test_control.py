@@ -16,17 +16,17 @@ import pytest
 
 import headwater
 from headwater import Done, Failed, HostedAgent, Wait
-from headwater.agent import owning
 from headwater.cli import cli
-from headwater.client.hosting import lifecycle_of
+from headwater.client.internals import lifecycle_of
 from headwater.errors import AgentOwned, ConfigError, HeadwaterError
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind, RouteStatus
-from headwater.life import lives
-from headwater.log.rules import RULES, LifeEvent, Reaction, Situation
-from headwater.node import reclaim
+from headwater.lifecycle import start_stop as lives
+from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
+from headwater.node.ownership import reclaim
+from headwater.producer.sessions import lifetime as owning
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually, programs
 

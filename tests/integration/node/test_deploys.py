@@ -10,21 +10,21 @@ from click.testing import CliRunner
 
 import headwater
 from headwater import AgentNotFound, AsyncClient, Done, HostedAgent, Wait
-from headwater.agent.publisher import Publisher
 from headwater.cli import cli
-from headwater.fleet.alerts import current_alerts
 from headwater.fleet.commands import CommandClient
+from headwater.fleet.failures.alerts import current_alerts
 from headwater.fleet.processes import read_nodes
 from headwater.fleet.records import CommandKind
-from headwater.fleet.routes import read_routes
-from headwater.kafka.follower import Subscription
-from headwater.kafka.reader import ReaderPool
-from headwater.life import calling
+from headwater.fleet.routes.table import read_routes
+from headwater.kafka.consume.follower import Subscription
+from headwater.kafka.consume.reader import ReaderPool
+from headwater.lifecycle.messages import calls as calling
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
+from headwater.producer.publish.publisher import Publisher
 from headwater.recovery import Recovery
-from headwater.state.life import wait_of
+from headwater.state.runtime.lifecycle import wait_of
 from headwater.state.version import STATE_VERSION
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually

@@ -17,12 +17,12 @@ import pytest
 
 import headwater
 from headwater import ConfigError, Done, HostedAgent, Wait
-from headwater.agent.hosting import SessionControl
 from headwater.fleet import commands
-from headwater.fleet.directory import AgentDirectory
-from headwater.kafka.topics import connect_fleet
-from headwater.node.fleet import FleetFollower
-from headwater.node.sleeping import Sleepers
+from headwater.fleet.routes.directory import AgentDirectory
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.node.fleet_follower import FleetFollower
+from headwater.node.ownership.sleepers import Sleepers
+from headwater.producer.steps.session_control import SessionControl
 from tests.support.clusters import fresh_config
 from tests.support.processes import ROOT, environment, eventually, programs
 
@@ -182,8 +182,8 @@ def test_mistakes_are_refused(config):
 
 @pytest.mark.parametrize("is_async", [False, True])
 def test_empty_steps_are_slowed_until_a_message_arrives(config, monkeypatch, caplog, is_async):
-    monkeypatch.setattr("headwater.agent.steps._FIRST_SLOWDOWN_S", 500)
-    monkeypatch.setattr("headwater.agent.steps._LONGEST_SLOWDOWN_S", 500)
+    monkeypatch.setattr("headwater.producer.steps.cycle._FIRST_SLOWDOWN_S", 500)
+    monkeypatch.setattr("headwater.producer.steps.cycle._LONGEST_SLOWDOWN_S", 500)
     calls = []
 
     def poll(state):

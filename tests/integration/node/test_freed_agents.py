@@ -8,9 +8,9 @@ from langchain.agents import create_agent
 from langchain_core.language_models import FakeListChatModel
 
 import headwater
-from headwater.agent.session import Session
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HostedGraph
+from headwater.producer.sessions.session import Session
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 

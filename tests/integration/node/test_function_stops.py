@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import headwater
-from headwater.kafka.access import ROLES
-from headwater.node import agent_slot
-from headwater.state.life import wait_of
+from headwater.kafka.topics.acls import ROLES
+from headwater.node.steps import agent_slot
+from headwater.state.runtime.lifecycle import wait_of
 from tests.support.company import company_with
 from tests.support.processes import eventually, programs
 from tests.support.suppliers import as_plain

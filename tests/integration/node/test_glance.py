@@ -56,8 +56,8 @@ def stalled(hw):
 
 
 def test_a_life_needs_no_recovery(hw, monkeypatch):
-    monkeypatch.setattr("headwater.kafka.follower._LATE_S", PATIENCE)
-    monkeypatch.setattr("headwater.life.results._SHORT_S", PATIENCE)
+    monkeypatch.setattr("headwater.kafka.consume.follower._LATE_S", PATIENCE)
+    monkeypatch.setattr("headwater.lifecycle.queries.results._SHORT_S", PATIENCE)
     eventually(lambda: hw._recovery.glance("none"), PATIENCE, "it follows", step_s=0.05)
     monkeypatch.setattr(hw._recovery, "from_index", None)
     assert hw.start("served", kind=Echo, labels={"user": "u1"})
@@ -143,7 +143,7 @@ def with_messages(client, prefix):
 
 
 def test_the_inboxes_of_a_takeover_come_from_the_follower(hw, other, monkeypatch):
-    monkeypatch.setattr("headwater.kafka.follower._LATE_S", PATIENCE)
+    monkeypatch.setattr("headwater.kafka.consume.follower._LATE_S", PATIENCE)
     names = with_messages(other, "taken")
     with hw.agent("follows"):
         eventually(lambda: hw._recovery.glance("none", None), PATIENCE, "it follows", step_s=0.05)

@@ -16,16 +16,16 @@ from headwater import AgentNotFound, HostedAgent, Source, Wait
 from headwater.cli import cli
 from headwater.fleet.processes import read_processes
 from headwater.kafka import clients
-from headwater.kafka.access import source_group
-from headwater.kafka.identity import id_by_full_name
 from headwater.kafka.offsets import delete_before
-from headwater.kafka.topics import connect_fleet
-from headwater.node import intake
+from headwater.kafka.topics.acls import source_group
+from headwater.kafka.topics.identity import id_by_full_name
+from headwater.kafka.topics.setup import connect_fleet
 from headwater.node.hosted import kind_of
-from headwater.node.metrics import NodeMetrics
+from headwater.node.monitoring.metrics import NodeMetrics
 from headwater.node.node import Node, NodeSettings
+from headwater.node.sources import intake
 from headwater.process.supervise import child_environment
-from headwater.recovery.replaced import read_letters
+from headwater.recovery.history.replaced import read_letters
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 

@@ -17,7 +17,7 @@ from headwater.fleet.processes import read_nodes
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
-from headwater.state.life import wait_of
+from headwater.state.runtime.lifecycle import wait_of
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
 from tests.support.living import Chat, Echo, Search, Sleeper, node_in_process, steps
@@ -130,8 +130,8 @@ def test_a_stopped_agent_keeps_its_messages_until_it_is_started(hw, config):
 
 
 def test_a_stolen_agent_returns_before_it_counts_as_orphaned(hw, monkeypatch):
-    monkeypatch.setattr("headwater.node.reclaim.ORPHANED_AFTER_S", 3600)
-    monkeypatch.setattr("headwater.node.reclaim._UNCLAIMED_S", 3600)
+    monkeypatch.setattr("headwater.node.ownership.reclaim.ORPHANED_AFTER_S", 3600)
+    monkeypatch.setattr("headwater.node.ownership.reclaim._UNCLAIMED_S", 3600)
     hw.start("stolen", kind=Echo)
     await_wait(hw, "stolen")
     with hw.agent("stolen", claim="steal") as agent, agent.change() as state:

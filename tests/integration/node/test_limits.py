@@ -13,13 +13,13 @@ import pytest
 
 import headwater
 from headwater import ConfigError, Done, HostedAgent, Limit, SessionClosed, Wait
-from headwater.agent import permits
-from headwater.agent.append import Appender
-from headwater.log.limits import kind_address
+from headwater.log.messages.limits import kind_address
 from headwater.node.hosted import kind_of
+from headwater.node.monitoring.heartbeat_report import agent_record
 from headwater.node.node import Node, NodeSettings
-from headwater.node.report import agent_record
-from headwater.node.sleeping import stays_for_s
+from headwater.node.ownership.sleepers import stays_for_s
+from headwater.producer.limits import permits
+from headwater.producer.publish.appender import Appender
 from headwater.state.model import broken_rule
 from tests.integration.node.test_node_cli import results
 from tests.support.clusters import fresh_config

@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.fleet.feed import Feed
+from headwater.fleet.clients import Feed
 from tests.support.effects import KEY
 from tests.support.faulty_agents import inject
 from tests.support.fleet import PATIENCE_S

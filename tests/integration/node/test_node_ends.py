@@ -13,7 +13,7 @@ import pytest
 
 from headwater import Client
 from headwater.fleet.records import AgentMode, NodeMode
-from headwater.log.exports import decode_export
+from headwater.log.snapshots.exports import decode_export
 from tests.integration.node.conftest import QUICK_STEPS
 from tests.support.clusters import Kafka, fresh_config
 from tests.support.fleet import PATIENCE_S

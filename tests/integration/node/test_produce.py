@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import headwater
-from headwater.agent import transaction
 from headwater.encryption import new_key
+from headwater.producer.transactions import transaction
 from tests.support.clusters import fresh_config
 from tests.support.outputs import OutputTopic
 from tests.support.processes import eventually

@@ -9,27 +9,28 @@ from functools import partial
 import pytest
 
 import headwater
-from headwater import AgentNotFound, Done, crash
-from headwater.agent.session import Session
-from headwater.clock import wall_ms
-from headwater.fleet.deriving import (
+from headwater import AgentNotFound, Done
+from headwater.concurrency.clock import wall_ms
+from headwater.diagnostics import crash_points as crash
+from headwater.fleet.clients import Sender
+from headwater.fleet.records import RouteStatus
+from headwater.fleet.routes.derivation import (
     FAILED_REASON,
     RecordedRoutes,
     labels_record,
     route_without_node,
 )
-from headwater.fleet.directory import RecentRoute
-from headwater.fleet.feed import Sender
-from headwater.fleet.records import RouteStatus
-from headwater.fleet.routes import LABELS
+from headwater.fleet.routes.directory import RecentRoute
+from headwater.fleet.routes.table import LABELS
 from headwater.kafka import clients
-from headwater.life import deleting
-from headwater.life.settling import settle_life
-from headwater.log.inboxes import inbox_id
-from headwater.log.lives import DeletionNote
+from headwater.lifecycle import delete as deleting
+from headwater.lifecycle.reconcile import settle_life
+from headwater.log.lifecycle.entry import DeletionNote
+from headwater.log.messages.inboxes import inbox_id
+from headwater.producer.sessions.session import Session
 from headwater.recovery.bulk import noted_life
-from headwater.state.life import wait_of
-from headwater.state.spawns import spawns_of
+from headwater.state.runtime.lifecycle import wait_of
+from headwater.state.runtime.spawns import spawns_of
 from tests.support.clusters import fresh_config
 from tests.support.living import Echo, Search, node_in_process, steps
 from tests.support.processes import eventually
@@ -320,7 +321,7 @@ def test_removed_labels_do_not_remove_those_of_a_later_start(headwater_kafka, mo
     with headwater.connect(config) as hw:
         hw.set_labels("named", {"of": "nobody"})
         with monkeypatch.context() as patched:  # the note takes a second
-            patched.setattr("headwater.fleet.directory.wall_ms", lambda: wall_ms() - 1000)
+            patched.setattr("headwater.fleet.routes.directory.wall_ms", lambda: wall_ms() - 1000)
             hw.set_labels("named", {})
         hw.start("named", kind=Echo, labels={"of": "start"})
         as_format_3(hw, LABELS + "witness", labels_record("witness", {"of": "witness"}))

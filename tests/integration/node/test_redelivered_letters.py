@@ -11,21 +11,21 @@ from click.testing import CliRunner
 
 import headwater
 from consumers.retention import Retention
+from consumers.retention.erasure_traces import TraceRemover
 from consumers.retention.kafka import Broker
-from consumers.retention.traces import TraceRemover
 from headwater import AgentNotFound, ConfigError
 from headwater.cli import cli
-from headwater.client.hosting import lifecycle_of
-from headwater.clock import wall_ms
+from headwater.client.internals import lifecycle_of
+from headwater.concurrency.clock import wall_ms
 from headwater.encryption import new_key
 from headwater.kafka import clients
-from headwater.kafka.source_consumer import RawRecord
-from headwater.kafka.topics import connect_fleet
-from headwater.kafka.writer import Writer
-from headwater.log.deadletters import encode_letter
+from headwater.kafka.groups.source_consumer import RawRecord
+from headwater.kafka.produce.writer import Writer
+from headwater.kafka.topics.setup import connect_fleet
+from headwater.log.messages.dead_letters import encode_letter
 from headwater.node.hosted import kind_of
-from headwater.node.redelivering import LetterRedelivery
-from headwater.node.sources import dead_letter_of
+from headwater.node.sources.redelivery import LetterRedelivery
+from headwater.node.sources.source import dead_letter_of
 from headwater.process.supervise import child_environment
 from tests.integration.node.test_intake import Tickets, node, until
 from tests.support.clusters import fresh_config
@@ -65,7 +65,9 @@ class Letters(Tickets):
 
     def interrupt(self, place):
         with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit):
-            patch.setattr("headwater.crash.hook", lambda name: name == place and sys.exit())
+            patch.setattr(
+                "headwater.diagnostics.crash_points.hook", lambda name: name == place and sys.exit()
+            )
             self.redeliver()
 
     def unread(self, agent="a"):
@@ -172,7 +174,7 @@ def test_an_erasure_reaches_the_letters_that_its_agent_was_given(hw, desk, monke
     desk.add("secret", 2)
     desk.redeliver(payload=lambda record: record.value + "")
     later = wall_ms() + 24 * 3_600_000
-    monkeypatch.setattr("consumers.retention.traces.wall_ms", lambda: later)
+    monkeypatch.setattr("consumers.retention.erasure_traces.wall_ms", lambda: later)
     with closing(Broker(hw.config)) as broker:
         assert TraceRemover(hw.config, broker).run({f"{desk.name}-a": later}, [], later)
     assert not any(b"secret" in m.value() for m in hw._recovery.scans.topic("dead-letters").scan(0))
@@ -183,7 +185,7 @@ def prune_next_day(hw):
     """A pass of retention; returns what ``dead-letters`` then has."""
     later = wall_ms() + 24 * 3_600_000
     with pytest.MonkeyPatch.context() as patch, closing(Retention(hw.config, 1)) as retention:
-        patch.setattr("consumers.retention.traces.wall_ms", lambda: later)
+        patch.setattr("consumers.retention.erasure_traces.wall_ms", lambda: later)
         retention.run(wall_ms())
     return [(m.offset(), m.value()) for m in hw._recovery.scans.topic("dead-letters").scan(0)]
 

@@ -9,11 +9,11 @@ import pytest
 
 from headwater import Client, Config
 from headwater.cli.errors import Exit
-from headwater.fleet.feed import Feed, decoded
+from headwater.fleet.clients import Feed, decoded
 from headwater.fleet.records import Command
-from headwater.fleet.routes import read_routes
+from headwater.fleet.routes.table import read_routes
 from headwater.kafka import clients
-from headwater.kafka.topics import connect_fleet
+from headwater.kafka.topics.setup import connect_fleet
 from tests.integration.node.test_node_cli import headwater_, results
 from tests.support.nodes import NodeFleet
 from tests.support.processes import eventually

@@ -11,14 +11,15 @@ import pytest
 from click.testing import CliRunner
 
 import headwater
-from headwater import AgentExists, AsyncClient, ConfigError, TooLarge, crash
-from headwater.agent.inboxes import new_message
+from headwater import AgentExists, AsyncClient, ConfigError, TooLarge
 from headwater.cli import cli
-from headwater.log.inboxes import SourcePosition, inbox_id
+from headwater.diagnostics import crash_points as crash
+from headwater.log.messages.inboxes import SourcePosition, inbox_id
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
-from headwater.state.life import start_of
+from headwater.producer.messages.inboxes import new_message
+from headwater.state.runtime.lifecycle import start_of
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 from tests.support.stage import compacting

@@ -9,13 +9,14 @@ import headwater
 from headwater import LifeStatus
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import ProcessRole, RouteStatus
-from headwater.fleet.routes import read_routes
-from headwater.life.selecting import Selection
-from headwater.log.lists import LifeStage
-from headwater.node import sleeping
+from headwater.fleet.routes.table import read_routes
+from headwater.lifecycle.queries.finder import Selection
+from headwater.log.snapshots.index_lists import LifeStage
+from headwater.node.ownership import sleepers as sleeping
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
-from streams.snapshots import paging, retiring
+from streams.snapshots.index import page_writer as paging
+from streams.snapshots.routes import spare_routes as retiring
 from tests.support.clusters import fresh_config
 from tests.support.living import Echo, Search, Sleeper, node_in_process
 from tests.support.processes import eventually

@@ -13,9 +13,9 @@ from headwater import AgentFailed, AgentNotFound, AsyncClient, Unprovable
 from headwater.cli import cli
 from headwater.fleet import recent_heartbeats
 from headwater.fleet.records import RouteStatus
-from headwater.life import status as status_module
+from headwater.lifecycle.queries import status as status_module
 from headwater.node.hosted import kind_of
-from headwater.node.metrics import NodeMetrics
+from headwater.node.monitoring.metrics import NodeMetrics
 from headwater.node.node import Node, NodeSettings
 from headwater.recovery.index import IndexPartition
 from tests.support.clusters import fresh_config

@@ -13,18 +13,18 @@ import pytest
 
 import headwater
 from headwater import AsyncClient, Done, HostedAgent, Wait
-from headwater.agent.claim import Takeover
-from headwater.agent.inbox_writer import InboxWriter
-from headwater.client.watching import Watch
-from headwater.fleet.deriving import route_without_node
+from headwater.client.watches import Watch
+from headwater.concurrency.waves import alone
 from headwater.fleet.records import RouteStatus
-from headwater.life import calling
-from headwater.life.results import ResultWatch
-from headwater.node import step_drivers
+from headwater.fleet.routes.derivation import route_without_node
+from headwater.lifecycle.messages import calls as calling
+from headwater.lifecycle.queries.results import ResultWatch
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.node.watchdog import awaited_by
-from headwater.waves import alone
+from headwater.node.steps import drivers as step_drivers
+from headwater.node.steps.watchdog import awaited_by
+from headwater.producer.messages.inbox_writer import InboxWriter
+from headwater.producer.ownership.claim import Takeover
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 

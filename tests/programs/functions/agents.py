@@ -16,7 +16,7 @@ from itertools import count
 from types import SimpleNamespace
 
 import headwater
-from headwater.agent.effect_blocks import running_call
+from headwater.producer.effects.blocks import running_call
 from tests.programs.bank import Account, Answer, Refused, Request
 from tests.programs.functions.spellings import source_of
 from tests.programs.language import (

@@ -8,8 +8,8 @@ from itertools import count
 
 import headwater
 from headwater.fleet.records import RouteStatus
-from headwater.log.waits import wait_site
-from headwater.state.life import is_cleaning, outcome_of
+from headwater.log.lifecycle.waits import wait_site
+from headwater.state.runtime.lifecycle import is_cleaning, outcome_of
 from tests.programs.functions.agents import ALTERED, FunctionAccount, Functions, wait_of
 from tests.programs.functions.model import check_course, require
 from tests.programs.judging import Judge

@@ -11,9 +11,9 @@ import pytest
 from confluent_kafka import KafkaError
 
 from headwater import WEAK, Conflict, InDoubt, Unavailable
-from headwater.agent.async_session import AsyncSession
 from headwater.errors import ChangeRejected, ChangesDropped
 from headwater.ext import _unclaimed
+from headwater.producer.sessions.async_session import AsyncSession
 from tests.support.memory_log import AGENT, MemoryWriter
 from tests.support.sessions import append
 

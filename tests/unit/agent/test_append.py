@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from headwater.agent.append import Appender, AttemptEncoder
 from headwater.errors import Conflict, InDoubt, OutcomeUnknown, Unavailable
 from headwater.ext._unclaimed import update
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import genesis
 from headwater.log.records import parse
+from headwater.producer.publish.appender import Appender, AttemptEncoder
 from tests.support.memory_log import AGENT, WHO, memory_process
 from tests.support.sessions import append
 

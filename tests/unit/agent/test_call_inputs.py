@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from headwater.agent import call_inputs
-from headwater.agent.call_inputs import CallInputs
+from headwater.producer.effects import call_inputs
+from headwater.producer.effects.call_inputs import CallInputs
 
 
 def test_immutable_arguments_are_encoded_once(monkeypatch):

@@ -6,8 +6,8 @@ from typing import Any
 
 from confluent_kafka import KafkaError
 
-from headwater.agent.causality import Causality
-from headwater.log.past import CausalPast, decode_past
+from headwater.log.causal_past import CausalPast, decode_past
+from headwater.producer.consistency.causality import Causality
 
 MESSAGE: Any = None
 

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from headwater.agent import releasing
-from headwater.agent.releasing import Claims
 from headwater.config import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport
+from headwater.producer.ownership import held_claims as releasing
+from headwater.producer.ownership.held_claims import Claims
 from tests.support.fleetlings import beat
 
 

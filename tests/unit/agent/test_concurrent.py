@@ -12,9 +12,9 @@ from copy import deepcopy
 import pytest
 
 from headwater import EVENTUAL, STRONG, WEAK, Conflict, InDoubt, Unavailable, plain
-from headwater.agent.async_session import AsyncSession
-from headwater.agent.turns import Turn
 from headwater.errors import ChangeRejected, ChangesDropped, SessionClosed
+from headwater.producer.sessions.async_session import AsyncSession
+from headwater.producer.sessions.mutex import Turn
 from tests.support.memory_log import AGENT
 from tests.support.sessions import append
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from headwater.agent.claim import ClaimAttempt
-from headwater.agent.doubt import count_applied, settled
-from headwater.agent.pending import Pending, Settled
 from headwater.log.chain import hash_after_claim
+from headwater.producer.ownership.claim import ClaimAttempt
+from headwater.producer.publish.in_doubt import count_applied, settled
+from headwater.producer.publish.pending import Pending, Settled
 
 
 def pending(number: int, version: int, checkpoint_id: str | None = None) -> Pending:

@@ -15,7 +15,6 @@ from uuid import UUID
 import numpy
 import pytest
 
-from headwater.agent import ledger_writer
 from headwater.client.aio import AsyncSession
 from headwater.errors import (
     ChangeRejected,
@@ -26,10 +25,11 @@ from headwater.errors import (
     TooLarge,
     UnsupportedValue,
 )
-from headwater.node.agent_run import AgentRun
 from headwater.node.hosted import HostedAgent
-from headwater.state import ledger
-from headwater.state.ledger import LEDGER, MAX_RESULT_BYTES, recorded_effects
+from headwater.node.steps.agent_run import AgentRun
+from headwater.producer.effects import ledger_writer
+from headwater.state.runtime import ledger
+from headwater.state.runtime.ledger import LEDGER, MAX_RESULT_BYTES, recorded_effects
 from tests.support.memory_log import AGENT
 from tests.support.sessions import append
 from tests.unit.test_effects import Tool, another_process

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from headwater.agent.group_commit import GroupCommit, TryAgain, repeat
 from headwater.errors import ChangeRejected, Conflict
+from headwater.producer.publish.group_commit import GroupCommit, TryAgain, repeat
 from tests.unit.agent.test_interrupted import SoftTimeLimit, interrupted
 
 

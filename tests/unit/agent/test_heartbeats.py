@@ -9,13 +9,13 @@ from typing import Any, ClassVar
 
 import pytest
 
-from headwater.agent import heartbeats
-from headwater.agent.heartbeats import HeartbeatReader, HeartbeatTracker
 from headwater.config import Config
 from headwater.fleet import nodes
 from headwater.fleet.nodes import ReceivedHeartbeat
-from headwater.node import fleet
-from headwater.node.fleet import FleetFollower
+from headwater.node import fleet_follower as fleet
+from headwater.node.fleet_follower import FleetFollower
+from headwater.producer.ownership import heartbeats
+from headwater.producer.ownership.heartbeats import HeartbeatReader, HeartbeatTracker
 from tests.support import fleetlings
 from tests.support.fleetlings import of_a_newer_release
 

@@ -18,10 +18,10 @@ import pytest
 
 import headwater
 from headwater import EVENTUAL, STRONG, WEAK, Level
-from headwater.agent.session import Session
-from headwater.agent.unclaimed import UnclaimedSession
 from headwater.client.reads import ReadOptions, Reads
 from headwater.errors import ChangesDropped, Conflict, Unavailable
+from headwater.producer.sessions.session import Session
+from headwater.producer.sessions.unclaimed import UnclaimedSession
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.scheduling import first_by_default
 from tests.support.sessions import append
@@ -250,13 +250,17 @@ def test_replace_does_not_overwrite_an_interrupted_change(process, monkeypatch, 
     session = open_with_a_message(process)
     with monkeypatch.context() as patch, pytest.raises(SoftTimeLimit):
         patch.setattr(
-            "headwater.crash.hook", lambda at: at == "session.after_send" and fail(SoftTimeLimit)
+            "headwater.diagnostics.crash_points.hook",
+            lambda at: at == "session.after_send" and fail(SoftTimeLimit),
         )
         append(session, "interrupted")
     await_reports(process, session)
     if flush_fails:
         with monkeypatch.context() as patch, pytest.raises(Unavailable):
-            patch.setattr("headwater.agent.doubt.claim_again", partial(fail, Unavailable("down")))
+            patch.setattr(
+                "headwater.producer.publish.in_doubt.claim_again",
+                partial(fail, Unavailable("down")),
+            )
             session.flush()
     with pytest.raises(Conflict, match="interrupted change is in the log"):
         replace(session)

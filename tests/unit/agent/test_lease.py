@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from headwater.agent.lease import Lease, LeaseClock
 from headwater.config import Config
 from headwater.fleet.records import Heartbeat, NodeMode
+from headwater.producer.ownership.lease import Lease, LeaseClock
 from tests.support.processes import eventually
 
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
-from headwater.agent import permits
+from headwater.producer.limits import permits
 
 
 def test_a_sweep_visits_few_keys_and_all_in_turn(monkeypatch):

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from headwater import Config, InDoubt
-from headwater.agent.operations import OperationRecorder
 from headwater.config.levels import BOUNDED, STRONG, WEAK
 from headwater.errors import ConfigError
 from headwater.fleet.records import ClientOperation, OperationKind
+from headwater.producer.consistency.operation_samples import OperationRecorder
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 

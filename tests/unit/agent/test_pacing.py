@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import KafkaError, ThrottleEvent
 
-from headwater.agent import pacing
-from headwater.agent.lease import Heartbeats
 from headwater.config import Config
-from headwater.kafka import quotas
 from headwater.kafka.errors import to_headwater
+from headwater.kafka.health import quotas
+from headwater.producer.ownership.lease import Heartbeats
+from headwater.producer.publish import pacer as pacing
 
 PART = 900_000
 

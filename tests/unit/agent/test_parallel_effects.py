@@ -4,7 +4,7 @@ import asyncio
 from unittest.mock import patch
 
 import headwater
-from headwater.agent.ledger_writer import LedgerWriter
+from headwater.producer.effects.ledger_writer import LedgerWriter
 from headwater.testing import Harness
 
 CALLS = 100

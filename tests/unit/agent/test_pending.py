@@ -6,7 +6,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError
 
-from headwater.agent.pending import Delivery, Flight, Pending
+from headwater.producer.publish.pending import Delivery, Flight, Pending
 
 
 class FakeLease:

@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from headwater.agent import publisher as module
 from headwater.config import Config
+from headwater.producer.publish import publisher as module
 from tests.support.metadata import cluster_metadata
 
 LONG_S = 60

@@ -8,12 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from headwater.agent import releasing
-from headwater.agent.releasing import Claims
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.log.chain import partition_of
 from headwater.log.fold import new_agent
+from headwater.producer.ownership import held_claims as releasing
+from headwater.producer.ownership.held_claims import Claims
 from headwater.recovery import Recovered
 from headwater.recovery.recover import HeadsOnly
 from tests.support.processes import eventually

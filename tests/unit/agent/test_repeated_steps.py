@@ -13,11 +13,11 @@ import openai
 import pytest
 
 import headwater
-from headwater.agent.call_errors import dump_error, load_error
-from headwater.agent.current import as_current
 from headwater.client.aio import AsyncSession
 from headwater.errors import EffectUnknown
-from headwater.state.ledger import LEDGER
+from headwater.producer.effects.call_errors import dump_error, load_error
+from headwater.producer.sessions.current import as_current
+from headwater.state.runtime.ledger import LEDGER
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.memory_log import memory_process
 from tests.support.sessions import append

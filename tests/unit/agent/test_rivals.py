@@ -5,9 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from headwater import Config, Conflict
-from headwater.agent import group_commit, rivals
-from headwater.agent.group_commit import Contest, TryAgain, repeat
-from headwater.agent.rivals import RivalQueue
+from headwater.producer.publish import group_commit
+from headwater.producer.publish import rival_queue as rivals
+from headwater.producer.publish.group_commit import Contest, TryAgain, repeat
+from headwater.producer.publish.rival_queue import RivalQueue
 
 ME = b"me"
 

@@ -11,11 +11,11 @@ from unittest.mock import Mock
 import pytest
 
 from headwater import STRONG, WEAK, AgentState, InDoubt
-from headwater.agent.async_session import AsyncSession
-from headwater.client.watching import StateWatch
+from headwater.client.watches import StateWatch
 from headwater.errors import ChangeRejected, ChangesDropped, Conflict, Fenced, InvalidState
-from headwater.recovery.travel import PastState
-from headwater.state.draft import StateView
+from headwater.producer.sessions.async_session import AsyncSession
+from headwater.recovery.history.time_travel import PastState
+from headwater.state.drafts.draft import StateView
 from tests.support.memory_log import AGENT, MemoryProcess, memory_process
 from tests.support.sessions import append
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from headwater.agent.receiving import SessionInbox
+from headwater.producer.messages.session_inbox import SessionInbox
 
 
 @pytest.mark.parametrize("line", range(5))

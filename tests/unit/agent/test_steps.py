@@ -6,9 +6,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from headwater import DONE, ChangeRejected, ConfigError, Done, Failed, Wait
-from headwater.agent.steps import StepCycle
-from headwater.state.inbox import WakeRequest
-from headwater.state.life import outcome_of, wait_of
+from headwater.producer.steps.cycle import StepCycle
+from headwater.state.runtime.inbox import WakeRequest
+from headwater.state.runtime.lifecycle import outcome_of, wait_of
 from tests.support.memory_log import AGENT, memory_process
 from tests.support.sessions import append
 from tests.unit.test_effects import another_process

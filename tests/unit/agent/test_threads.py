@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from headwater import threads
-from headwater.threads import (
+from headwater.concurrency import threads
+from headwater.concurrency.threads import (
     check_cancelled,
     in_session_thread,
     in_thread,

@@ -10,13 +10,14 @@ from uuid import UUID
 
 import pytest
 
-from headwater import Conflict, crash
-from headwater.agent import transaction as transactions
-from headwater.agent.async_session import AsyncSession
-from headwater.agent.async_transaction import AsyncTransaction
-from headwater.agent.claim import Claimant
-from headwater.agent.transaction import Transaction
+from headwater import Conflict
+from headwater.diagnostics import crash_points as crash
 from headwater.errors import AgentOwned, ChangeRejected, ChangesDropped, Unavailable
+from headwater.producer.ownership.claim import Claimant
+from headwater.producer.sessions.async_session import AsyncSession
+from headwater.producer.transactions import transaction as transactions
+from headwater.producer.transactions.async_transaction import AsyncTransaction
+from headwater.producer.transactions.transaction import Transaction
 from tests.support.at_once import at_once
 from tests.support.memory_log import AGENT, MemoryProcess, MemoryWriter, memory_process
 from tests.support.processes import eventually

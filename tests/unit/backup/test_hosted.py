@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from headwater.backup import hosted
+from headwater.backup import hosted_routes as hosted
 from headwater.backup.archive import Archive
-from headwater.backup.hosted import load_hosted, save_hosted
+from headwater.backup.hosted_routes import load_hosted, save_hosted
 from headwater.errors import CorruptData
 from headwater.fleet.records import Route
 from headwater.tiers import open_tier

@@ -1,12 +1,12 @@
 """The life entries of the index in a backup."""
 
-from consumers.backup import erasing
-from consumers.backup.erasing import BackupEraser
+from consumers.backup import eraser as erasing
+from consumers.backup.eraser import BackupEraser
 from headwater.backup import format as segments
 from headwater.backup.format import CHECKPOINTS, INDEX
 from headwater.backup.live import live, values
-from headwater.log.deletions import ERASES
-from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
+from headwater.log.lifecycle.deletions import ERASES
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, encode_life
 from tests.support.backup import Bench
 from tests.support.compaction import Author
 from tests.support.rig import Rig

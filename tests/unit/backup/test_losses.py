@@ -2,18 +2,18 @@
 
 import pytest
 
-from headwater.backup.lives import entry_of, read_index, routes_of
-from headwater.backup.losses import LOST_ERROR
-from headwater.backup.prove import states_of
-from headwater.backup.restore import plan_restore
+from headwater.backup.restore.cluster import plan_restore
+from headwater.backup.restore.life_entries import entry_of, read_index, routes_of
+from headwater.backup.restore.losses import LOST_ERROR
+from headwater.backup.verify import states_of
 from headwater.log.fold import new_agent
-from headwater.log.inboxes import InboxChange, inbox_id, messages_of
-from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
-from headwater.state.inbox import InboxCursor, StoredMessage
-from headwater.state.life import StartRecord
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, encode_life
+from headwater.log.messages.inboxes import InboxChange, inbox_id, messages_of
 from headwater.state.patch import SET
-from headwater.state.runtime import RUNTIME
-from headwater.state.values import pack, unpack
+from headwater.state.runtime.entries import RUNTIME
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage
+from headwater.state.runtime.lifecycle import StartRecord
+from headwater.state.values.codec import pack, unpack
 from tests.support.backup import Bench
 from tests.support.compaction import STARTS, Author
 from tests.support.rig import Rig

@@ -3,10 +3,10 @@
 import pytest
 
 from headwater.backup.moment import TAILS, load_moment, load_tail, save_moment, tail_names
-from headwater.backup.prove import Proved, prove
-from headwater.backup.restore import plan_restore
+from headwater.backup.restore.cluster import plan_restore
+from headwater.backup.verify import Proved, prove
 from headwater.errors import CorruptData
-from headwater.log.deletions import ERASES
+from headwater.log.lifecycle.deletions import ERASES
 from headwater.state.patch import SET, encode_patch
 from tests.support.backup import Bench
 from tests.support.compaction import Author

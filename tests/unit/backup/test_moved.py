@@ -2,7 +2,7 @@
 
 import pytest
 
-from consumers.retention.expiry import finding
+from consumers.retention.backup_expiry import finding
 from consumers.retention.monitoring import RetentionMetrics
 from tests.support.backup import Bench
 from tests.support.compaction import Author

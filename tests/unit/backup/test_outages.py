@@ -6,7 +6,7 @@ import pytest
 
 from headwater.backup.archive import Archive
 from headwater.backup.format import SNAPSHOTS, Kept
-from headwater.backup.hosted import load_hosted, save_hosted
+from headwater.backup.hosted_routes import load_hosted, save_hosted
 from headwater.backup.merge import clean, merge
 from headwater.backup.names import Offsets
 from headwater.errors import Unavailable

@@ -2,15 +2,15 @@
 
 import pytest
 
-from headwater.backup.hosted import save_hosted
-from headwater.backup.lives import read_index, routes_of
-from headwater.backup.restore import plan_restore
-from headwater.fleet.deriving import labels_record
+from headwater.backup.hosted_routes import save_hosted
+from headwater.backup.restore.cluster import plan_restore
+from headwater.backup.restore.life_entries import read_index, routes_of
 from headwater.fleet.records import Route, RouteStatus
-from headwater.log.lives import LIFE_KEY
-from headwater.state.life import StartRecord
+from headwater.fleet.routes.derivation import labels_record
+from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.state.patch import SET
-from headwater.state.runtime import RUNTIME
+from headwater.state.runtime.entries import RUNTIME
+from headwater.state.runtime.lifecycle import StartRecord
 from tests.support.backup import Bench
 from tests.support.compaction import STARTS, Author
 from tests.support.rig import Rig

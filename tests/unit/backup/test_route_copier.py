@@ -9,12 +9,12 @@ from consumers.backup import routes
 from consumers.backup.routes import RouteCopier
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, Kept
-from headwater.backup.hosted import load_hosted
+from headwater.backup.hosted_routes import load_hosted
 from headwater.config import Config
-from headwater.fleet.deriving import DERIVED_HEADERS, labels_record
 from headwater.fleet.records import Route, RouteStatus
-from headwater.log.causes import PERSON
-from headwater.log.lives import LIFE_KEY, LifeEntry, encode_life
+from headwater.fleet.routes.derivation import DERIVED_HEADERS, labels_record
+from headwater.log.lifecycle.causes import PERSON
+from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, encode_life
 from headwater.tiers import open_tier
 
 

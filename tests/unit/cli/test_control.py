@@ -9,10 +9,10 @@ import pytest
 from click.testing import CliRunner
 
 from headwater import AgentCancelled, AgentNotFound
-from headwater.cli import control, messages
-from headwater.cli.control import print_results
+from headwater.cli.agents import control, messages
+from headwater.cli.agents.control import print_results
 from headwater.cli.errors import Exit
-from headwater.cli.nodes import _print_location
+from headwater.cli.fleet.nodes import _print_location
 from headwater.fleet.commands import CommandResult, command_results
 from headwater.fleet.records import (
     AgentResult,

@@ -6,7 +6,7 @@ from click.testing import CliRunner
 
 from headwater.cli import cli
 
-doctor = import_module("headwater.cli.doctor")
+doctor = import_module("headwater.cli.setup.doctor")
 
 
 def test_findings_before_an_interruption_are_shown(monkeypatch):

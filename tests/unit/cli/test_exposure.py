@@ -6,7 +6,7 @@ import pytest
 
 from headwater import Config
 from headwater.cli.connection import user
-from headwater.cli.exposure import nested_prefixes, versioned_buckets
+from headwater.cli.setup.exposure import nested_prefixes, versioned_buckets
 from tests.support.s3 import s3_server
 
 LOGIN = {"security.protocol": "sasl_ssl", "sasl.mechanism": "SCRAM-SHA-512", "sasl.username": "ops"}

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from headwater.cli.failures import _incident_fields, incident_json
+from headwater.cli.fleet.failures import _incident_fields, incident_json
 from headwater.errors import PointNotFound
-from headwater.fleet.incidents import Incident, find, timeline
+from headwater.fleet.failures.incidents import Incident, find, timeline
 from headwater.fleet.records import (
     AuditRecord,
     Escalation,

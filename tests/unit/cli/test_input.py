@@ -13,11 +13,12 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from headwater.cli import change, cli, control, effects, messages, schedules
+from headwater.cli import cli
+from headwater.cli.agents import change, control, effects, messages, schedules
 from headwater.cli.values import parse_task
 from headwater.config.files import read_limited
+from headwater.diagnostics.text import suggested
 from headwater.errors import ConfigError
-from headwater.text import suggested
 
 ROOT = Path(__file__).parents[3]
 ENV = {"HEADWATER_BOOTSTRAP_SERVERS": "localhost:1", "HEADWATER_MAX_MESSAGE_BYTES": "1024"}

@@ -16,10 +16,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from headwater.cli import agents, cli, failures, nodes, output
+from headwater.cli import cli, output
+from headwater.cli.agents import show as agents
+from headwater.cli.fleet import failures, nodes
 from headwater.cli.output import age, counted, emit_columns, emit_table, size, table_lines, utc
+from headwater.diagnostics.text import LogFormatter, printable
 from headwater.errors import HeadwaterError
-from headwater.text import LogFormatter, printable
 
 HOSTILE = "\x1b[31mred\x1b]0;x\x07\nline\x9b\u202ertl\u2028\u2066\ud800\u200b"
 

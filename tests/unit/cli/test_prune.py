@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from headwater.cli.services import summarize_pass
+from headwater.cli.run.services import summarize_pass
 
 
 def plan(*, records: int = 0, copies: int = 0, low_water: int = 0) -> dict[str, Any]:

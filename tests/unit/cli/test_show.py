@@ -7,7 +7,7 @@ from typing import Any
 import click
 import pytest
 
-from headwater.cli.agents import look_up
+from headwater.cli.agents.show import look_up
 from headwater.cli.errors import Exit
 
 STATE: dict[str, Any] = {

@@ -10,9 +10,9 @@ from typing import Any
 from click.testing import CliRunner
 
 from headwater.cli import cli
-from headwater.cli.kafka_tools import KafkaTools
-from headwater.kafka.access import ROLES
-from headwater.kafka.topics import ALL, FLEET, TopicProblem
+from headwater.cli.setup.kafka_tools import KafkaTools
+from headwater.kafka.topics.acls import ROLES
+from headwater.kafka.topics.setup import ALL, FLEET, TopicProblem
 
 ENVIRONMENT = {"HEADWATER_BOOTSTRAP_SERVERS": "kafka:9092", "HEADWATER_PREFIX": "shop."}
 

@@ -11,14 +11,16 @@ import pytest
 from click.testing import CliRunner
 
 from headwater import Config
-from headwater.cli import cli, doctor, metrics
-from headwater.cli.local import backup_address, existing_kafka
+from headwater.cli import cli
+from headwater.cli.fleet import metrics
+from headwater.cli.run.local import backup_address, existing_kafka
+from headwater.cli.setup import doctor
 from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole
 from headwater.local import data_dir
 from headwater.local.layout import Cluster, make_directory, new_id, write_cluster, write_running
-from headwater.local.process import Identity, began_at
 from headwater.local.settings import BrokerNode
+from headwater.machine.process import Identity, began_at
 from headwater.process.services import missing_services
 
 BROKERS = tuple(BrokerNode(id=n, port=29_090 + n, controller_port=29_190 + n) for n in (1, 2, 3))
@@ -93,7 +95,7 @@ def test_a_service_that_cannot_run_is_named_with_what_to_do(
 
 def test_python_315_is_named_as_the_reason_why_insights_is_missing(monkeypatch):
     monkeypatch.setattr("headwater.process.services.find_spec", lambda name: None)
-    monkeypatch.setattr("headwater.text.sys", SimpleNamespace(version_info=(3, 15, 1)))
+    monkeypatch.setattr("headwater.diagnostics.text.sys", SimpleNamespace(version_info=(3, 15, 1)))
     missing = missing_services(Config(bootstrap_servers="elsewhere:9092"))
     assert "no build for Python 3.15" in missing["insights"]
 

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from headwater.cli import cli
-from headwater.cli.web import TOKEN_VARIABLE, declarations
+from headwater.cli.run.web import TOKEN_VARIABLE, declarations
 from headwater.config.access import listen_at
 
 APP = """

@@ -6,9 +6,9 @@ import pytest
 
 from headwater.config import Config
 from headwater.console.markup import templates
-from headwater.fleet.effects import effect_status
+from headwater.fleet.failures.unknown_effects import effect_status
 from headwater.log.fold import genesis
-from headwater.state.ledger import RecordedEffect, divergence_of
+from headwater.state.runtime.ledger import RecordedEffect, divergence_of
 
 
 @pytest.mark.parametrize(("ended_at", "text"), [(None, "has not used"), (2, "with other inputs")])

@@ -6,10 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from consumers.retention.agent_expiry import ExpiryRounds
 from consumers.retention.cache import RetentionCache
-from consumers.retention.finished import ExpiryRounds
+from consumers.retention.expiry_share import ExpiryShare
 from consumers.retention.inventory import Followed
-from consumers.retention.sharing import ExpiryShare
 from headwater import Config
 
 CONFIG = Config(bootstrap_servers="none:1", idle_keep="1h")

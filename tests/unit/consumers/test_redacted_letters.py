@@ -2,11 +2,11 @@
 
 import pytest
 
-from consumers.retention.traces import redact_letter
-from headwater.kafka.source_consumer import RawRecord
-from headwater.log.deadletters import decode_letter, encode_letter
-from headwater.log.redeliveries import LetterNote, LetterStage, LetterTable
-from headwater.node.sources import dead_letter_of
+from consumers.retention.erasure_traces import redact_letter
+from headwater.kafka.groups.source_consumer import RawRecord
+from headwater.log.messages.dead_letters import decode_letter, encode_letter
+from headwater.log.messages.redeliveries import LetterNote, LetterStage, LetterTable
+from headwater.node.sources.source import dead_letter_of
 
 ASSIGNED, REFUSED, CLOSED = LetterStage.ASSIGNED, LetterStage.REFUSED, LetterStage.CLOSED
 VALUES = {"whole": b"secret", "cut": b"secret" * 200_000, "tombstone": None}

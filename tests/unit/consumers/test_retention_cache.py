@@ -11,7 +11,7 @@ from consumers.retention.cache import RetentionCache
 from consumers.retention.due import ExpiryPolicy
 from consumers.retention.inventory import index_update
 from headwater.backup.pin import BackupPin
-from headwater.log.lives import LifeEntry, encode_life
+from headwater.log.lifecycle.entry import LifeEntry, encode_life
 from tests.support.pruning import START_MS, Shelf, read_into
 
 POLICY, NEVER = RetentionPolicy(), ExpiryPolicy()

@@ -27,14 +27,14 @@ from consumers.retention.model import (
     Stored,
 )
 from consumers.retention.plan import Deleted, count_losses, staying
-from headwater.agent.notes import new_note
 from headwater.backup.pin import BackupPin, decode_pin, encode_pin
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.errors import ConfigError, UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, held_id, state_key
-from headwater.log.deletions import Deletion
-from headwater.log.snapshots import FULL, INCREMENTAL, snapshot_key
+from headwater.log.lifecycle.deletions import Deletion
+from headwater.log.snapshots.proof import FULL, INCREMENTAL, snapshot_key
+from headwater.producer.publish.markers import new_note
 
 HOUR = 3_600_000
 NOW = 1000 * HOUR

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from consumers.retention import sharing
-from consumers.retention.sharing import ExpiryShare
+from consumers.retention import expiry_share as sharing
+from consumers.retention.expiry_share import ExpiryShare
 from headwater.config import Config
 from headwater.errors import Fenced
 

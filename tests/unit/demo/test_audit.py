@@ -10,7 +10,7 @@ import pytest
 
 from headwater.demo.audit import SESSION, apply, perform, uninterrupted
 from headwater.demo.plan import AgentPlan, FileEntry, Package, Plan, Step, make_plan
-from headwater.state.draft import Recorder
+from headwater.state.drafts.draft import Recorder
 from headwater.state.model import new_document, state_hash
 
 

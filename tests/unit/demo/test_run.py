@@ -2,7 +2,7 @@
 
 import pytest
 
-from headwater.cli.local import stop_signals
+from headwater.cli.run.local import stop_signals
 from headwater.demo.run import stretch_for
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 import pytest
 
-from consumers.detectors import auditor
-from consumers.detectors.auditor import StateAuditor
+from consumers.detectors.audit import auditor
+from consumers.detectors.audit.auditor import StateAuditor
 from consumers.detectors.data_inconsistency import AuditScope, agrees, answers, copy_differs
 from consumers.detectors.failure_log import FailureTable
 from consumers.detectors.node_failure import process_failure, unseen_nodes
@@ -21,7 +21,8 @@ from consumers.detectors.state_corruption import (
     is_declared,
     validate_snapshot,
 )
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
+from headwater.concurrency.loops import GuardedTask
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable, UndecodableRecord
 from headwater.fleet.commands import CommandResult
@@ -33,12 +34,11 @@ from headwater.fleet.records import (
     Route,
     Severity,
 )
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.routes.table import RouteTable
 from headwater.log.fold import new_agent
-from headwater.log.sealing import seal
-from headwater.log.snapshots import Snapshot, full_snapshot, snapshot_key
-from headwater.loops import GuardedTask
-from headwater.state.values import pack
+from headwater.log.snapshots.chunks import seal
+from headwater.log.snapshots.proof import Snapshot, full_snapshot, snapshot_key
+from headwater.state.values.codec import pack
 from tests.support.damage import flipped
 
 

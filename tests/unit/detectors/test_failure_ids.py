@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from consumers.detectors.auditor import StateAuditor
+from consumers.detectors.audit.auditor import StateAuditor
 from consumers.detectors.state_corruption import StatusChange, undeclared_transition
 from headwater.config import Config
 

@@ -7,7 +7,7 @@ import pytest
 from consumers.detectors import failure_log
 from headwater.config import Config
 from headwater.fleet.records import FailureEvent, FailureType, Severity
-from headwater.kafka.delivery import DeliveryReport
+from headwater.kafka.produce.delivery import DeliveryReport
 
 
 class Brokers:

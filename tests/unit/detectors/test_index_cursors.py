@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import Message
 
-from consumers.detectors import index_cursors
-from consumers.detectors.index_cursors import IndexCursors, SweepPosition
-from headwater.kafka.reader import Topic
+from consumers.detectors.audit import index_cursors
+from consumers.detectors.audit.index_cursors import IndexCursors, SweepPosition
+from headwater.kafka.consume.reader import Topic
 
 
 class ListedIndex:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from consumers.detectors.verified import VALID_S, VerifiedAgents
+from consumers.detectors.audit.verified import VALID_S, VerifiedAgents
 from headwater.errors import CorruptData
 
 

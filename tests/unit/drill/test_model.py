@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from headwater.cli.drill import DRILLS, ON_REAL_NODES
+from headwater.cli.fleet.drill import DRILLS, ON_REAL_NODES
 from headwater.config import PROFILES
 from headwater.drill.faults import FAULTS
 from headwater.drill.model import TYPES, DrillReport, DrillTargets, default_targets, judge

@@ -15,11 +15,11 @@ from pydantic_ai.conversation import Conversation
 import headwater
 from examples.mock_chat_model import MockChatModel
 from headwater import AgentExists, ConfigError, Done, HostedAgent, PointNotFound, Wait
-from headwater.agent.session import Session
 from headwater.ext.langchain import HeadwaterMiddleware
 from headwater.ext.langgraph import HeadwaterSaver, HostedGraph
 from headwater.ext.openai_agents import HeadwaterSession
 from headwater.ext.pydantic_ai import HeadwaterConversationStore
+from headwater.producer.sessions.session import Session
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.answers import answer_open
 from tests.support.graphs import AES, chat, history, on, said, say, text

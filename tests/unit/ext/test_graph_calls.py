@@ -6,7 +6,7 @@ from langgraph.types import interrupt
 
 from headwater import AgentFailed, CallFailed
 from headwater.ext.langgraph import HostedGraph
-from headwater.state.runtime import RUNTIME
+from headwater.state.runtime.entries import RUNTIME
 from headwater.testing import Harness, crash_at_every_point
 
 

@@ -3,8 +3,8 @@
 from langchain_core.language_models import GenericFakeChatModel
 from langgraph.graph import START, MessagesState, StateGraph
 
-from headwater.agent import stream_batches
 from headwater.ext.langgraph import HostedGraph, _streaming
+from headwater.producer.steps import stream_batches
 from headwater.testing import Harness
 
 TEXT = " ".join(map(str, range(50)))

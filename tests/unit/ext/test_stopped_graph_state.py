@@ -18,8 +18,8 @@ from langgraph.types import Command, interrupt
 
 import headwater
 from headwater.ext.langchain import HeadwaterMiddleware
-from headwater.ext.langgraph import _stopping
-from headwater.state.stopping import STOP_TOPIC
+from headwater.ext.langgraph import _stop_gate as _stopping
+from headwater.state.runtime.turn_stop import STOP_TOPIC
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.hosting import ID, THREAD, data, hosting, outside, shown
 from tests.unit.ext import test_stopped_graphs

@@ -21,8 +21,9 @@ from langgraph.types import RetryPolicy, interrupt
 
 import headwater
 from headwater.ext.langchain import HeadwaterMiddleware
-from headwater.ext.langgraph import HeadwaterSaver, _stopping
-from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
+from headwater.ext.langgraph import HeadwaterSaver
+from headwater.ext.langgraph import _stop_gate as _stopping
+from headwater.state.runtime.turn_stop import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.answers import answer_open
 from tests.support.graphs import AES, CHANNELS, chat, text

@@ -16,7 +16,7 @@ from headwater.fleet.records import (
     Severity,
     StepState,
 )
-from streams.snapshots.isolation import IsolatedNodes
+from streams.snapshots.checkpoints.isolation import IsolatedNodes
 
 
 def recovery(*, thaw: StepState | None = None, **fields: Any) -> RecoveryResult:

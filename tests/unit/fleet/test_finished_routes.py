@@ -4,7 +4,7 @@ import pytest
 from confluent_kafka import Message
 
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import LABELS, SET_ASIDE, RouteTable
+from headwater.fleet.routes.table import LABELS, SET_ASIDE, RouteTable
 
 
 def route(name, status, epoch=1):

@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from headwater import Config, Unavailable
-from headwater.fleet import following
-from headwater.fleet.following import CommandPursuit
+from headwater.fleet import command_redirects as following
+from headwater.fleet.command_redirects import CommandPursuit
 from headwater.fleet.records import (
     AgentResult,
     Command,

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import RouteTable
+from headwater.fleet.routes.table import RouteTable
 
 routes = st.builds(
     Route,

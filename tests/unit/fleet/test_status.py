@@ -4,7 +4,6 @@ import pytest
 from msgspec.structs import replace
 
 from headwater import AgentNotFound, ConfigError, HostedAgent, LifeStatus, Wait
-from headwater.fleet.deriving import FAILED_REASON
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
     AgentMode,
@@ -15,9 +14,10 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
-from headwater.fleet.status import STATUSES, as_statuses, needs_state, situation_of
+from headwater.fleet.routes.derivation import FAILED_REASON
+from headwater.fleet.routes.status import STATUSES, as_statuses, needs_state, situation_of
 from headwater.log.fold import genesis
-from headwater.log.lives import NO_LIFE, LifeEntry
+from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
 from headwater.testing import Harness
 from tests.support.living import Chat, Echo, Search
 

@@ -3,7 +3,7 @@
 import re
 from itertools import product
 
-from headwater.functions.actions import CallKind, CallRecord, Mode, NextAction, next_action
+from headwater.functions.calls.actions import CallKind, CallRecord, Mode, NextAction, next_action
 from tests.support.processes import ROOT
 
 ANSWERS = {each: next_action(*each) for each in product(CallRecord, CallKind, Mode)}

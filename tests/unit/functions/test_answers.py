@@ -9,7 +9,7 @@ from pydantic import BaseModel, field_validator
 
 import headwater
 from headwater import AnswerRefused, CallFailed
-from headwater.state import asked
+from headwater.state.runtime import asked_questions as asked
 from headwater.testing import Harness
 from tests.support.answers import answer_open, open_question
 

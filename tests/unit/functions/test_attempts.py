@@ -6,7 +6,7 @@ import pytest
 
 import headwater
 from headwater import AttemptsExhausted, RetryAfter
-from headwater.state.journal import JOURNAL, NOTES
+from headwater.state.runtime.journal import JOURNAL, NOTES
 from headwater.testing import Harness
 from tests.unit.functions.books import Bank, deploy, order_of, running
 

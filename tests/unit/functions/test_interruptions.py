@@ -7,7 +7,7 @@ import pytest
 
 import headwater
 from headwater import AgentNotFound, Cancelled, RetryAfter
-from headwater.functions.branches import Branches
+from headwater.functions.tasks.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut

@@ -8,10 +8,10 @@ from itertools import count
 import pytest
 
 import headwater
-from headwater.agent import stream_batches
-from headwater.functions import branches
+from headwater.diagnostics.text import LogFormatter
+from headwater.functions.tasks import branches
+from headwater.producer.steps import stream_batches
 from headwater.testing import Harness
-from headwater.text import LogFormatter
 from tests.support.processes import eventually
 from tests.unit.functions.books import Bank, deploy, running
 

@@ -7,8 +7,8 @@ import pytest
 
 import headwater
 from headwater import Limit
-from headwater.agent.tickets import Ticket
-from headwater.functions import branches
+from headwater.functions.tasks import branches
+from headwater.producer.limits.tickets import Ticket
 from headwater.testing import Harness
 from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut

@@ -10,9 +10,9 @@ from pydantic_ai import messages as ai
 import headwater
 from headwater.console.chat import chat_of
 from headwater.functions.chat.preview import TurnPreview
-from headwater.state.chat_messages import turn_messages
-from headwater.state.journal import APPENDED, NOTES, begun_calls, journal_of
-from headwater.state.types import Types
+from headwater.state.runtime.chat_messages import turn_messages
+from headwater.state.runtime.journal import APPENDED, NOTES, begun_calls, journal_of
+from headwater.state.values.conversion import Types
 from headwater.testing import Harness
 
 

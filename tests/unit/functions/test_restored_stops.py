@@ -6,7 +6,7 @@ import pytest
 
 import headwater
 from headwater import Cancelled
-from headwater.state.journal import ENDED, journal_of
+from headwater.state.runtime.journal import ENDED, journal_of
 from headwater.testing import Harness
 from tests.unit.functions.test_saga_accounts import decide
 from tests.unit.functions.test_stopping import begin, chat_of, check_stopped

@@ -5,7 +5,7 @@ import pytest
 
 import headwater
 from headwater import AgentCancelled, AgentFailed, Cancelled, Failed, RetryAfter
-from headwater.state.life import outcome_of
+from headwater.state.runtime.lifecycle import outcome_of
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut

@@ -3,7 +3,7 @@ import gc
 import re
 from collections import defaultdict
 
-from headwater.functions.sites import Clause, clauses_of
+from headwater.functions.call_sites import Clause, clauses_of
 from tests.support.processes import ROOT
 
 

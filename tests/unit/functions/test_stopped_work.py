@@ -3,7 +3,7 @@
 import pytest
 
 import headwater
-from headwater.functions.chat.stopping import TurnStop
+from headwater.functions.chat.turn_stop import TurnStop
 from headwater.testing import Harness, crash_at_every_point
 from tests.unit.functions.test_stopping import (
     begin,

@@ -9,9 +9,9 @@ import pytest
 
 import headwater
 from headwater import AGAIN, CallFailed, Cancelled, ConfigError, Limit, TurnStopped
-from headwater.agent.async_session import AsyncSession
-from headwater.agent.waits import AgentWait
-from headwater.state.stopping import STOP_TOPIC, TurnPlace, was_stopped
+from headwater.producer.sessions.async_session import AsyncSession
+from headwater.producer.steps.waits import AgentWait
+from headwater.state.runtime.turn_stop import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.suppliers import as_plain
 

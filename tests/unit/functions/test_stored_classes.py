@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from headwater.agent.call_errors import load_error
-from headwater.functions.identity import digests_of
+from headwater.functions.calls.identity import digests_of
+from headwater.producer.effects.call_errors import load_error
 from tests.support.stored_classes import ERRORS, INSTANCES, describe_instance, stored_lineage
 from tools.write_fixture import FIXTURES
 

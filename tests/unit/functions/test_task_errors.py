@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 
 import headwater
-from headwater.functions import task_bugs
-from headwater.functions.sagas import TurnSagas
-from headwater.functions.sites import suspended_frames
+from headwater.functions.call_sites import suspended_frames
+from headwater.functions.sagas import task_bugs
+from headwater.functions.sagas.undo_calls import TurnSagas
 from headwater.testing import Harness, crash_at_every_point
 from tests.programs.functions.agents import group as in_group
 from tests.support.delays import held_up

@@ -2,7 +2,7 @@ import pytest
 
 import headwater
 from headwater import AGAIN, CallFailed, ConfigError, Failed
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
 from headwater.testing import Harness, crash_at_every_point
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 import headwater
-from headwater.state.starts import starts_of
+from headwater.state.runtime.started_calls import starts_of
 from tests.unit.functions.books import Bank, deploy, running
 
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from streams.insights.batching import SampleBatch, take_samples
+from streams.insights.batches import SampleBatch, take_samples
 from streams.insights.board import Windows
 from streams.insights.cells import metric_key
 from streams.insights.samples import NodeSample, Tick

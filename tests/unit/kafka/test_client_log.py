@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from headwater.kafka.client_log import ClientLog
+from headwater.kafka.health.client_log import ClientLog
 from tests.support.processes import eventually
 
 REFUSED = "{0}/1: Connect to ipv4#{0} failed: Connection refused (after {1}ms in state CONNECT)"

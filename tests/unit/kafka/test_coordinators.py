@@ -8,8 +8,9 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, Unavailable
-from headwater.kafka import clients, groups
-from headwater.kafka.access import _group_operations
+from headwater.kafka import clients
+from headwater.kafka.groups import coordinator as groups
+from headwater.kafka.topics.acls import _group_operations
 from headwater.upgrade.stopped import check_no_services
 
 CONFIG = Config(bootstrap_servers="127.0.0.1:1")

@@ -7,10 +7,10 @@ import time
 import pytest
 
 from headwater import Conflict, SessionClosed
-from headwater.kafka import follower
-from headwater.kafka.outcomes import HEADER
-from headwater.recovery.agent_log import AgentLog
-from headwater.recovery.follower import Replica
+from headwater.kafka.consume import follower
+from headwater.kafka.consume.transaction_outcomes import HEADER
+from headwater.recovery.followers.agent_log import AgentLog
+from headwater.recovery.followers.replicas import Replica
 from tests.support.memory_log import AGENT, Record, memory_process
 from tests.support.processes import eventually
 from tests.support.sessions import append
@@ -30,7 +30,7 @@ def followed(log):
 def test_subscribers_of_any_speed_get_each_record_once(process, monkeypatch, seed):
     monkeypatch.setattr(follower, "_BUFFER_BYTES", 3000)
     monkeypatch.setattr(follower, "_RECENT_BYTES", 3000)
-    monkeypatch.setattr("headwater.recovery.agent_log._AHEAD_BYTES", 500)
+    monkeypatch.setattr("headwater.recovery.followers.agent_log._AHEAD_BYTES", 500)
     rng, log, session, readers = random.Random(seed), process.log, process.open(), []
     for number in range(100):
         append(session, number)

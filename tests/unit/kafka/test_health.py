@@ -8,8 +8,8 @@ from confluent_kafka import KafkaError, KafkaException
 
 from consumers.backup.job import Backup
 from headwater import Config
-from headwater.cli import web_server
-from headwater.kafka import guard
+from headwater.cli.run import web_server
+from headwater.kafka.topics import guard
 
 CONFIG = Config(bootstrap_servers="127.0.0.1:1")
 

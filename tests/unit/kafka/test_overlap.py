@@ -8,13 +8,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from headwater import Unavailable, renewing
+from headwater import Unavailable
+from headwater.concurrency import renewal as renewing
+from headwater.concurrency.threads import current_caller, together
 from headwater.config import Config
 from headwater.errors import TopicsReplaced
-from headwater.kafka import guard, overlap, round_trips
-from headwater.kafka.overlap import across_partitions, current_lockstep
-from headwater.kafka.round_trips import RoundTrips
-from headwater.threads import current_caller, together
+from headwater.kafka.consume import overlap
+from headwater.kafka.consume.overlap import across_partitions, current_lockstep
+from headwater.kafka.health import round_trips
+from headwater.kafka.health.round_trips import RoundTrips
+from headwater.kafka.topics import guard
 
 
 def fail(text):

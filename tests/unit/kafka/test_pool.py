@@ -6,8 +6,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from headwater import Config, Unavailable, threads
-from headwater.kafka import reader
+from headwater import Config, Unavailable
+from headwater.concurrency import threads
+from headwater.kafka.consume import reader
 from tests.support.processes import eventually
 
 

@@ -9,8 +9,9 @@ from confluent_kafka import Message
 
 from headwater import Config
 from headwater.errors import CorruptData, Unprovable
-from headwater.kafka import clients, prefetch
-from headwater.kafka.prefetch import PrefetchingPool, prefetching
+from headwater.kafka import clients
+from headwater.kafka.consume import prefetch
+from headwater.kafka.consume.prefetch import PrefetchingPool, prefetching
 
 
 class ListedLog(PrefetchingPool):

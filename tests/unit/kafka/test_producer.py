@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka import KafkaError, Message, TopicPartition
 
 from headwater.kafka.offsets import watermarks
-from headwater.kafka.producer import CheckedProducer
+from headwater.kafka.produce.checked_producer import CheckedProducer
 
 PROPERTIES = {"message.timeout.ms": 30_000, "queue.buffering.max.kbytes": 1}
 

@@ -9,10 +9,10 @@ from uuid import uuid4
 import pytest
 
 from headwater import Config, Unavailable
+from headwater.concurrency.threads import CallCancelled
 from headwater.errors import Unprovable
-from headwater.kafka import reader
-from headwater.kafka.queued_reads import QueuedReads
-from headwater.threads import CallCancelled
+from headwater.kafka.consume import reader
+from headwater.kafka.consume.queued_reads import QueuedReads
 from tests.support.processes import eventually
 
 

@@ -11,7 +11,8 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from headwater import Config
 from headwater.errors import Unavailable
-from headwater.kafka import clients, reader
+from headwater.kafka import clients
+from headwater.kafka.consume import reader
 from tests.support.metadata import cluster_metadata
 
 CONFIG = Config(bootstrap_servers="unused:9092")

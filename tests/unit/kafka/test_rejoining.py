@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka import KafkaException, TopicPartition
 
 from headwater import Config, Unavailable
-from headwater.kafka import membership
+from headwater.kafka.groups import membership
 
 PLACES = [TopicPartition("t", 0)]
 

@@ -6,7 +6,8 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, ConfigError, Unavailable
-from headwater.kafka import clients, reader
+from headwater.kafka import clients
+from headwater.kafka.consume import reader
 
 
 def configured(retries):

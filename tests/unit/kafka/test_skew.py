@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.errors import WrongClock
-from headwater.kafka.skew import REFUSED_MS, Skew, describe_skew
-from headwater.node.limited import deferral_s
+from headwater.kafka.health.clock_skew import REFUSED_MS, Skew, describe_skew
+from headwater.node.limits.permit_waits import deferral_s
 
 DAY_MS = 86_400_000
 delays = st.integers(0, 30 * DAY_MS)

@@ -6,8 +6,10 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from headwater import Config
-from headwater.kafka import clients, leaders, reader, round_trips, scanner
-from headwater.kafka.round_trips import REQUEST_TIMEOUT_S, RoundTrips
+from headwater.kafka import clients
+from headwater.kafka.consume import reader, scanner
+from headwater.kafka.health import leaders, round_trips
+from headwater.kafka.health.round_trips import REQUEST_TIMEOUT_S, RoundTrips
 from tests.support.metadata import cluster_metadata
 
 

@@ -8,9 +8,9 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from headwater import Config, Unavailable
-from headwater.kafka import source_consumer
-from headwater.kafka.source_history import intact_part, mark_of
-from headwater.log.progress import SourceProgress
+from headwater.kafka.groups import source_consumer
+from headwater.kafka.groups.source_history import intact_part, mark_of
+from headwater.log.messages.source_progress import SourceProgress
 
 ERROR = KafkaError(KafkaError.COORDINATOR_NOT_AVAILABLE)
 PLACE = TopicPartition("tickets", 0)

@@ -9,7 +9,8 @@ from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, Unavailable
 from headwater.console import sources
-from headwater.kafka import stranded, survey
+from headwater.kafka.consume import offset_survey as survey
+from headwater.kafka.health import stranded
 
 UP, DOWN, SLOW = None, KafkaError._TRANSPORT, KafkaError._TIMED_OUT
 

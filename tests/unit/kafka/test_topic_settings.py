@@ -7,8 +7,8 @@ import pytest
 
 from headwater import Config
 from headwater.errors import ConfigError
-from headwater.kafka.topic_settings import SYNC, is_unsynced, negotiate
-from headwater.kafka.topics import (
+from headwater.kafka.topics.settings import SYNC, is_unsynced, negotiate
+from headwater.kafka.topics.setup import (
     DEAD_LETTERS,
     EVENTS,
     HEARTBEATS,

@@ -10,9 +10,13 @@ import pytest
 from confluent_kafka import Message
 
 from headwater.errors import Unavailable, Unprovable
-from headwater.kafka import outcomes as transactions
-from headwater.kafka.outcomes import HEADER, TransactionOutcomes, transactional_id
-from headwater.kafka.reader import LogEndsEarlier
+from headwater.kafka.consume import transaction_outcomes as transactions
+from headwater.kafka.consume.reader import LogEndsEarlier
+from headwater.kafka.consume.transaction_outcomes import (
+    HEADER,
+    TransactionOutcomes,
+    transactional_id,
+)
 
 
 class Partition:

@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from headwater.errors import Unavailable
-from headwater.kafka.writer import OnDemandWriter, TransactionalWriter, Writer
+from headwater.kafka.produce.writer import OnDemandWriter, TransactionalWriter, Writer
 
 
 class _Producer:

@@ -3,8 +3,14 @@
 import pytest
 
 from headwater.errors import CodeMismatch, EffectUnknown, TerminalError, UpgradeFailed
-from headwater.life.failures import BLOCKED, FailureStreak, after_failure, raised, timed_out
-from headwater.log.causes import Cause
+from headwater.lifecycle.step_failures import (
+    BLOCKED,
+    FailureStreak,
+    after_failure,
+    raised,
+    timed_out,
+)
+from headwater.log.lifecycle.causes import Cause
 
 PLAIN, TERMINAL, CODE = map(raised, (OSError("x"), TerminalError("x"), CodeMismatch("x")))
 NAMESAKE = raised(type("UpgradeFailed", (Exception,), {})("a step took longer than 1 s"))

@@ -9,8 +9,8 @@ import pytest
 from headwater.errors import LocalKafkaError
 from headwater.local import brokers
 from headwater.local.layout import Cluster
-from headwater.local.process import spawn
 from headwater.local.settings import BrokerNode
+from headwater.machine.process import spawn
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's process states")
 

@@ -17,8 +17,15 @@ from typing import Any
 import pytest
 
 from headwater.errors import LocalKafkaError
-from headwater.local import jars
-from headwater.local.jars import Jar, check_jar, ensure_kafka, find_kafka, locked_jars, parse_lock
+from headwater.local.install import jars
+from headwater.local.install.jars import (
+    Jar,
+    check_jar,
+    ensure_kafka,
+    find_kafka,
+    locked_jars,
+    parse_lock,
+)
 
 
 class FakeMaven:

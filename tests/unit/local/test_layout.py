@@ -9,10 +9,10 @@ import pytest
 
 from headwater.errors import LocalKafkaError
 from headwater.local import layout
-from headwater.local.jars import VERSION
+from headwater.local.install.jars import VERSION
 from headwater.local.layout import Cluster, open_directory, read_cluster, write_cluster
-from headwater.local.process import Identity, began_at
 from headwater.local.settings import BrokerNode
+from headwater.machine.process import Identity, began_at
 
 NODE = BrokerNode(id=1, port=9092, controller_port=9093)
 

@@ -8,11 +8,11 @@ from hypothesis import given
 
 from headwater.errors import UndecodableRecord
 from headwater.log.fold import apply_stored, new_agent
-from headwater.log.lives import decode_life_note
-from headwater.log.snapshots import pack_patches, split_patches
-from headwater.log.steps import decode_mark
+from headwater.log.lifecycle.entry import decode_life_note
+from headwater.log.lifecycle.step_marks import decode_mark
+from headwater.log.snapshots.proof import pack_patches, split_patches
 from headwater.state.patch import SET, encode_patch
-from headwater.state.values import MAX_DEPTH, _is_well_formed, pack, shallow
+from headwater.state.values.codec import MAX_DEPTH, _is_well_formed, pack, shallow
 from headwater.wire.added import with_added
 from streams.snapshots.planner import payload_of
 from tests.property.strategies import documents, patient

@@ -9,11 +9,11 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.log import encoding
 from headwater.log.fold import Head
 from headwater.log.records import encode_long
-from headwater.log.sealing import seal
-from headwater.log.snapshots import (
+from headwater.log.snapshots import encoding
+from headwater.log.snapshots.chunks import seal
+from headwater.log.snapshots.proof import (
     IndexEntry,
     Pointer,
     Snapshot,

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 
 from headwater.errors import CorruptData, DecompressionBomb, InvalidState, UnsupportedFormat
 from headwater.log.checkpoints import Checkpoint, encode_checkpoint, mark
-from headwater.log.exports import decode_export, encode_export
 from headwater.log.fold import Agent, genesis
-from headwater.log.sealing import Sealed
-from headwater.log.snapshots import full_snapshot
+from headwater.log.snapshots.chunks import Sealed
+from headwater.log.snapshots.exports import decode_export, encode_export
+from headwater.log.snapshots.proof import full_snapshot
 from headwater.state.model import new_document, state_hash
-from headwater.state.values import same
+from headwater.state.values.codec import same
 from headwater.wire.compression import CODECS, LIMIT_BYTES, Codec, compress
 from tests.property.strategies import documents
 

@@ -6,17 +6,17 @@ import pytest
 from msgspec.structs import replace
 
 from headwater import KeyReused
-from headwater.log import inboxes
 from headwater.log.chain import partition_of
 from headwater.log.fold import new_agent
-from headwater.state.draft import Recorder
-from headwater.state.inbox import InboxCursor, StoredMessage
+from headwater.log.messages import inboxes
+from headwater.state.drafts.draft import Recorder
 from headwater.state.model import new_document
 from headwater.state.patch import apply_patch, decode_patch
 from headwater.state.requests import request_digests
-from headwater.state.runtime import replay_runtime, runtime_of
-from headwater.state.types import NO_TYPES
-from headwater.state.values import pack
+from headwater.state.runtime.entries import replay_runtime, runtime_of
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import NO_TYPES
 
 
 class Box:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from headwater.errors import Unprovable
 from headwater.log.fold import Admission, fold, new_agent
-from headwater.log.large import cut, decode_large, encode_large, joined
+from headwater.log.large_patches import cut, decode_large, encode_large, joined
 from headwater.log.records import parse
 from headwater.state.patch import SET, encode_patch
 from tests.support.compaction import STARTS, Author

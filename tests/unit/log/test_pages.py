@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.log import pages
+from headwater.log.snapshots import index_pages as pages
 
 OFFSETS = st.dictionaries(st.binary(max_size=2), st.integers(0, pages.REMOVED), max_size=60)
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.errors import ConfigError
-from headwater.log.past import CausalPast, decode_past, parse_token
+from headwater.log.causal_past import CausalPast, decode_past, parse_token
 
 OFFSETS = st.dictionaries(st.integers(0, 3), st.integers(1, 9))
 

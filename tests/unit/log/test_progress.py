@@ -3,7 +3,7 @@
 import pytest
 
 from headwater.log.fold import apply_stored, new_agent
-from headwater.log.progress import RecordMark, SourceProgress
+from headwater.log.messages.source_progress import RecordMark, SourceProgress
 from headwater.state.patch import encode_patch
 
 END = 20_000

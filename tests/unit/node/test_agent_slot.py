@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from headwater.fleet.records import AgentMode
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import NEVER, AgentSlot, back_off_s
 from headwater.node.hosted import HostedAgent, kind_of
-from headwater.state.ledger import LedgerEntries
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import NEVER, AgentSlot, back_off_s
 from headwater.state.model import new_document
+from headwater.state.runtime.ledger import LedgerEntries
 from tests.support.wiring import new_slot
 
 
@@ -233,7 +233,7 @@ def test_suspension_of_the_process_extends_deadlines(slot: AgentSlot, clock: Man
 @pytest.mark.parametrize("jump_ms", [0, 3_600_000, -3_600_000])
 def test_a_jump_of_the_wall_clock_does_not_age_a_step(slot, clock, monkeypatch, jump_ms):
     now_ms = 1_800_000_000_000
-    monkeypatch.setattr("headwater.node.agent_slot.wall_ms", lambda: now_ms)
+    monkeypatch.setattr("headwater.node.steps.agent_slot.wall_ms", lambda: now_ms)
     slot.begin_step(start_run(slot))
     clock.now_s += 2
     now_ms += 2_003 + jump_ms

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
+from headwater.concurrency.loops import LoopThreads
 from headwater.errors import Unavailable
-from headwater.loops import LoopThreads
 from headwater.node.background import TaskPool
 from tests.support.processes import eventually
 

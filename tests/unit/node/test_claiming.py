@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 import headwater
 from headwater.fleet.records import Route, RouteStatus
-from headwater.log.causes import COMMANDED, NEWER_STATE
-from headwater.node.claiming import RouteAction, route_action
+from headwater.log.lifecycle.causes import COMMANDED, NEWER_STATE
+from headwater.node.ownership.claim_rule import RouteAction, route_action
 from tests.unit.node.test_kind_queue import kind
 
 CLAIM, QUEUE, IGNORE = RouteAction

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from consumers.retention.traces import redact_audit
-from headwater.clock import wall_ms
+from consumers.retention.erasure_traces import redact_audit
+from headwater.concurrency.clock import wall_ms
 from headwater.errors import ConfigError
-from headwater.fleet.audit import audit_record
+from headwater.fleet.failures.audit import audit_record
 from headwater.fleet.records import AgentResult, Command, CommandAgent, CommandKind, CommandReply
 from headwater.node import command_queue
 from headwater.node.background import TaskPool

@@ -8,18 +8,18 @@ from typing import Any
 
 import pytest
 
-from headwater.agent.lease import LeaseClock
 from headwater.config import Config
 from headwater.encryption import Keyring, new_key
 from headwater.encryption.exports import decrypt_export
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.log.exports import decode_export
-from headwater.node.agent_run import AgentRun
+from headwater.log.snapshots.exports import decode_export
 from headwater.node.background import TaskPool
-from headwater.node.fencing import LeaseGuard, save_session
 from headwater.node.hosted import HostedAgent, kind_of
-from headwater.state.ledger import LedgerEntries
+from headwater.node.ownership.fencing import LeaseGuard, save_session
+from headwater.node.steps.agent_run import AgentRun
+from headwater.producer.ownership.lease import LeaseClock
 from headwater.state.model import AgentState, new_document
+from headwater.state.runtime.ledger import LedgerEntries
 from headwater.tiers.files import open_files
 from tests.support.processes import eventually
 from tests.support.wiring import new_slot
@@ -54,7 +54,7 @@ class FakeSession:
         self.invalidated.append(error)
 
     def _made(self, *args: Any) -> Any:
-        from headwater.agent.base import SessionBase
+        from headwater.producer.sessions.base import SessionBase
 
         self._who = SimpleNamespace(request_id=None)
         self._context = SimpleNamespace(lease=SimpleNamespace(node_id="n1"))

@@ -13,8 +13,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from headwater.agent.hosting import SessionControl
-from headwater.agent.session import Opened
 from headwater.errors import (
     AgentOwned,
     EffectUnknown,
@@ -27,18 +25,20 @@ from headwater.errors import (
 )
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import Command, CommandKind, NodeMode, Route, RouteStatus
-from headwater.log.causes import NO_ROOM, UNKNOWN_EFFECT
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import AgentSlot
-from headwater.node.handover import Handover
+from headwater.log.lifecycle.causes import NO_ROOM, UNKNOWN_EFFECT
 from headwater.node.host import AgentHost
 from headwater.node.hosted import HostedAgent, kind_of
 from headwater.node.outbox import Outbox
-from headwater.node.reclaim import OrphanClaimer
-from headwater.node.starting import PendingStarts
-from headwater.node.watchdog import NodeWatchdog
-from headwater.state.ledger import LedgerEntries
+from headwater.node.ownership.handover import Handover
+from headwater.node.ownership.pending_starts import PendingStarts
+from headwater.node.ownership.reclaim import OrphanClaimer
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.node.steps.watchdog import NodeWatchdog
+from headwater.producer.sessions.session import Opened
+from headwater.producer.steps.session_control import SessionControl
 from headwater.state.model import new_document
+from headwater.state.runtime.ledger import LedgerEntries
 from tests.support.wiring import executor, new_slot, wiring
 
 
@@ -506,7 +506,7 @@ def test_an_agent_that_made_its_node_restart_backs_off_after_the_claim(host, mon
     slot, session = new_slot("a", kind_of(Worker), lambda: 100.0), FakeSession("a", 1)
     session.change = lambda **_: nullcontext(SimpleNamespace(_recorder=None))
     monkeypatch.setattr("headwater.node.host.runtime_of", lambda _: {"blocks": 1})
-    monkeypatch.setattr("headwater.agent.hosting.set_runtime", lambda *_: None)
+    monkeypatch.setattr("headwater.producer.steps.session_control.set_runtime", lambda *_: None)
     host._count_blocks(slot, session)
     slot.start_run(run := AgentRun(session, Worker, None))
     assert slot.begin_step(run) == 5
@@ -528,7 +528,9 @@ def test_the_watchdog_pauses_for_longer_only_while_nothing_needs_it(host, monkey
     watchdog._checked_steps_s, slot.step_started_s = 0.0, float("inf")
     watchdog._check_steps()
     assert watchdog._pause_s() == 0.1
-    monkeypatch.setattr("headwater.node.watchdog.suspended_clock", lambda: slot.kind.deadline_s)
+    monkeypatch.setattr(
+        "headwater.node.steps.watchdog.suspended_clock", lambda: slot.kind.deadline_s
+    )
     watchdog._checked_steps_s, slot.step_started_s = 0.0, 0.5
     watchdog._check_steps()
     assert watchdog._pause_s() == 0.02

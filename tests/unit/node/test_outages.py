@@ -17,7 +17,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
 from confluent_kafka.serialization import SerializationContext
 
-from headwater.node.outages import is_outage
+from headwater.node.sources.outages import is_outage
 
 PAGE = b"<html>Back soon</html>"
 

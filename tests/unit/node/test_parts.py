@@ -11,13 +11,13 @@ from typing import Any, ClassVar
 import pytest
 
 import headwater
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config.convert import as_address
 from headwater.errors import ConfigError
 from headwater.fleet.latency import bucket_of, quantile_ms
-from headwater.node.health import PeerHealth
 from headwater.node.hosted import HostedAgent, StepStatistics, kind_of, load_kinds
-from headwater.node.resources import _lowest_memory_limit, cpu_limit, groups
+from headwater.node.monitoring.health import PeerHealth
+from headwater.node.monitoring.resources import _lowest_memory_limit, cpu_limit, groups
 
 
 class Writer(HostedAgent):

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import ThreadedResolver
 
 from headwater import Config
-from headwater.node.health import HealthEndpoint
+from headwater.node.monitoring.health import HealthEndpoint
 from tests.support.processes import eventually
 
 

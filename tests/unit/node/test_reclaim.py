@@ -14,7 +14,7 @@ from headwater.errors import Unprovable
 from headwater.fleet.records import NodeMode, Route, RouteStatus
 from headwater.log.fold import Head, genesis
 from headwater.node.hosted import kind_of
-from headwater.node.reclaim import ORPHANED_AFTER_S, OrphanClaimer
+from headwater.node.ownership.reclaim import ORPHANED_AFTER_S, OrphanClaimer
 from tests.unit.node.test_agent_slot import Worker
 
 OURS, THEIRS = "n", "m"

@@ -10,13 +10,13 @@ import pytest
 from headwater import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import Heartbeat, NodeMode
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import AgentSlot
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
-from headwater.node.places import Places
-from headwater.node.report import HeartbeatReporter
-from headwater.state.ledger import LedgerEntries
+from headwater.node.limits.queue_places import Places
+from headwater.node.monitoring.heartbeat_report import HeartbeatReporter
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import AgentSlot
 from headwater.state.model import new_document
+from headwater.state.runtime.ledger import LedgerEntries
 from headwater.wire import codec
 from tests.support.wiring import new_slot, wiring
 

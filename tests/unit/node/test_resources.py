@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from headwater.node.resources import ResourceMeter
+from headwater.node.monitoring.resources import ResourceMeter
 
 V2 = {"max": "1000", "current": "950", "stat": "anon 800\ninactive_file 50"}
 V1 = {

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from headwater.node.route_hold import RouteHold
+from headwater.node.steps.route_hold import RouteHold
 
 
 def hold_of(timeout_s):

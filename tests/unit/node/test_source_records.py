@@ -11,13 +11,13 @@ import pytest
 
 from headwater import ConfigError, Done, HostedAgent, Wait
 from headwater.drill.sandbox import abandoned_shadows
-from headwater.kafka.source_consumer import RawRecord
-from headwater.log.deadletters import decode_letter, encode_letter
-from headwater.log.inboxes import inbox_id
-from headwater.log.limits import LIMIT_PREFIX
-from headwater.log.progress import progress_id
-from headwater.node.sources import dead_letter_of, record_of
-from headwater.state.belongings import PAGE_PREFIX, THREAD_PREFIX
+from headwater.kafka.groups.source_consumer import RawRecord
+from headwater.log.messages.dead_letters import decode_letter, encode_letter
+from headwater.log.messages.inboxes import inbox_id
+from headwater.log.messages.limits import LIMIT_PREFIX
+from headwater.log.messages.source_progress import progress_id
+from headwater.node.sources.source import dead_letter_of, record_of
+from headwater.state.runtime.belongings import PAGE_PREFIX, THREAD_PREFIX
 from headwater.testing import Harness
 from tests.unit.node.test_sources import desk, reasons
 

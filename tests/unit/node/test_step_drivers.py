@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
-from headwater.clock import suspended_clock
-from headwater.log.steps import StepMarks
-from headwater.node.agent_run import AgentRun
-from headwater.node.agent_slot import AgentSlot
+from headwater.concurrency.clock import suspended_clock
+from headwater.log.lifecycle.step_marks import StepMarks
 from headwater.node.background import DueTasks
 from headwater.node.hosted import HostedAgent, kind_of
-from headwater.node.step_drivers import AsyncStepDriver, ThreadStepDriver
-from headwater.node.watchdog import find_blocker
+from headwater.node.steps.agent_run import AgentRun
+from headwater.node.steps.agent_slot import AgentSlot
+from headwater.node.steps.drivers import AsyncStepDriver, ThreadStepDriver
+from headwater.node.steps.watchdog import find_blocker
 from tests.support.processes import eventually
 from tests.support.wiring import new_slot
 

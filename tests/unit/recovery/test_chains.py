@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
-from headwater.kafka.reader import NEAR, runs
+from headwater.kafka.consume.reader import NEAR, runs
 from headwater.log.fold import Agent, genesis
-from headwater.log.snapshots import Snapshot, full_snapshot
+from headwater.log.snapshots.proof import Snapshot, full_snapshot
 from headwater.recovery.chains import SnapshotCache
 from headwater.state.model import new_document
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
+from headwater.log.checkpoint_markers import Forget, Note, encode_note
 from headwater.log.checkpoints import Checkpoint, checkpoint_key, encode_checkpoint, mark
 from headwater.log.fold import Head, advance, genesis
-from headwater.log.notes import Forget, Note, encode_note
 from headwater.log.records import StateChange, parse
-from headwater.recovery.checkpoints import _AgentCheckpoints
+from headwater.recovery.history.checkpoints import _AgentCheckpoints
 from headwater.recovery.replay import _description
 from tests.support.compaction import Author, messages
 

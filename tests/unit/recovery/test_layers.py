@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from headwater.log.fold import Agent
 from headwater.log.records import parse
-from headwater.log.sealing import decode_snapshot
-from headwater.log.snapshots import Snapshot
-from headwater.recovery.layers import (
+from headwater.log.snapshots.chunks import decode_snapshot
+from headwater.log.snapshots.proof import Snapshot
+from headwater.recovery.fallbacks import (
     BACKUP,
     CHECKPOINT,
     NEWEST,

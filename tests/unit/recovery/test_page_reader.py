@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from headwater.log.pages import PageRoot, PageRun, cut, rows_of
+from headwater.log.snapshots.index_pages import PageRoot, PageRun, cut, rows_of
 from headwater.recovery.pages import PageReader
 
 

@@ -10,10 +10,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from headwater.errors import InvalidState
-from headwater.log.deletions import ERASES
-from headwater.log.sealing import decode_snapshot, seal
-from headwater.recovery.listing import last_of_each, newest_first
-from headwater.recovery.past import Missing
+from headwater.log.lifecycle.deletions import ERASES
+from headwater.log.snapshots.chunks import decode_snapshot, seal
+from headwater.recovery.history.past import Missing
+from headwater.recovery.history.snapshots import last_of_each, newest_first
 from headwater.state.diff import diff
 from headwater.state.model import Document, new_document, state_hash
 from headwater.state.patch import SET, encode_patch, whole_patch

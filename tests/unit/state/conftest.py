@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from headwater.state.draft import Recorder, StateView
+from headwater.state.drafts.draft import Recorder, StateView
 from headwater.state.model import new_document
 
 

@@ -25,7 +25,7 @@ from headwater.state.patch import (
     decode_patch,
     encode_patch,
 )
-from headwater.state.values import canonical
+from headwater.state.values.codec import canonical
 
 NIGHT = datetime.fromisoformat("2026-10-25T02:30:00.000005")
 

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 
 from headwater.state.compare import Place, compare
 from headwater.state.model import Document, new_document, state_hash
-from headwater.state.values import same
+from headwater.state.values.codec import same
 from tests.property.strategies import documents
 
 

@@ -12,7 +12,7 @@ from headwater.errors import UnsupportedValue
 from headwater.state.diff import diff
 from headwater.state.model import Document, new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op, apply_patch, encode_patch
-from headwater.state.values import copy_value, same
+from headwater.state.values.codec import copy_value, same
 
 MESSAGES = [{"role": "user", "content": f"message {n} " + "x" * 60} for n in range(10)]
 LONG = "x" * 100

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from headwater.errors import UnsupportedValue
-from headwater.state.draft import Recorder, StateView
+from headwater.state.drafts.draft import Recorder, StateView
 from headwater.state.patch import (
     APPEND,
     REMOVE,
@@ -20,7 +20,7 @@ from headwater.state.patch import (
     apply_patch,
     decode_patch,
 )
-from headwater.state.values import MAX_DEPTH, canonical, copy_value, pack, same, unpack
+from headwater.state.values.codec import MAX_DEPTH, canonical, copy_value, pack, same, unpack
 
 
 def _ops(recorder: Recorder) -> list[Op]:

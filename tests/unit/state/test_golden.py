@@ -11,7 +11,7 @@ import pytest
 
 from headwater.state.model import new_document
 from headwater.state.patch import decode_patch
-from headwater.state.values import canonical, unpack
+from headwater.state.values.codec import canonical, unpack
 from tests.unit.state import golden, reference
 
 GOLDEN = json.loads(Path(__file__).with_name("golden_values.json").read_text())

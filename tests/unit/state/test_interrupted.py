@@ -13,10 +13,10 @@ import pytest
 import headwater.state
 from headwater.errors import ChangeRejected, InvalidState
 from headwater.state import patch as patch_module
-from headwater.state.draft import Recorder, StateView
+from headwater.state.drafts.draft import Recorder, StateView
 from headwater.state.model import new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, Op, apply_patch, decode_patch
-from headwater.state.values import canonical, copy_value
+from headwater.state.values.codec import canonical, copy_value
 
 CORE = headwater.state.__path__[0]
 

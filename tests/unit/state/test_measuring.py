@@ -19,12 +19,12 @@ from hypothesis import strategies as st
 
 import headwater
 from headwater import AgentState, TooLarge, UnsupportedValue
-from headwater.agent.call_errors import dump_error
-from headwater.agent.call_inputs import CallInputs
-from headwater.agent.notes import new_note
-from headwater.state.draft import Recorder
-from headwater.state.types import Types
-from headwater.state.values import pack
+from headwater.producer.effects.call_errors import dump_error
+from headwater.producer.effects.call_inputs import CallInputs
+from headwater.producer.publish.markers import new_note
+from headwater.state.drafts.draft import Recorder
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import Types
 from headwater.testing import Harness
 
 LIMIT = 64 << 20

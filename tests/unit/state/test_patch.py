@@ -20,7 +20,7 @@ from headwater.state.patch import (
     decode_patch,
     encode_patch,
 )
-from headwater.state.values import MAX_DEPTH, pack
+from headwater.state.values.codec import MAX_DEPTH, pack
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel, Field, HttpUrl, RootModel, TypeAdapter
 
 from headwater.state.requests import ParsedJson, request_digests
-from headwater.state.types import NO_TYPES, Stored, Types
+from headwater.state.values.conversion import NO_TYPES, Stored, Types
 
 NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
 

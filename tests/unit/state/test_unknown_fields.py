@@ -13,8 +13,9 @@ from pydantic import BaseModel
 import headwater
 from headwater.client.migrations import upgrade_session
 from headwater.errors import ChangeRejected
-from headwater.state import dropped_fields, unknown_fields
-from headwater.state.objects import StoredObject, name_of
+from headwater.state.drafts import dropped_fields
+from headwater.state.values import unknown_fields
+from headwater.state.values.objects import StoredObject, name_of
 from headwater.testing import Harness
 
 

@@ -16,9 +16,9 @@ import msgspec
 import pytest
 
 from headwater.errors import UndecodableRecord, UnsupportedValue
-from headwater.state import special
-from headwater.state import values as state_values
-from headwater.state.values import (
+from headwater.state.values import codec as state_values
+from headwater.state.values import scalars as special
+from headwater.state.values.codec import (
     MAX_DEPTH,
     canonical,
     copy_and_pack,

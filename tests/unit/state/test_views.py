@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from headwater.errors import ChangeRejected
-from headwater.state.draft import Recorder, StateView, plain, read_only
+from headwater.state.drafts.draft import Recorder, StateView, plain, read_only
 from headwater.state.model import FIELDS, new_document
 from headwater.state.patch import (
     APPEND,
@@ -20,7 +20,7 @@ from headwater.state.patch import (
     apply_patch,
     decode_patch,
 )
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
 
 
 def _ops(recorder: Recorder) -> list[Op]:

@@ -6,18 +6,18 @@ from unittest.mock import Mock
 
 import pytest
 
+from consumers.retention.erasure_traces import redact_audit
+from consumers.retention.expiry_share import ExpiryShare
 from consumers.retention.monitoring import RetentionMetrics
-from consumers.retention.sharing import ExpiryShare
-from consumers.retention.traces import redact_audit
-from consumers.strategies.alerting import AlertWatch
-from consumers.strategies.escalation import Escalator
+from consumers.strategies.alerts.conditions import AlertWatch
+from consumers.strategies.alerts.escalation import Escalator
 from headwater import Config
 from headwater.backup.pin import BackupPin
 from headwater.errors import ConfigError
-from headwater.fleet.alerts import condition_name, current_alerts, firing, route_conditions
 from headwater.fleet.conditions import Condition
+from headwater.fleet.failures.alerts import condition_name, current_alerts, firing, route_conditions
+from headwater.fleet.failures.overdue import due_agents
 from headwater.fleet.nodes import NodeProcess
-from headwater.fleet.overdue import due_agents
 from headwater.fleet.records import (
     AgentMode,
     AgentReport,
@@ -27,7 +27,7 @@ from headwater.fleet.records import (
     Route,
     RouteStatus,
 )
-from headwater.fleet.routes import SET_ASIDE, RouteTable
+from headwater.fleet.routes.table import SET_ASIDE, RouteTable
 from headwater.process import endpoint
 from headwater.process.endpoint import Monitor
 from streams.snapshots.compactor import PartitionStats
@@ -200,7 +200,7 @@ def test_expiry_is_overdue_with_a_backlog_and_while_retention_is_stuck(fleet, mo
     passes.succeeded(0, [], 0)
 
     def at(hours):
-        monkeypatch.setattr("consumers.retention.sharing.wall_ms", lambda: hours * hour_ms)
+        monkeypatch.setattr("consumers.retention.expiry_share.wall_ms", lambda: hours * hour_ms)
         retention.conditions = passes.conditions()
         return fleet.after(30)
 

@@ -9,15 +9,15 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from consumers.strategies import delivery, notifiers
-from consumers.strategies.delivery import DeliveryQueue
-from consumers.strategies.escalation import Escalator
-from consumers.strategies.notifiers import CommandNotifier, WebhookNotifier, make_notifiers
-from headwater.clock import wall_ms
+from consumers.strategies.alerts import delivery, notifiers
+from consumers.strategies.alerts.delivery import DeliveryQueue
+from consumers.strategies.alerts.escalation import Escalator
+from consumers.strategies.alerts.notifiers import CommandNotifier, WebhookNotifier, make_notifiers
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Unavailable
-from headwater.fleet.alerts import Alert, escalation_of, resolved
 from headwater.fleet.conditions import Condition
+from headwater.fleet.failures.alerts import Alert, escalation_of, resolved
 from tests.support.processes import eventually
 from tests.support.receiver import receiving
 

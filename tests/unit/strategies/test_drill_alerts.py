@@ -6,13 +6,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from consumers.strategies.alerting import alerts_metric
-from consumers.strategies.escalation import Escalator
-from consumers.strategies.journal import RECEIVED
-from consumers.strategies.notifiers import alert, escalation_json, slack_message
-from headwater.fleet.alerts import escalation_of, firing, resolved
+from consumers.strategies.alerts.conditions import alerts_metric
+from consumers.strategies.alerts.escalation import Escalator
+from consumers.strategies.alerts.notifiers import alert, escalation_json, slack_message
+from consumers.strategies.runs.journal import RECEIVED
 from headwater.fleet.conditions import Condition
-from headwater.fleet.drills import SHADOW_KIND
+from headwater.fleet.failures.alerts import escalation_of, firing, resolved
+from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.fleet.records import (
     Escalation,
     FailureType,

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from consumers.strategies.fleet_view import FleetView
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.fleet import tables

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consumers.strategies.admission import (
+from consumers.strategies.runs.admission import (
     AdmissionRequest,
     RecoveryAdmission,
     RecoveryLimits,

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from headwater.clock import wall_ms
-from headwater.fleet.alerts import RULES, current_alerts, firing
-from headwater.fleet.overdue import OVERDUE_ALERTS
+from headwater.concurrency.clock import wall_ms
+from headwater.fleet.failures.alerts import RULES, current_alerts, firing
+from headwater.fleet.failures.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import AgentMode, AgentReport, KindReport, NodeMode, Route, RouteStatus
-from headwater.log.causes import DEFERRED, NEWER_STATE, NO_THREAD, QUEUED
-from headwater.log.rules import AWAITED, Situation
+from headwater.log.lifecycle.causes import DEFERRED, NEWER_STATE, NO_THREAD, QUEUED
+from headwater.log.lifecycle.rules import AWAITED, Situation
 from tests.unit.strategies.test_alerting import Watched
 
 STALL_S = 900

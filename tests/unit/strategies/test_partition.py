@@ -11,17 +11,17 @@ import msgspec
 import pytest
 
 from consumers.strategies import StrategyResult
-from consumers.strategies.admission import RecoveryAdmission, RecoveryLimits
+from consumers.strategies.alerts.escalation import Escalator
 from consumers.strategies.context import RecoveryContext
-from consumers.strategies.escalation import Escalator
-from consumers.strategies.journal import first_result
 from consumers.strategies.performance_degradation import PerformanceDegradationStrategy
-from consumers.strategies.recovery_partition import RecoveryPartition, RunFactory
-from consumers.strategies.recovery_run import RetryPolicy
+from consumers.strategies.runs.admission import RecoveryAdmission, RecoveryLimits
+from consumers.strategies.runs.journal import first_result
+from consumers.strategies.runs.recovery_partition import RecoveryPartition, RunFactory
+from consumers.strategies.runs.recovery_run import RetryPolicy
 from consumers.strategies.strategy import Strategy
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
-from headwater.fleet.feed import partitions_of
+from headwater.fleet.clients import partitions_of
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import (
     Command,

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consumers.strategies.quarantine import confirmed_crashers, count_strikes
+from consumers.strategies.actions.quarantine import confirmed_crashers, count_strikes
 
 
 def test_an_agent_is_quarantined_after_so_many_nodes_in_a_row() -> None:

@@ -4,10 +4,10 @@ from itertools import count
 
 import pytest
 
-from consumers.strategies import moving
+from consumers.strategies.actions import agent_mover as moving
 from consumers.strategies.context import HandedOver, RecoveryContext
-from consumers.strategies.journal import FOUND, RecoveryJournal, first_result
 from consumers.strategies.node_failure import NodeFailureStrategy
+from consumers.strategies.runs.journal import FOUND, RecoveryJournal, first_result
 from headwater.fleet.nodes import FleetNode
 from headwater.fleet.records import (
     AgentResult,

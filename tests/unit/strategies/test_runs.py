@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 from consumers.strategies import StrategyResult
+from consumers.strategies.actions.agent_mover import AgentMover, Origin, move_away
+from consumers.strategies.alerts.escalation import Escalator
 from consumers.strategies.context import RecoveryContext
-from consumers.strategies.escalation import Escalator
-from consumers.strategies.journal import RecoveryJournal, first_result
-from consumers.strategies.moving import AgentMover, Origin, move_away
-from consumers.strategies.recovery_run import RecoveryRun, RetryPolicy
-from headwater.clock import suspended_clock
+from consumers.strategies.runs.journal import RecoveryJournal, first_result
+from consumers.strategies.runs.recovery_run import RecoveryRun, RetryPolicy
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.fleet.nodes import FleetNode

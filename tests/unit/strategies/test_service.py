@@ -9,7 +9,7 @@ import pytest
 
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
-from headwater.clock import suspended_clock
+from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.fleet.records import FailureEvent, FailureType, Severity

@@ -10,11 +10,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from consumers.strategies.alerts.escalation import Escalator
 from consumers.strategies.context import RecoveryContext
-from consumers.strategies.escalation import Escalator
-from consumers.strategies.journal import RecoveryJournal, bounded, bounded_record, first_result
 from consumers.strategies.node_failure import NodeFailureStrategy
-from headwater.clock import suspended_clock, wall_ms
+from consumers.strategies.runs.journal import RecoveryJournal, bounded, bounded_record, first_result
+from headwater.concurrency.clock import suspended_clock, wall_ms
 from headwater.config import Config
 from headwater.fleet.nodes import FleetNode, NodeProcess
 from headwater.fleet.records import (

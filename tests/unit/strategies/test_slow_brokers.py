@@ -7,10 +7,10 @@ import pytest
 
 from consumers.strategies import app
 from headwater import Config
-from headwater.cli.doctor import _round_trip
-from headwater.fleet.slow_brokers import SlowBrokers
-from headwater.kafka import round_trips
-from headwater.kafka.round_trips import round_trips_of
+from headwater.cli.setup.doctor import _round_trip
+from headwater.fleet.failures.slow_brokers import SlowBrokers
+from headwater.kafka.health import round_trips
+from headwater.kafka.health.round_trips import round_trips_of
 from headwater.process.endpoint import Monitor
 from tests.unit.strategies.test_alerting import Watched
 

@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from consumers.strategies.alerts.escalation import attempts_of
+from consumers.strategies.alerts.notifiers import WebhookNotifier, alert
 from consumers.strategies.app import built_in
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
-from consumers.strategies.escalation import attempts_of
-from consumers.strategies.journal import failure_of, first_result
-from consumers.strategies.notifiers import WebhookNotifier, alert
-from consumers.strategies.recovery_partition import FailureQueue
+from consumers.strategies.runs.journal import failure_of, first_result
+from consumers.strategies.runs.recovery_partition import FailureQueue
 from consumers.strategies.strategy import StrategyResult, check_names, choose, user_strategies
 from headwater import loader as plugins
 from headwater.errors import ConfigError

@@ -9,8 +9,8 @@ import pytest
 
 from consumers.strategies.data_inconsistency import DataInconsistencyStrategy
 from headwater.errors import Unavailable
-from headwater.fleet.effects import unknown_effects_failure
-from headwater.state.ledger import CLEAN_UP, LEDGER, RecordedEffect
+from headwater.fleet.failures.unknown_effects import unknown_effects_failure
+from headwater.state.runtime.ledger import CLEAN_UP, LEDGER, RecordedEffect
 
 
 @pytest.mark.parametrize("ended_at", [None, 7])

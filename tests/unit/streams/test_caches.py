@@ -7,20 +7,21 @@ from dataclasses import replace
 import pytest
 from confluent_kafka import Message
 
-from headwater.clock import wall_ms
+from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.config.checkpoint_policy import CheckpointPolicies
 from headwater.errors import ConfigError
-from headwater.log.inboxes import inbox_id
-from headwater.log.lists import GONE
-from headwater.log.lives import LIFE_HEADER, LIFE_KEY, LifeNote, encode_life
-from headwater.log.notes import Note, encode_note
+from headwater.log.checkpoint_markers import Note, encode_note
+from headwater.log.lifecycle.entry import LIFE_HEADER, LIFE_KEY, LifeNote, encode_life
+from headwater.log.messages.inboxes import inbox_id
 from headwater.log.records import Kind, encode_outside
+from headwater.log.snapshots.index_lists import GONE
 from headwater.recovery.chains import SnapshotCache
-from headwater.state.life import START, StartRecord
 from headwater.state.patch import REMOVE, SET, encode_patch
-from headwater.state.runtime import NEXT, RUNTIME
-from streams.snapshots import Bounds, Compactor, Timing, app, ledger
+from headwater.state.runtime.entries import NEXT, RUNTIME
+from headwater.state.runtime.lifecycle import START, StartRecord
+from streams.snapshots import Bounds, Compactor, Timing, app
+from streams.snapshots import accumulator as ledger
 from streams.snapshots.caches import CacheShares
 from streams.snapshots.offline import offline_settings
 from streams.snapshots.partition import Partition

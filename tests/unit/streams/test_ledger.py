@@ -11,9 +11,9 @@ from confluent_kafka import Message
 
 from headwater.log.chain import partition_of
 from headwater.log.fold import genesis
-from headwater.log.snapshots import IndexEntry, encode_entry
+from headwater.log.snapshots.proof import IndexEntry, encode_entry
 from headwater.wire import MARKER
-from streams.snapshots.ledger import Ledger
+from streams.snapshots.accumulator import Ledger
 from streams.snapshots.store import Committed
 from streams.snapshots.tracked import Position
 from tests.support.compaction import STARTS, Author, messages

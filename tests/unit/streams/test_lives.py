@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from headwater.fleet.deriving import RecordedRoutes, derived_routes, labels_record
 from headwater.fleet.records import Route, RouteStatus
-from headwater.fleet.routes import LABELS
+from headwater.fleet.routes.derivation import RecordedRoutes, derived_routes, labels_record
+from headwater.fleet.routes.table import LABELS
 from headwater.log.fold import genesis
-from headwater.log.large import decode_large, encode_large
-from headwater.log.lives import (
+from headwater.log.large_patches import decode_large, encode_large
+from headwater.log.lifecycle.entry import (
     NO_LIFE,
     DeletionNote,
     Duty,
@@ -21,7 +21,7 @@ from headwater.log.lives import (
     after_restore,
 )
 from headwater.state.patch import REMOVE, SET, decode_patch, encode_patch
-from headwater.state.runtime import RUNTIME
+from headwater.state.runtime.entries import RUNTIME
 
 PATH = ["tool_contexts", RUNTIME]
 START = {"kind": "Chat", "labels": {"user": "ann"}, "parent": "p", "topic": "children", "epoch": 0}

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from consumers.detectors.performance_degradation import PerformanceDegradationDetector
-from headwater.cli import doctor
+from headwater.cli.setup import doctor
 from headwater.config import Config
 from headwater.errors import Fenced
 from headwater.fleet.records import Metric
@@ -20,11 +20,11 @@ from headwater.log.chain import partition_of, record_digest
 from headwater.log.skips import Skip, encode_skip
 from headwater.recovery.chains import SnapshotCache
 from headwater.wire import MARKER
+from streams.snapshots.accumulator import Parked
 from streams.snapshots.commit import CommitSettings
-from streams.snapshots.ledger import Parked
 from streams.snapshots.partition import Bounds, CommitTurns, Partition, Phase, Timing
 from streams.snapshots.planner import Limits
-from streams.snapshots.reconciler import Reconciler
+from streams.snapshots.routes.reconciler import Reconciler
 from streams.snapshots.strategy import Outweigh
 from tests.support.compaction import Author, MemoryStore, check_store, messages
 

@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from headwater.config.checkpoint_policy import TRIGGERS, CheckpointPolicies, CheckpointPolicy
 from headwater.config.tables import encode_own_policy
 from headwater.errors import ConfigError
+from headwater.log.checkpoint_markers import Forget, Note, PolicyNote, encode_note
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
-from headwater.log.deletions import ERASES, KEEPS
-from headwater.log.notes import Forget, Note, PolicyNote, encode_note
-from headwater.log.snapshots import decode_entry
+from headwater.log.lifecycle.deletions import ERASES, KEEPS
+from headwater.log.snapshots.proof import decode_entry
 from headwater.state.patch import APPEND, REMOVE, SET, encode_patch
-from headwater.state.values import pack
+from headwater.state.values.codec import pack
+from streams.snapshots.accumulator import Ledger
+from streams.snapshots.checkpoints.policy import OFF, Schedule, triggered
 from streams.snapshots.commit import Commit
-from streams.snapshots.ledger import Ledger
-from streams.snapshots.policy import OFF, Schedule, triggered
 from tests.support.compaction import STARTS, Author, Failure, MemoryStore
 from tests.support.rig import Rig
 

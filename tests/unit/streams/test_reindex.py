@@ -10,10 +10,10 @@ import pytest
 from headwater.errors import Unprovable
 from headwater.log.chain import NO_RECORD
 from headwater.log.records import parse
-from headwater.log.sealing import decode_snapshot, is_chunk_key
-from headwater.log.snapshots import IndexEntry, encode_entry
-from headwater.recovery.layers import Event, Events
-from streams.snapshots.reindex import entry_at
+from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
+from headwater.log.snapshots.proof import IndexEntry, encode_entry
+from headwater.recovery.fallbacks import Event, Events
+from streams.snapshots.index.reindex import entry_at
 from tests.support.compaction import Author, check_entry, check_store, folded, messages
 from tests.support.rig import Rig
 

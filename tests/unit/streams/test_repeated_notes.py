@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from headwater.backup.archive import Archive, append
 from headwater.backup.format import CHECKPOINTS, INDEX
-from headwater.log import lives
+from headwater.log.checkpoint_markers import Forget, Note, PolicyNote, encode_note
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint
 from headwater.log.fold import genesis
-from headwater.log.notes import Forget, Note, PolicyNote, encode_note
+from headwater.log.lifecycle import entry as lives
 from headwater.log.records import Kind, encode_outside
-from headwater.log.snapshots import encode_entry
+from headwater.log.snapshots.proof import encode_entry
 from headwater.tiers import open_tier
-from streams.snapshots import noted
+from streams.snapshots.checkpoints import known_ids as noted
 from streams.snapshots.offline import _ArchiveStore
 from tests.support.compaction import Author
 from tests.support.rig import Rig

@@ -5,11 +5,11 @@ from itertools import pairwise
 
 import pytest
 
-from headwater.kafka.source_consumer import RawRecord
-from headwater.kafka.source_groups import GroupOffsets
-from headwater.log.progress import RecordMark, SourceProgress, progress_id
-from headwater.node.sources import dead_letter_of
-from streams.rebuild.rereading import RewoundSource
+from headwater.kafka.groups.source_consumer import RawRecord
+from headwater.kafka.groups.source_lag import GroupOffsets
+from headwater.log.messages.source_progress import RecordMark, SourceProgress, progress_id
+from headwater.node.sources.source import dead_letter_of
+from streams.rebuild.source_rewind import RewoundSource
 
 END = 400
 

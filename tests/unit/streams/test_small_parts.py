@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from headwater.config import Config
-from headwater.text import Throttle
+from headwater.diagnostics.text import Throttle
 from streams.snapshots import Compactor
 from streams.snapshots.commit import Counts
 from streams.snapshots.lag import Lag

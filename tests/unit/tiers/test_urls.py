@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from headwater.diagnostics.text import without_password
 from headwater.errors import ConfigError, KeyNotFound, Unavailable
-from headwater.text import without_password
 from headwater.tiers import open_tier
 from headwater.tiers.urls import shareable
 

@@ -9,12 +9,12 @@ from msgspec.msgpack import Ext, encode
 from headwater import Config
 from headwater.backup.archive import Archive
 from headwater.backup.names import Manifest, decode_manifest, encode_manifest
-from headwater.backup.prove import prove
+from headwater.backup.verify import prove
 from headwater.errors import ConfigError, CorruptData, UnsupportedFormat
 from headwater.log.checkpoints import decode_checkpoint
-from headwater.log.exports import decode_export, encode_export, split_export
 from headwater.log.records import parse
-from headwater.state.special import DATETIME
+from headwater.log.snapshots.exports import decode_export, encode_export, split_export
+from headwater.state.values.scalars import DATETIME
 from headwater.upgrade.backups import open_backup
 from headwater.upgrade.exports import read_export
 from headwater.upgrade.values import convert

@@ -26,7 +26,7 @@ from headwater.ext.graph_threads.segment import (
     TranscriptRow,
     WholeCheckpoint,
 )
-from headwater.state.belongings import LAYOUT_KEY
+from headwater.state.runtime.belongings import LAYOUT_KEY
 
 LAYOUT = 1
 """In ``state.data`` of threads and pages."""

@@ -9,7 +9,7 @@ from msgspec import DecodeError, msgpack
 from headwater import AgentState, HeadwaterError, PointNotFound
 from headwater.ext.graph_threads.history import PageSummary, ThreadHistory, blocks_of
 from headwater.ext.graph_threads.segment import BlockCodec, HistorySegment, Serialized
-from headwater.state.belongings import LAYOUT_KEY
+from headwater.state.runtime.belongings import LAYOUT_KEY
 
 _CHANNEL = "messages"
 _LAST_OBJECT_CODE = 5  # LangGraph's extension types up to it are module, class and content

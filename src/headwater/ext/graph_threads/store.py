@@ -43,7 +43,6 @@ from headwater import (
     Session,
     Unprovable,
 )
-from headwater.agent.group_commit import Contest, GroupCommit, QueuedWrite, TryAgain, repeat
 from headwater.ext._common import agent_id
 from headwater.ext._unclaimed import without_checkpoints
 from headwater.ext.graph_threads.history import (
@@ -59,12 +58,19 @@ from headwater.ext.graph_threads.segment import (
     TaskWrite,
     WholeCheckpoint,
 )
-from headwater.recovery.thread_marks import WORK, ThreadMark, awaits_rewind, before_any_work
-from headwater.state.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
+from headwater.producer.publish.group_commit import (
+    Contest,
+    GroupCommit,
+    QueuedWrite,
+    TryAgain,
+    repeat,
+)
+from headwater.recovery.history.thread_marks import WORK, ThreadMark, awaits_rewind, before_any_work
 from headwater.state.conversations import FORK_COPY
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of, set_runtime
-from headwater.state.values import copy_value
+from headwater.state.runtime.belongings import LAYOUT_KEY, PAGE_PREFIX, THREAD_PREFIX, attached_to
+from headwater.state.runtime.entries import runtime_of, set_runtime
+from headwater.state.values.codec import copy_value
 
 T = TypeVar("T")
 type ThreadWrite = Callable[[ThreadHistory], object]

@@ -59,7 +59,7 @@ from importlib import metadata
 from headwater.ext._common import needs_extra, stand_in
 
 with needs_extra("langgraph"):
-    from headwater.ext.langgraph._moving import acopy_threads, copy_threads
+    from headwater.ext.langgraph._copy_threads import acopy_threads, copy_threads
     from headwater.ext.langgraph._saver import HeadwaterSaver
 
 try:

@@ -17,10 +17,10 @@ from headwater.ext.langgraph._failed_turns import is_turn_error
 from headwater.ext.langgraph._questions import as_data
 from headwater.ext.langgraph._saver import HeadwaterSaver
 from headwater.ext.langgraph._stopped_turns import REPORT_ID, messages_of, subgraph_updates
-from headwater.recovery.thread_marks import WORK, before_any_work, next_mark
+from headwater.recovery.history.thread_marks import WORK, before_any_work, next_mark
 from headwater.state.conversations import FORK_COPY
 from headwater.state.model import Document
-from headwater.state.runtime import runtime_of
+from headwater.state.runtime.entries import runtime_of
 
 
 class _PinnedHistory(NamedTuple):

@@ -25,11 +25,11 @@ from headwater import (
     TooLarge,
     UnsupportedValue,
 )
-from headwater.agent.call_errors import causes_of
+from headwater.diagnostics.text import Content, error_text
 from headwater.ext.langgraph._checkpoints import place_of
 from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._saver import HeadwaterSaver
-from headwater.text import Content, error_text
+from headwater.producer.effects.call_errors import causes_of
 
 log = logging.getLogger("headwater.langgraph")
 

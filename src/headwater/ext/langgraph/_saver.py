@@ -36,6 +36,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from headwater import AgentNotFound, AsyncClient, Client, ConfigError, Conflict
+from headwater.concurrency.threads import WakeUp
 from headwater.errors import describe
 from headwater.ext._common import client_of
 from headwater.ext._owned import attach_to_owner, attach_to_owner_async
@@ -73,7 +74,6 @@ from headwater.ext.langgraph._ordering import (
     follow_ids,
     is_continuation,
 )
-from headwater.threads import WakeUp
 
 if TYPE_CHECKING:
     from langgraph.checkpoint.base import DeltaChannelHistory

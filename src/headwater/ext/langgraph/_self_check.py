@@ -16,9 +16,9 @@ from langgraph.graph import START, StateGraph
 from langsmith import tracing_context
 
 from headwater import HostedAgent
+from headwater.diagnostics.text import error_text
 from headwater.ext._common import incompatible, is_tested
 from headwater.ext.langgraph._saver import HeadwaterSaver
-from headwater.text import error_text
 
 _AGENT = "headwater-self-check"
 _ANSWERS = {"approve": True, "notify": False}

@@ -41,7 +41,7 @@ from headwater.ext.langgraph._failed_turns import (
 )
 from headwater.ext.langgraph._questions import as_data, comparable
 from headwater.ext.langgraph._run_saver import LEDGER_TIME
-from headwater.state.ledger import RecordedEffect
+from headwater.state.runtime.ledger import RecordedEffect
 
 REPORT, REPORT_ID = "finished_before_stop", "hw_stop_"
 """Name and id prefix of the tool call that lists finished calls which the conversation lacks."""

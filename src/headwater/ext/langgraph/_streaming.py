@@ -13,8 +13,8 @@ from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
 from headwater import WEAK, AsyncSession, HeadwaterError
-from headwater.agent.stream_batches import StreamBatches
-from headwater.state.draft import StateView
+from headwater.producer.steps.stream_batches import StreamBatches
+from headwater.state.drafts.draft import StateView
 
 STREAM = "stream"
 """The key in ``state.data``: by the id of a message, its ``node`` and its ``text`` so far.

@@ -17,10 +17,10 @@ from headwater import AsyncSession, CodeMismatch, current_agent, plain
 from headwater.ext.langgraph._checkpoints import config_of
 from headwater.ext.langgraph._questions import comparable
 from headwater.ext.langgraph._run_saver import RunSaver, stored_answers
-from headwater.recovery.thread_marks import LIFE, MARK, ThreadMark
-from headwater.state.belongings import RESTORED_RUN
-from headwater.state.ledger import LEDGER
-from headwater.state.runtime import runtime_of, set_runtime
+from headwater.recovery.history.thread_marks import LIFE, MARK, ThreadMark
+from headwater.state.runtime.belongings import RESTORED_RUN
+from headwater.state.runtime.entries import runtime_of, set_runtime
+from headwater.state.runtime.ledger import LEDGER
 
 
 def has_work(state: Any) -> bool:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from headwater.agent.effect_blocks import running_call
-from headwater.agent.stream_batches import StreamBatches
 from headwater.errors import ConfigError, describe
-from headwater.functions.chat.stopping import TurnStop
+from headwater.functions.chat.turn_stop import TurnStop
 from headwater.functions.journal import STREAM
 from headwater.functions.replay import Replay
-from headwater.state.draft import StateView
+from headwater.producer.effects.blocks import running_call
+from headwater.producer.steps.stream_batches import StreamBatches
+from headwater.state.drafts.draft import StateView
 
 
 class TurnDrafts:

@@ -11,10 +11,10 @@ from headwater.errors import HeadwaterError
 from headwater.functions.copies import TurnCopies
 from headwater.functions.journal import STREAM
 from headwater.functions.replay import Replay
-from headwater.state.draft import StateView
-from headwater.state.inbox import Message
-from headwater.state.journal import APPENDED, COVERED, JOURNAL, MESSAGE_IDS, NOTES, REPLACED
-from headwater.state.values import pack
+from headwater.state.drafts.draft import StateView
+from headwater.state.runtime.inbox import Message
+from headwater.state.runtime.journal import APPENDED, COVERED, JOURNAL, MESSAGE_IDS, NOTES, REPLACED
+from headwater.state.values.codec import pack
 
 CHAT_KEY = "ag-ui:"
 """Begins the key of a browser's message, before its caller's digest, a colon, and its own id."""

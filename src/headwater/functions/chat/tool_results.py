@@ -13,19 +13,19 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
-from headwater.functions.actions import CallKind
+from headwater.functions.calls.actions import CallKind
+from headwater.functions.calls.identity import name_of
+from headwater.functions.calls.planned import PlannedCall
 from headwater.functions.chat.preview import id_in_key
-from headwater.functions.chat.stopping import TurnStop
+from headwater.functions.chat.turn_stop import TurnStop
 from headwater.functions.copies import TurnCopies
-from headwater.functions.identity import name_of
-from headwater.functions.planned import PlannedCall
 from headwater.functions.replay import Replay
-from headwater.functions.saga_scope import SagaScope, current_saga
-from headwater.state import chat_messages as sdk
-from headwater.state.inbox import Message
-from headwater.state.journal import ATTEMPTS, MODEL, is_refusal
-from headwater.state.ledger import RecordedEffect
-from headwater.state.stopping import STOP_REPORT, STOP_REPORT_PARTS
+from headwater.functions.sagas.scope import SagaScope, current_saga
+from headwater.state.runtime import chat_messages as sdk
+from headwater.state.runtime.inbox import Message
+from headwater.state.runtime.journal import ATTEMPTS, MODEL, is_refusal
+from headwater.state.runtime.ledger import RecordedEffect
+from headwater.state.runtime.turn_stop import STOP_REPORT, STOP_REPORT_PARTS
 
 _STOPPED = "The user stopped the turn."
 _UNKNOWN = "This call has no result; if it had begun, it may have taken effect."

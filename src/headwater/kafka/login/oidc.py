@@ -19,9 +19,9 @@ from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import Request, urlopen
 
+from headwater.diagnostics.text import hide_passwords
 from headwater.errors import AuthenticationFailed, ConfigError, Unavailable
 from headwater.kafka.login.tls import trusting
-from headwater.text import hide_passwords
 
 _MAX_ANSWER_BYTES = 1 << 20
 _TIMEOUT_S = 10.0

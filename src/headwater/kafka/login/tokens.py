@@ -22,10 +22,10 @@ from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
+from headwater.diagnostics.text import error_text
 from headwater.errors import AuthenticationFailed, ConfigError, HeadwaterError, Unavailable
 from headwater.kafka.properties import security_protocol
 from headwater.loader import load_named
-from headwater.text import error_text
 
 log = logging.getLogger("headwater.kafka")
 

@@ -1,0 +1,1 @@
+"""The background audit, which compares stored states with their events."""

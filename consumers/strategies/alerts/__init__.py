@@ -1,0 +1,1 @@
+"""Escalates to people what no strategy repairs."""

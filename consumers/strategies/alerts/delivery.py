@@ -1,0 +1,200 @@
+"""Delivers notifications in the background, and retries those that fail.
+
+A delivery succeeds only with a 2xx status or exit code 0. Redirects are not followed, and a command
+may run for 10 s. A failed delivery is retried for 12 hours, at intervals that grow from 1 s to 60
+s. Up to 1,000 notifications wait for each receiver. After a 429 or a ``Retry-After``, delivery
+pauses for the requested time, between a second and an hour, or else for 10 s. If an instance dies,
+the next one delivers the rest, so a duplicate is possible.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+
+from headwater.concurrency.clock import back_off
+from headwater.concurrency.loops import LoopThreads, Restart
+from headwater.config import Config
+from headwater.errors import HeadwaterError
+from headwater.fleet.records import Escalation
+
+from .notifiers import Notifier, RateLimited, outgoing
+
+log = logging.getLogger("headwater.strategies")
+
+RETRY_FOR_S = 12 * 3600.0
+REPEAT_S = 60.0
+"""How often alerts are sent again to notifiers that let them expire, or lose them at a restart."""
+_FIRST_S = 1.0
+_LONGEST_S = 60.0
+_MOST_WAITING = 1000
+_CLOSE_S = 3.0
+
+OnDelivery = Callable[[Escalation, Notifier, str], None]
+"""Called after a delivery, and with the error after its first failed attempt."""
+
+
+@dataclass(slots=True, eq=False)
+class Delivery:
+    """A notification on its way. ``tried`` is set after its first attempt, or while its receiver
+    asks for a pause.
+    """
+
+    escalation: Escalation
+    queued_s: float
+    due_s: float
+    attempts: int = 0
+    tried: threading.Event = field(default_factory=threading.Event)
+
+
+class DeliveryQueue:
+    """The notifications of one notifier. Those of one escalation arrive in order; one that is
+    refused does not hold up other escalations, unless the receiver asks for a pause. Thread-safe.
+
+    ``config`` decides whether the notifier gets texts, also if it is the application's own.
+    """
+
+    def __init__(
+        self,
+        notifier: Notifier,
+        on_delivery: OnDelivery = lambda *_: None,
+        config: Config | None = None,
+    ) -> None:
+        self._config = config
+        self.notifier = notifier
+        self._on_delivery = on_delivery
+        self._changed = threading.Condition()
+        self._waiting: list[Delivery] = []
+        self._loops = LoopThreads(prefix="")
+        self._closed = False
+        self._spaced_until_s = self._paused_until_s = float("-inf")
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def put(self, escalation: Escalation) -> Delivery:
+        """Queue a notification, unless the same one still waits."""
+        with self._changed:
+            for each in self._waiting:
+                if each.escalation == escalation:
+                    return each
+            if len(self._waiting) >= _MOST_WAITING:
+                self._drop(self._waiting[0])
+            delivery = Delivery(escalation, time.monotonic(), time.monotonic())
+            self._waiting.append(delivery)
+            if self._paused_until_s > delivery.queued_s:
+                delivery.tried.set()
+            self._changed.notify_all()
+            self._loops.on_demand("notifier", self._run, Restart(), self._changed)
+            return delivery
+
+    def close(self) -> None:
+        """Retry no more; wait a few seconds for first attempts."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+        self._loops.join(_CLOSE_S)
+
+    def _run(self, _: threading.Event) -> None:
+        while (delivery := self._next()) is not None:
+            problem = self._attempt(delivery.escalation)
+            delivery.attempts += 1
+            try:
+                if not problem or delivery.attempts == 1:
+                    self._on_delivery(delivery.escalation, self.notifier, problem)
+            finally:  # or a bug in the callback would repeat the notification without end
+                self._conclude(delivery, problem)
+
+    def _conclude(self, delivery: Delivery, problem: str) -> None:
+        with self._changed:
+            self._spaced_until_s = time.monotonic() + getattr(self.notifier, "spacing_s", 0.0)
+            delivery.due_s = time.monotonic() + back_off(delivery.attempts, _FIRST_S, _LONGEST_S)
+            if not problem:
+                self._remove(delivery)
+            elif delivery.due_s > delivery.queued_s + RETRY_FOR_S:
+                self._drop(delivery)
+        delivery.tried.set()
+
+    def _next(self) -> Delivery | None:
+        with self._changed:
+            while self._waiting:
+                firsts = {each.escalation.failure_id: each for each in reversed(self._waiting)}
+                delivery = min(firsts.values(), key=lambda each: each.due_s)
+                if self._closed and (delivery.attempts or self._paused_until_s > time.monotonic()):
+                    break
+                due_s = max(delivery.due_s, self._spaced_until_s, self._paused_until_s)
+                if (left_s := due_s - time.monotonic()) <= 0:
+                    return delivery
+                self._changed.wait(left_s)
+            return None
+
+    def _attempt(self, escalation: Escalation) -> str:
+        try:
+            self.notifier.notify(outgoing(escalation, self._config))
+        except HeadwaterError as error:
+            log.error("escalation %s not delivered, retrying: %s", escalation.failure_id, error)
+            if isinstance(error, RateLimited):
+                self._pause(error.pause_s)
+            return str(error)
+        except Exception as error:
+            log.exception("notifier %s failed", self.notifier.name)
+            return f"{self.notifier.name}: {type(error).__name__}"
+        return ""
+
+    def _pause(self, pause_s: float) -> None:
+        with self._changed:
+            self._paused_until_s = time.monotonic() + pause_s
+            for each in self._waiting:  # no recovery waits for the pause's end
+                each.tried.set()
+
+    def _remove(self, delivery: Delivery) -> None:
+        self._waiting = [each for each in self._waiting if each is not delivery]
+
+    def _drop(self, delivery: Delivery) -> None:
+        failure_id = delivery.escalation.failure_id
+        log.error("escalation %s: gave up delivering it to %s", failure_id, self.notifier.name)
+        self._remove(delivery)
+
+
+def await_attempts(deliveries: Iterable[Delivery], timeout_s: float) -> None:
+    """Wait until each was tried once, at most so long in all."""
+    deadline_s = time.monotonic() + timeout_s
+    for each in deliveries:
+        each.tried.wait(max(0.0, deadline_s - time.monotonic()))
+
+
+class DeliveryReceipts:
+    """Which version of each escalation each notifier has received, so that another instance can
+    deliver the rest.
+
+    A receipt is the key of a tombstone in ``escalations``: other readers ignore it, and Kafka
+    deletes it after a day.
+    """
+
+    _MARK = "!notified"
+    _MOST = 100_000
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._updated_at: dict[tuple[str, str], str] = {}
+
+    def key(self, escalation: Escalation, notifier: Notifier) -> str:
+        """The receipt of a delivery."""
+        return f"{self._MARK}|{escalation.updated_at}|{escalation.failure_id}|{notifier.name}"
+
+    def take(self, key: str) -> None:
+        """Apply the key of any tombstone."""
+        parts = key.split("|", 3)
+        if len(parts) == 4 and parts[0] == self._MARK:
+            with self._lock:
+                self._updated_at[parts[2], parts[3]] = parts[1]
+                if len(self._updated_at) > self._MOST:
+                    del self._updated_at[next(iter(self._updated_at))]
+
+    def has(self, escalation: Escalation, notifier: Notifier, *, any_version: bool = False) -> bool:
+        """Whether the notifier has received the escalation."""
+        found = self._updated_at.get((escalation.failure_id, notifier.name))
+        return found is not None and (any_version or found == str(escalation.updated_at))

@@ -1,0 +1,232 @@
+"""Escalates failures to people: writes the record in ``escalations``, and calls the notifiers."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from headwater.concurrency.clock import wall_ms
+from headwater.config import Config
+from headwater.errors import HeadwaterError
+from headwater.fleet.clients import Sender
+from headwater.fleet.failures.alerts import Alert, firing
+from headwater.fleet.failures.audit import audit
+from headwater.fleet.failures.drills import SHADOW_KIND, is_of_drill
+from headwater.fleet.records import Escalation, EscalationStatus, RecoveryResult, RecoveryStatus
+from headwater.fleet.sizes import RECORD_BYTES
+
+from ..fleet_view import FleetView
+from ..runs.journal import RECEIVED, RecoveryJournal, bounded_record, failure_of
+from .delivery import (
+    REPEAT_S,
+    RETRY_FOR_S,
+    Delivery,
+    DeliveryQueue,
+    DeliveryReceipts,
+    await_attempts,
+)
+from .notifiers import LogNotifier, Notifier
+
+log = logging.getLogger("headwater.strategies")
+
+_ATTEMPT_S = 12.0
+_JUST_SENT_S = 5.0
+
+
+class Escalator:
+    """Opens and closes escalations. Thread-safe."""
+
+    def __init__(
+        self,
+        sender: Sender,
+        fleet: FleetView,
+        notifiers: Sequence[Notifier],
+        node_id: str,
+        config: Config | None = None,
+    ) -> None:
+        self._sender = sender
+        self._fleet = fleet
+        self._queues = [DeliveryQueue(each, self._note, config) for each in notifiers]
+        self.receipts = DeliveryReceipts()
+        self._by = f"strategy:{node_id}"
+
+    def open(
+        self, journal: RecoveryJournal, message: str, *, wait: bool = True, anew: bool = False
+    ) -> None:
+        """Open an escalation with everything that was tried, or update it, and notify. Without
+        ``wait``, notify in the background. An acknowledgement stays, unless ``anew``.
+        """
+        result = journal.result
+        before = self._fleet.escalation(result.failure_id)
+        known = None if anew else before
+        ours = (
+            known if known is not None and known.status is not EscalationStatus.RESOLVED else None
+        )
+        now = wall_ms()
+        escalation = Escalation(
+            failure_id=result.failure_id,
+            type=result.type,
+            severity=result.severity,
+            component=result.component,
+            message=message,
+            tried=attempts_of(result),
+            status=EscalationStatus.OPEN if ours is None else ours.status,
+            by=self._by if ours is None else ours.by,
+            note="" if ours is None else ours.note,
+            opened_at=now if ours is None else ours.opened_at,
+            updated_at=now,
+            # Labels identify an alert, so they must not change while it is open.
+            drill=self._drill_of(result) if ours is None else ours.drill,
+        )
+        journal.audit("escalated", message, {"attempts": result.attempt})
+        self._put(journal, escalation, wait=wait)
+
+        def is_read_back() -> bool:
+            found = self._fleet.escalation(result.failure_id)
+            return found is not None and (found == escalation or found != before)
+
+        # Otherwise a recovery that ends at once would find nothing to close.
+        self._fleet.wait_for(is_read_back, _ATTEMPT_S)
+
+    def close(self, journal: RecoveryJournal, message: str) -> None:
+        """Resolve an escalation that is open, because automation has recovered from the failure."""
+        known = self._fleet.escalation(journal.result.failure_id)
+        if known is None or known.status is EscalationStatus.RESOLVED:
+            return
+        closed = Escalation(
+            failure_id=known.failure_id,
+            type=known.type,
+            severity=known.severity,
+            component=known.component,
+            message=message,
+            tried=attempts_of(journal.result),
+            status=EscalationStatus.RESOLVED,
+            by=self._by,
+            note=known.note,
+            opened_at=known.opened_at,
+            updated_at=wall_ms(),
+            drill=known.drill,
+        )
+        journal.audit("escalation.closed", message)
+        self._put(journal, closed, wait=False)
+
+    def publish(self, escalation: Escalation) -> None:
+        """Write the escalation of a condition, or its end, and notify in the background."""
+        over = escalation.status is EscalationStatus.RESOLVED
+        if not over:
+            escalation = replace(escalation, drill=self._drill(escalation.component))
+        # The end may follow an erasure, which leaves later records if the id is used again.
+        message = "the condition has ended" if over else escalation.message
+        self._audit("alert.resolved" if over else "alert.fired", escalation, message)
+        self._sender.put("escalations", escalation.failure_id, escalation)
+        self._notify(escalation)
+        self._fleet.wait_for(
+            lambda: self._fleet.escalation(escalation.failure_id) == escalation, _ATTEMPT_S
+        )
+
+    def end_failure(self, failure_id: str) -> None:
+        """Report that an escalated failure has cleared, which closes its escalation."""
+        result = self._fleet.outcome(failure_id)
+        if result is not None and result.status is RecoveryStatus.ESCALATED:
+            over = replace(failure_of(result), resolved=True, resolved_at=wall_ms())
+            self._sender.put("recovery", failure_id, over, by=over.component)
+
+    def notify_later(self, escalation: Escalation, *, again: bool = False) -> None:
+        """Call the notifiers that have not received this, in the background. With ``again``, only
+        those that an earlier instance has missed, and those whose alerts expire unless repeated.
+        """
+        if again:
+            self._notify(escalation, lambda each: self._is_due_again(escalation, each))
+        else:
+            self._notify(escalation, lambda each: not self.receipts.has(escalation, each))
+
+    @property
+    def undelivered(self) -> int:
+        """The number of notifications that wait for their delivery."""
+        return sum(map(len, self._queues))
+
+    def stop(self) -> None:
+        """Leave undelivered notifications to the next instance."""
+        for queue in self._queues:
+            queue.close()
+
+    def _drill(self, component: str) -> bool | None:
+        """The field ``drill`` of a new escalation."""
+        return is_of_drill(component, self._fleet.route, self._fleet.process) or None
+
+    def _drill_of(self, result: RecoveryResult) -> bool | None:
+        """A shadow may be deleted before its failure is escalated, which then tells its kind."""
+        is_of_shadow = failure_of(result).context.get("kind") == SHADOW_KIND
+        return is_of_shadow or self._drill(result.component)
+
+    def _is_due_again(self, escalation: Escalation, notifier: Notifier) -> bool:
+        age_s = (wall_ms() - escalation.updated_at) / 1000
+        missed = _JUST_SENT_S < age_s < RETRY_FOR_S and not self.receipts.has(escalation, notifier)
+        if escalation.status is EscalationStatus.RESOLVED:
+            return missed and self.receipts.has(escalation, notifier, any_version=True)
+        if isinstance(notifier, LogNotifier):
+            return False
+        return missed or (notifier.repeats and age_s > REPEAT_S / 2)
+
+    def _notify(
+        self, escalation: Escalation, wanted: Callable[[Notifier], bool] = lambda _: True
+    ) -> list[Delivery]:
+        queues = [each for each in self._queues if wanted(each.notifier)]
+        if queues and self._is_part_of_crash_loop(escalation):
+            queues = [each for each in queues if isinstance(each.notifier, LogNotifier)]
+        return [each.put(escalation) for each in queues]
+
+    def _is_part_of_crash_loop(self, escalation: Escalation) -> bool:
+        """Whether it is one more crash of a service whose crash loop has an alert."""
+        service = f"service:{escalation.component.partition(':')[0]}"
+        return Alert.of(escalation).name == "ServiceDown" and any(
+            each.component == service and each.since < escalation.opened_at
+            for each in firing(self._fleet.escalations())
+        )
+
+    def _note(self, escalation: Escalation, notifier: Notifier, problem: str) -> None:
+        if not problem and self.receipts.has(escalation, notifier):
+            return  # a repetition
+        # Without waiting for Kafka, whose outage must not delay further notifications.
+        try:
+            if not problem and not isinstance(notifier, LogNotifier):
+                receipt = self.receipts.key(escalation, notifier)
+                self.receipts.take(receipt)
+                self._sender.send("escalations", receipt, None)
+            status = escalation.status.lower()
+            message = problem or f"the {notifier.name} was notified that the alert is {status}"
+            action = "notify.failed" if problem else "notified"
+            self._audit(action, escalation, message, notifier=notifier.name)
+        except (HeadwaterError, BufferError) as error:
+            log.warning("escalation %s: not in the audit: %s", escalation.failure_id, error)
+
+    def _audit(self, action: str, escalation: Escalation, message: str, **detail: str) -> None:
+        audit(
+            self._sender, self._by, action, escalation.component,
+            failure_id=escalation.failure_id, message=message, detail=detail,
+        )  # fmt: skip
+
+    def _put(self, journal: RecoveryJournal, escalation: Escalation, *, wait: bool) -> None:
+        journal.settle()
+        self._sender.put("escalations", escalation.failure_id, escalation)
+        deliveries = self._notify(escalation)
+        if wait:
+            await_attempts(deliveries, _ATTEMPT_S)
+
+
+def attempts_of(result: RecoveryResult) -> list[dict[str, Any]]:
+    """What was tried: each attempt with its steps and result."""
+    found: dict[int, dict[str, Any]] = {}
+    for step in bounded_record(result, RECORD_BYTES // 2).steps:
+        number, _, name = step.name.partition(".")
+        if step.name == RECEIVED or not number.isdigit():
+            continue
+        attempt = found.setdefault(int(number), {"attempt": int(number), "steps": []})
+        if name == "result":
+            attempt |= step.detail
+        else:
+            attempt["steps"].append(step.to_record() | {"detail": step.detail})
+    return [found[number] for number in sorted(found)]

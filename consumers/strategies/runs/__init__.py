@@ -1,0 +1,1 @@
+"""Admits recoveries, runs them, and records each step."""

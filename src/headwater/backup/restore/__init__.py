@@ -1,0 +1,1 @@
+"""Fills an empty cluster from a backup, and repairs what refers to lost records."""

@@ -1,0 +1,1 @@
+"""Commands that inspect, control and change agents."""

@@ -1,0 +1,1 @@
+"""Commands that back up, verify, repair and rebuild stored data."""

@@ -1,0 +1,1 @@
+"""Commands that show the fleet and its failures, and run drills."""

@@ -1,0 +1,1 @@
+"""Commands that run processes: a local Kafka, services, nodes and the web server."""

@@ -1,0 +1,1 @@
+"""Commands that plan and check an installation: topics, keys and `doctor`."""

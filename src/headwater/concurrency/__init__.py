@@ -1,0 +1,1 @@
+"""Clocks, threads and background loops. Nothing here knows agents or Kafka."""

@@ -1,0 +1,266 @@
+"""Makes many calls on one thread, so that their records share requests.
+
+A *staged* call is a generator that yields where it would wait for the brokers. A wave advances each
+of its calls to that point, and only then waits. :func:`alone` runs the same code for one caller.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
+from concurrent.futures import Future
+from contextvars import copy_context
+from functools import cached_property, partial
+from itertools import islice
+from typing import Any, NamedTuple, TypeVar
+
+from headwater.concurrency.threads import (
+    CallCancelled,
+    ElasticThreads,
+    as_task_call,
+    complete,
+    keep_caller,
+    places_of_loop,
+)
+
+T = TypeVar("T")
+
+WAVE_SIZE = 256
+_THREADS = 32
+_LEAST_SIZE, _WAVE_S = 16, 2.0
+"""On a slow machine waves shrink to take so long, or the reconciler would join in their work."""
+_GATHER_S, _LONGEST_GATHER_S = 0.02, 0.1
+"""While a wave is under way, the next one begins so long after it, for each of its calls."""
+
+
+class _SharedCall(NamedTuple):
+    function: Callable[..., Sequence[Any]]
+    arguments: tuple[Hashable, ...]
+    item: Any
+
+
+_APART = object()
+type Staged[T] = Generator[object, Any, T]
+
+
+def in_wave() -> Staged[bool]:
+    """Let the other calls of the wave come as far; whether there are any."""
+    return bool((yield None))
+
+
+def shared[U](
+    function: Callable[..., Sequence[U]], *arguments: Hashable, item: object
+) -> Staged[U]:
+    """Call ``function(*arguments, items)`` once for all calls of the wave that have come as far.
+    It returns one result for each item. Its error is raised in each of them.
+    """
+    result: U = yield _SharedCall(function, arguments, item)
+    return result
+
+
+def apart() -> Staged[None]:
+    """Leave the wave for another thread, before work that would hold up the other calls."""
+    yield _APART
+
+
+def alone[T](call: Staged[T]) -> T:
+    """Make a staged call, or the rest of it, by itself."""
+    try:
+        asked = next(call)
+        while True:
+            if not isinstance(asked, _SharedCall):
+                asked = next(call)
+                continue
+            try:
+                (result,) = asked.function(*asked.arguments, [asked.item])
+            except Exception as error:  # noqa: BLE001 - raised in the call
+                asked = call.throw(error)
+            else:
+                asked = call.send(result)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        call.close()
+
+
+class _Member:
+    """A call of a wave. It keeps its caller's context variables, on whichever thread it runs."""
+
+    __slots__ = ("answer", "call", "context", "error", "outcome")
+
+    def __init__(self, call: Staged[Any]) -> None:
+        self.call, self.context = call, copy_context()
+        self.context.run(keep_caller)
+        self.outcome: Future[Any] = Future()
+        self.answer: object = None
+        self.error: BaseException | None = None
+
+    def advance(self) -> object:
+        """What it asks for next, unless it has its outcome."""
+        try:
+            if (error := self.error) is None:
+                return self.context.run(self.call.send, self.answer)
+            self.error = None
+            return self.context.run(self.call.throw, error)
+        except StopIteration as end:
+            self.outcome.set_result(end.value)
+        except (Exception, CallCancelled) as failure:  # noqa: BLE001 - its caller gets it
+            self.outcome.set_exception(failure)
+        return None
+
+    def finish_alone(self) -> None:
+        try:
+            self.outcome.set_result(self.context.run(alone, self.call))
+        except BaseException as error:
+            self.outcome.set_exception(error)
+            if not isinstance(error, Exception | CallCancelled):
+                raise
+
+
+_SideWork = tuple[Future[Any], Callable[[], Any]]
+
+
+class Waves:
+    """Runs staged calls. Thread-safe. Unless it ``has_threads``, only on those of its callers."""
+
+    def __init__(self, *, has_threads: bool = True) -> None:
+        self.has_threads = has_threads
+        self._beside = ElasticThreads(_THREADS, "headwater-apart")
+        self._leaders = ElasticThreads(_THREADS, "headwater-wave")
+        self._changed = threading.Condition()
+        self._waiting: list[_Member] = []
+        self._running, self._next_s = 0, 0.0
+        self.size = WAVE_SIZE
+        """The most calls of the next wave."""
+
+    @cached_property
+    def of_reads(self) -> Waves:
+        """Separate waves for calls that only read, so that these hold up no write."""
+        return Waves(has_threads=self.has_threads)
+
+    def together(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
+        """Make calls in waves on this thread; their outcomes, when all have ended."""
+        members, left = [_Member(call) for call in calls], list[_SideWork]()
+        try:
+            waiting = iter(members)
+            while wave := list(islice(waiting, self.size)):
+                self._run(wave, left)
+            for work in left:
+                _awaited(*work).result()
+        finally:
+            for future, _ in left:
+                future.cancel()
+        return [each.outcome for each in members]
+
+    def submit(self, call: Staged[T]) -> Future[T]:
+        """Make a call in the next wave, which begins at once unless another one is under way."""
+        member = _Member(call)
+        with self._changed:
+            if not self._waiting:
+                self._leaders.submit(self._lead)
+            self._waiting.append(member)
+        return member.outcome
+
+    def submit_all(self, calls: Iterable[Staged[T]]) -> list[Future[T]]:
+        """:meth:`submit` for calls that are to share their waves."""
+        with self._changed:
+            return [self.submit(call) for call in calls]
+
+    def gathering(self, calls: Sequence[Staged[T]]) -> Staged[list[T]]:
+        """Make several calls within a staged one, in waves that the others of its wave share.
+        Raises the first of their errors, when all have ended.
+        """
+        if len(calls) <= 1:
+            return [(yield from calls[0])] if calls else []
+        return [each.result() for each in (yield from shared(self._gather_all, item=calls))]
+
+    def _gather_all(self, groups: Sequence[Sequence[Staged[T]]]) -> list[list[Future[T]]]:
+        outcomes = iter(self.together(call for calls in groups for call in calls))
+        return [list(islice(outcomes, len(calls))) for calls in groups]
+
+    async def join(self, call: Staged[T], kind: str) -> T:
+        """:meth:`submit` for a task. Where that is cancelled, the call is stopped and awaited.
+        However many calls of one ``kind`` wait, those of another come in the next wave.
+        """
+        async with places_of_loop(kind, WAVE_SIZE):
+            return await as_task_call(partial(self.submit, call))
+
+    def retire(self) -> None:
+        """End the idle threads now."""
+        for each in (self, self.of_reads):
+            each._leaders.retire()
+            each._beside.retire()
+
+    def _lead(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._running, self._next_s - time.monotonic())
+            members = self._waiting[: self.size]
+            del self._waiting[: len(members)]
+            gather_s = min(_GATHER_S * len(members), _LONGEST_GATHER_S)
+            self._running, self._next_s = self._running + 1, time.monotonic() + gather_s
+            if self._waiting:
+                self._leaders.submit(self._lead)
+        try:
+            self._run(members, [])
+        finally:
+            with self._changed:
+                self._running -= 1
+                self._changed.notify_all()
+
+    def _run(self, members: Sequence[_Member], left: list[_SideWork]) -> None:
+        """One wave. The calls that leave it are added to ``left``."""
+        active = dict.fromkeys(m for m in members if m.outcome.set_running_or_notify_cancel())
+        try:
+            if len(active) == 1:
+                active.popitem()[0].finish_alone()
+            busy_s = 0.0
+            while active:
+                busy_s += self._round(active, left)
+            if self.has_threads and len(members) >= _LEAST_SIZE:
+                fitting = int(len(members) * _WAVE_S / busy_s) if busy_s else WAVE_SIZE
+                self.size = max(_LEAST_SIZE, min(fitting, WAVE_SIZE))
+        except BaseException as error:
+            for member in (each for each in active if not each.outcome.done()):
+                member.context.run(member.call.close)
+                member.outcome.set_exception(error)
+            raise
+
+    def _round(self, active: dict[_Member, None], left: list[_SideWork]) -> float:
+        """Returns the time of the calls' own work: a smaller wave would wait no less."""
+        began_s = time.monotonic()
+        groups: dict[tuple[Any, ...], dict[_Member, object]] = {}
+        for member in list(active):
+            asked = member.advance()
+            member.answer = True
+            if isinstance(asked, _SharedCall):
+                groups.setdefault((asked.function, *asked.arguments), {})[member] = asked.item
+            elif asked is _APART:
+                del active[member]
+                left.append(self._begin(member.finish_alone))
+            elif member.outcome.done():
+                del active[member]
+        busy_s = time.monotonic() - began_s
+        calls = [
+            partial(call[0], *call[1:], list(items.values())) for call, items in groups.items()
+        ]
+        begun = [self._begin(call, is_own=not n) for n, call in enumerate(calls)]
+        for members, work in zip(groups.values(), begun, strict=True):
+            try:
+                for member, answer in zip(members, _awaited(*work).result(), strict=True):
+                    member.answer = answer
+            except Exception as error:  # noqa: BLE001 - raised in each call
+                for member in members:
+                    member.error = error
+        return busy_s
+
+    def _begin(self, call: Callable[[], Any], *, is_own: bool = False) -> _SideWork:
+        return self._beside.submit(call) if self.has_threads and not is_own else Future(), call
+
+
+def _awaited[T](future: Future[T], call: Callable[[], T]) -> Future[T]:
+    """Make a call here if no thread has begun it: all of them may be waiting for this one."""
+    if future.cancel():
+        complete(future := Future(), call)()
+    return future

@@ -1,0 +1,1 @@
+"""Failures as operators see them: alerts, incidents, drills and the audit."""

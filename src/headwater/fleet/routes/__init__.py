@@ -1,0 +1,1 @@
+"""Which node runs each agent, and which node should."""

@@ -1,0 +1,1 @@
+"""Sagas, and the rule for which exceptions undo them."""

@@ -1,0 +1,1 @@
+"""The parallel tasks of an async function, in their recorded order."""

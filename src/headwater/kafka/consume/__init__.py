@@ -1,0 +1,1 @@
+"""Reads partitions by offset, without a consumer group."""

@@ -1,0 +1,1 @@
+"""Encrypts record values in the clients, with the data keys of the topic `keys`."""

@@ -1,0 +1,1 @@
+"""Consumer groups: membership, and the sources that nodes consume in groups."""

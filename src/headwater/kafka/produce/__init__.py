@@ -1,0 +1,1 @@
+"""Produces records, and waits until the brokers have stored them."""

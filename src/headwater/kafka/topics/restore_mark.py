@@ -1,0 +1,29 @@
+"""The mark in ``layout`` that a cluster was restored from a backup, which lacks the newest effects.
+
+While it is set, agents treat their new effects as unknown. The last record with the header counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from confluent_kafka import Message
+
+from headwater.config import Config
+from headwater.kafka.topics.layout import append_layout, read_layout
+
+_HEADER = "headwater.restored"
+
+
+def mark_in(records: Iterable[Message]) -> int:
+    """The time in ms of the restore that these records of the layout name; 0 without a mark."""
+    found: list[Any] = [dict(each.headers() or ()).get(_HEADER) for each in records]
+    return int(next(filter(None, reversed(found)), 0))
+
+
+def write_mark(config: Config, restored_at: int) -> None:
+    """Set the mark, or remove it with 0."""
+    records = read_layout(config)
+    if mark_in(records) != restored_at:
+        append_layout(config, records[0].value() or b"", [(_HEADER, b"%d" % restored_at)])

@@ -1,0 +1,1 @@
+"""Parents and their children: starts children, reports their outcomes, and holds a family."""

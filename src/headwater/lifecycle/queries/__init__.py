@@ -1,0 +1,1 @@
+"""Finds agents, and reads their status and result."""

@@ -1,0 +1,625 @@
+"""Starts and stops hosted agents, with or without a running node.
+
+The act of a start is the agent's first change, which decides between rival starts. Its labels, and
+a route without a node, which nodes pick up, are derived from that.
+
+Notes:
+- A new agent's kind can be any name, because its node may start later.
+- ``hw.stop`` returns once no further step can run, even if the agent has no node or its node is
+  dead. The agent keeps its state, its wait and its unread messages.
+- A stop is written under a claim of its own, so only a later start or a cancellation's clean-up
+  ends it. An abandoned step may continue, but its changes and effects are refused.
+- If an agent's owner has died, a call that needs the agent first waits until the lease has expired.
+- A paused or stopped agent that is woken takes its step when it continues. Several wakes may result
+  in one step. A wake is not a message, so ``take`` and ``hw.inbox`` do not show it.
+- Waking by a kind's name matches the name that an agent last ran under. Waking by a class also
+  wakes its ``former_kinds``.
+- ``hw.stop`` gives a running step five seconds to finish. If a function is in a call that is not
+  idempotent, that call gets 20 s to return.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from headwater.concurrency.threads import check_cancelled
+from headwater.concurrency.waves import Staged, alone, apart, shared
+from headwater.config import Config
+from headwater.config.levels import EVENTUAL
+from headwater.diagnostics.crash_points import crash_point
+from headwater.diagnostics.tracing import current_traceparent
+from headwater.errors import (
+    AgentExists,
+    AgentNotFound,
+    AgentOwned,
+    AuthenticationFailed,
+    Conflict,
+    TerminalError,
+    Unavailable,
+    Unprovable,
+)
+from headwater.fleet.records import Route, RouteStatus
+from headwater.fleet.routes.derivation import (
+    FAILED_REASON,
+    derived_routes,
+    labels_record,
+    route_without_node,
+)
+from headwater.fleet.routes.directory import AgentDirectory
+from headwater.fleet.routes.table import LABELS
+from headwater.kafka.health.round_trips import round_trips_of
+from headwater.lifecycle.family.children import Children, ParentVersion
+from headwater.lifecycle.queries.confirmation import confirmed
+from headwater.lifecycle.queries.finder import resting, route_of_life
+from headwater.lifecycle.queries.route_lookup import may_have_resumed, stands_in
+from headwater.lifecycle.repeated_starts import Upgrade, check_repetition, first_task_entry
+from headwater.log.fold import Head
+from headwater.log.lifecycle.causes import FAILED_OUTCOME, PERSON, Cause
+from headwater.log.lifecycle.entry import START_HEADER, Duty
+from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation, situation_in
+from headwater.log.messages.inboxes import InboxRequest
+from headwater.producer.consistency.causality import Headers
+from headwater.producer.messages.inboxes import delete_inherited_inbox
+from headwater.producer.ownership.claim import CLAIM_TRIPS, Claimant, owned_by, same_session
+from headwater.producer.publish.staged_calls import glancing, looking
+from headwater.producer.sessions.context import Context
+from headwater.producer.sessions.lifetime import own, releasing
+from headwater.producer.sessions.session import Session
+from headwater.producer.sessions.unclaimed import UnclaimedSession
+from headwater.producer.steps.cycle import complete_step
+from headwater.producer.steps.traces import TRACE
+from headwater.recovery import Recovered
+from headwater.recovery.bulk import noted_agent, noted_life
+from headwater.recovery.history.checkpoints import head_of
+from headwater.state.drafts.draft import StateView
+from headwater.state.ids import check_first_start, is_built_in
+from headwater.state.model import Document
+from headwater.state.runtime.belongings import has_relatives
+from headwater.state.runtime.entries import runtime_of, set_runtime
+from headwater.state.runtime.inbox import has_set_aside
+from headwater.state.runtime.lifecycle import (
+    FIRST_TASK,
+    FRESH,
+    NODES_VERSION,
+    SPAWNED,
+    START,
+    STARTED_AT,
+    STRICT,
+    KindLike,
+    StartRecord,
+    outcome_of,
+    parent_of,
+    run_again,
+    start_of,
+    state_version_of,
+)
+from headwater.state.runtime.spawns import Spawn
+from headwater.state.values.conversion import Stored
+
+_ASK_AGAIN_S = 2.0
+_WAKES_AT_ONCE = 16
+
+
+class AgentLives:
+    """Starts and stops agents for one client. Thread-safe."""
+
+    def __init__(self, context: Callable[[], Context]) -> None:
+        self._context = context
+        self.kinds: dict[str, KindLike] = {}
+        """The classes that this process runs, by their present and former names."""
+        self.children = Children(context, self.starting, self.retry, self.is_under_way)
+
+    def start(self, agent_id: str, start: StartRecord, *args: Any, **options: Any) -> bool:
+        """:meth:`starting` by itself."""
+        return alone(self.starting(agent_id, start, *args, **options))
+
+    def starting(
+        self,
+        agent_id: str,
+        start: StartRecord,
+        task: Any,
+        version: int | None = None,
+        former: Collection[str] = (),
+        upgrade: Upgrade | None = None,
+        *,
+        parent_version: ParentVersion | None = None,
+        send: Callable[[Document, bool], Staged[None]] | None = None,
+        found: Recovered | None = None,
+        if_finished: Callable[[], Staged[bool]] | None = None,
+    ) -> Staged[bool]:
+        """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
+        names. ``send`` gets the state, and whether it is new, before the agent is routed, so that
+        its first step finds the messages; a stopped agent then stays stopped. ``found`` is a glance
+        at the agent, which the caller no longer uses. With ``send`` or ``parent_version``, the task
+        and the labels are only for a new agent, and are not compared.
+        """
+        context = self._context()
+        create = partial(self._create, start, task, version, parent_version, is_whole=send is None)
+        found = found or (yield from glancing(context.recovery, agent_id))
+        route, outcome = None, None if found.head.sequence else (yield from create(found, None))
+        is_new = outcome is not None
+        while outcome is None:
+            yield from apart()
+            # Before the state, so that a route that says DONE is not newer than it.
+            route, found = self._route(agent_id), context.recovery.look(agent_id)
+            outcome = yield from create(found, route)
+        (created, document), head = outcome, found.head
+        crash_point("start.after_create")
+        first = start_of(document)
+        is_stale = created or (route and first and not route.is_of_life(first.epoch, first.kind))
+        present = None if is_stale else route
+        kind = present.kind if present else (first or start).kind
+        if start.parent is not None and not created:
+            self._check_is_child(agent_id, document, start.parent, parent_version)
+        if send is None and parent_version is None and has_relatives(agent_id, document):
+            self._check_not_being_deleted(agent_id)
+        # A node writes the present name of a renamed kind into the route.
+        if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
+            raise AgentExists(
+                f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}. That first request "
+                "is stored; use another id, or delete this agent first"
+            )
+        if send is not None:
+            yield from send(document, is_new)
+        elif not (created or parent_version or is_built_in(start.kind)):
+            check_repetition(context.recovery, found, task, start.labels, upgrade)
+        if outcome_of(document) is not None:
+            return if_finished is not None and (yield from if_finished())
+        # If this call wrote a start and the document has none, the id was deleted and reused.
+        may_resume = start.parent is None and send is None and not created
+        if first is not None and present is None and (created or head.epoch <= first.epoch):
+            yield from self._derive_start(agent_id, first, route)
+        elif may_resume and (present is None or _is_resumable(present, first, head)):
+            context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
+        return created
+
+    def _check_is_child(
+        self, agent_id: str, document: Document, parent: str, parent_version: ParentVersion | None
+    ) -> None:
+        """For a spawn that has found an agent under its id."""
+        if self._is_child(parent, document):
+            return
+        recovery = self._context().recovery
+        if parent_version is not None:  # raises if this call is the one that is late
+            parent_version(recovery.look(agent_id))
+        if Duty.UNDO in noted_life(recovery, parent).owed:
+            raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
+        raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
+
+    def _check_not_being_deleted(self, agent_id: str) -> None:
+        if noted_life(self._context().recovery, agent_id).is_being_deleted:
+            raise Unavailable(
+                f"agent {agent_id!r} is being deleted, and its id is not free yet; try again"
+            )
+
+    def _route(self, agent_id: str) -> Route | None:
+        recovery, directory = self._context().recovery, self._context().directory
+        if (recent := directory.recent_route(agent_id)).is_certain:
+            return recent.route or resting(recovery, agent_id)
+        head, life = noted_agent(recovery, agent_id)
+        if recent.holds_for(head):
+            return recent.route
+        route = route_of_life(head, life)
+        if route is not None and route.needs_node and head.owned:
+            route = replace(route, node_id=head.node_id)
+        # Only the topic tells whether an agent that waits for a node has its route.
+        needs_topic = (route and route.pending) or may_have_resumed(head, life)
+        if stands_in(recovery, agent_id, life) and not needs_topic:
+            return route
+        return directory.route(agent_id) or resting(recovery, agent_id)
+
+    def _is_child(self, parent: str, document: Document) -> bool:
+        """Of the parent's present life: that of a deleted one can be restored by itself."""
+        spawned = runtime_of(document).get(SPAWNED)
+        return parent_of(document) == parent and (not spawned or self.has_version(parent, spawned))
+
+    def _derive_start(self, agent_id: str, start: StartRecord, stale: Route | None) -> Staged[None]:
+        directory, labels = self._context().directory, dict[str, Route | None]()
+        if stale is not None:
+            directory.derive_labels(agent_id, start.labels)
+        elif start.labels:
+            labels[LABELS + agent_id] = labels_record(agent_id, start.labels)
+        crash_point("start.before_route")
+        epoch = max(stale.epoch if stale else 0, start.epoch)
+        route = route_without_node(agent_id, start.kind, RouteStatus.RUNNING, epoch, "")
+        yield from shared(_derive_all, directory, item={agent_id: route, **labels})
+
+    def _create(
+        self,
+        start: StartRecord,
+        task: Any,
+        version: int | None,
+        parent_version: ParentVersion | None,
+        found: Recovered,
+        route: Route | None,
+        *,
+        is_whole: bool,
+    ) -> Staged[tuple[bool, Document] | None]:
+        """Write the start into a new agent, or into one that never ran on a node. Returns whether
+        this call did, and the state; None if another record came first. A node need not wait for
+        the route of a new agent whose start ``is_whole``.
+        """
+        head, document = found.head, found.agent.document
+        # A claim that has met the DELETE revives an id, and its process may have died.
+        is_blank = head.exists and head.version and not document["session_id"]
+        is_taken = head.exists and not is_blank and start.parent
+        if is_taken or start_of(document) or self.is_routed(found, route):
+            return False, document
+        check_first_start(found.agent_id, start.kind)
+        spawned = parent_version(found) if parent_version else None
+        with suppress(Conflict), releasing(self._open_for_start(found)) as session:
+            if start_of(session._document) or (start.parent and session._document["session_id"]):
+                return None
+            if is_blank:
+                delete_inherited_inbox(self._context(), session.recovered, is_owner=head.owned)
+            with suppress(AgentOwned):
+                first = start._replace(epoch=max(head.epoch, session.epoch - 1))
+                draft = partial(self._draft_start, session, first, task, version, spawned)
+                if isinstance(session, UnclaimedSession):
+                    marks: Headers = [(START_HEADER, start.kind.encode())]
+                    yield from session._changing(draft, marks * (is_whole and not head.sequence))
+                else:
+                    with session._internal_change() as state:
+                        draft(state)
+                return True, session._document
+        return None
+
+    def _draft_start(
+        self,
+        session: Session | UnclaimedSession,
+        start: StartRecord,
+        task: Any,
+        version: int | None,
+        spawned: int | None,
+        state: StateView,
+    ) -> None:
+        """A new state gets the kind's state version, or else the connection's."""
+        if version == NODES_VERSION:
+            version = state_version_of(self.kinds.get(start.kind, start.kind))
+        is_new = not session._document["session_id"]
+        if is_new and version:
+            session._expect_version(version)
+            set_runtime(state._recorder, STRICT, version > 1 or None)
+        elif is_new and version == NODES_VERSION and session._code_version is None:
+            set_runtime(state._recorder, FRESH, session.version + 1)
+        if task is not None:
+            state.task = task
+        set_runtime(state._recorder, START, start._asdict())
+        types, version = self._context().recovery.types, version or session._code_version
+        entry = first_task_entry(task, state._recorder.document, version, types)
+        set_runtime(state._recorder, FIRST_TASK, entry)
+        set_runtime(state._recorder, STARTED_AT, self._context().now_ms())
+        set_runtime(state._recorder, SPAWNED, spawned)
+        if trace := current_traceparent():
+            set_runtime(state._recorder, TRACE, trace)
+
+    def _open_for_start(self, found: Recovered) -> Session | UnclaimedSession:
+        context, who = self._context(), same_session(found)
+        if found.head.owned:  # by a program, which may have died
+            return own(context, who, "wait", patience_s(context.config, found))
+        return UnclaimedSession(context, who, found)
+
+    def retry(self, found: Recovered, spawn: Spawn) -> bool:
+        """Run a failed child again; False if it has changed since it was ``found``. The claim lets
+        the new route outrank the last owner's.
+        """
+        with releasing(self._claim(found)) as session:
+            if session.version != found.version:
+                return False
+            with session.change(level=EVENTUAL) as state:
+                run_again(state._recorder, spawn.retry, spawn.start["topic"])
+                if spawn.task is not None:
+                    state.task = Stored(spawn.task)
+        crash_point("life.after_retry")
+        self._resume(session)
+        return True
+
+    def _claim(self, found: Recovered) -> Session:
+        context, who = self._context(), same_session(found)
+        return own(context, who, "wait", patience_s(context.config, found), found.version)
+
+    def _resume(self, session: Session) -> None:
+        context, name = self._context(), session.agent_id
+        kind = noted_life(context.recovery, name).kind
+        context.directory.set_status(name, kind, RouteStatus.RUNNING, session.epoch)
+
+    def has_version(self, agent_id: str, version: int) -> bool:
+        """See :class:`Lives`."""
+        last = self._context().recovery.deletions.last(agent_id)
+        return last is None or last.version <= version
+
+    def has_epoch(self, found: Recovered, epoch: int) -> bool:
+        """See :class:`Lives`."""
+        start = start_of(found.agent.document)
+        if not found.head.exists or (start is not None and epoch > start.epoch):
+            return found.head.exists
+        last = self._context().recovery.deletions.last(found.agent_id)
+        return last is None or epoch > last.epoch
+
+    def is_under_way(self, found: Recovered) -> Staged[bool]:
+        """Whether an agent's start is complete: it has a route, or was claimed since."""
+        if (start := start_of(found.agent.document)) is None or found.head.epoch > start.epoch:
+            return start is not None
+        route = yield from shared(self._context().directory.routes, item=found.agent_id)
+        return self.is_routed(found, route)
+
+    def is_routed(self, found: Recovered, route: Route | None) -> bool:
+        """Whether a route is that of the agent's present life."""
+        if route is None or not found.head.exists:
+            return False
+        if (start := start_of(found.agent.document)) is not None:
+            return route.is_of_life(start.epoch, start.kind)
+        last = self._context().recovery.deletions.last(found.agent_id)
+        return route.is_of_life(0 if last is None else last.epoch, "")
+
+    def forget(self, agent_id: str, *, with_labels: bool = True) -> None:
+        """:meth:`forgetting` by itself."""
+        alone(self.forgetting(agent_id, with_labels=with_labels))
+
+    def forget_deleted(self, agent_id: str) -> None:
+        """:meth:`forget` after a deletion. It writes a tombstone in vain rather than read all of
+        ``routes``, unless the id has a successor already.
+        """
+        recovery, directory = self._context().recovery, self._context().directory
+        if not (keys := directory.possible_keys(agent_id)):
+            return
+        if not (found := recovery.look(agent_id)).head.exists:
+            with suppress(AuthenticationFailed):  # it may not need that right
+                directory.derive(dict.fromkeys(keys))
+                alone(self._deriving_successor(recovery.advance(found)))
+                return
+        self.forget(agent_id)
+
+    def forgetting(self, agent_id: str, *, with_labels: bool = True) -> Staged[None]:
+        """Remove from ``routes`` what a deleted agent has left, and nothing of its successor."""
+        context, directory = self._context(), self._context().directory
+        route, has_labels, is_marked = yield from shared(directory.records_of, item=agent_id)
+        labels = {LABELS + agent_id: None} if with_labels and has_labels else {}
+        if with_labels and is_marked:
+            directory.unmark_set_aside(agent_id)
+        if route is None and not labels:
+            return
+        if self.is_routed((yield from looking(context.recovery, agent_id)), route):
+            return
+        yield from shared(_derive_all, directory, item=labels)
+        yield from shared(_forget_all, directory, item=agent_id)
+        yield from self._deriving_successor((yield from looking(context.recovery, agent_id)))
+
+    def _deriving_successor(self, found: Recovered) -> Staged[None]:
+        """Tombstones may have removed the route and labels of one that has just been started."""
+        context, directory = self._context(), self._context().directory
+        agent_id, document = found.agent_id, found.agent.document
+        if (start := start_of(document)) is None or outcome_of(document) is not None:
+            return
+        yield from apart()
+        head, life = noted_agent(context.recovery, agent_id)
+        if life.status in ("", RouteStatus.RUNNING):
+            yield from self._derive_start(agent_id, start, None)
+        else:  # it was stopped since, or is the deleted agent, restored
+            records = derived_routes(agent_id, life, head.epoch)
+            directory.write(agent_id, {key: each for key, each in records.items() if each})
+
+    def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
+        """See :class:`Lives`."""
+        self.children.start(parent, version, spawns)
+
+    def report(self, agent_id: str, document: Document, error: str = "") -> None:
+        """See :class:`Lives`."""
+        self.children.report(agent_id, document, error)
+
+    def wake_all(self, agent_ids: Sequence[str], *, missing_ok: bool = False) -> list[str]:
+        """:meth:`wake` for several at once. A terminal error of one is raised after the others."""
+        woken: list[str] = []
+        errors: list[TerminalError] = []
+
+        def wake_confirmed(name: str) -> bool:
+            return confirmed(self._context(), name, partial(self.wake, name), operator.not_)
+
+        wake = self.wake if missing_ok else wake_confirmed
+        with ThreadPoolExecutor(_WAKES_AT_ONCE, "headwater-wake") as threads:
+            for first in range(0, len(agent_ids), _WAKES_AT_ONCE):
+                check_cancelled()
+                batch = agent_ids[first : first + _WAKES_AT_ONCE]
+                for name, call in [(name, threads.submit(wake, name)) for name in batch]:
+                    try:
+                        woken += [name] * call.result()
+                    except TerminalError as error:
+                        errors += [] if missing_ok and isinstance(error, AgentNotFound) else [error]
+        if errors:
+            raise errors[0]
+        return woken
+
+    def wake(self, agent_id: str) -> bool:
+        """See ``Client.wake``; False for an agent that has finished."""
+        context = self._context()
+        found = context.recovery.look(agent_id)
+        if not found.head.exists:
+            raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
+        if RULES[situation_in(found.agent.document), LifeEvent.DUE_TIME] is Reaction.IGNORE:
+            return False
+        context.inboxes.note_agent(agent_id, found.agent.document)
+        context.inboxes.request(agent_id, InboxRequest.to_wake(found.version))
+        return True
+
+    def mark_set_aside(self, agent_id: str, document: Document) -> None:
+        """See :class:`Lives`."""
+        directory = self._context().directory
+        if has_set_aside(document):
+            start = start_of(document)
+            directory.mark_set_aside(agent_id, "" if start is None else start.kind)
+        else:
+            directory.unmark_set_aside(agent_id)
+
+    def stop(self, agent_id: str, timeout_s: float, reason: str = "") -> bool:
+        """See ``Client.stop``; False if there was nothing to stop."""
+        route = self._route(agent_id)
+        if (
+            route is None
+            and start_of(self._context().recovery.look(agent_id).agent.document) is None
+        ):
+            raise AgentNotFound(f"agent {agent_id!r} was never started")
+        stops = route is None or RULES[route.situation, LifeEvent.STOP] is Reaction.STOP
+        if stops := stops or self._runs_by_log(route):
+            self.seize(agent_id, timeout_s, reason).release()
+        return stops
+
+    def _runs_by_log(self, route: Route | None) -> bool:
+        """Whether a start or a reopening is in the log, which a route does not show yet."""
+        if route is None or route.status not in (RouteStatus.DONE, RouteStatus.STOPPED):
+            return False
+        life = noted_life(self._context().recovery, route.agent_id)
+        return life.has_start and not life.outcome and life.status == RouteStatus.RUNNING
+
+    def is_for_nodes(self, found: Recovered) -> bool:
+        """Whether a node may have the agent, or may be about to claim it."""
+        document = found.agent.document
+        if start_of(document) is not None:
+            return found.head.owned or outcome_of(document) is None
+        return found.head.owned and bool(noted_life(self._context().recovery, found.agent_id).kind)
+
+    def seize(
+        self, agent_id: str, timeout_s: float, reason: str = "", seen: int | None = None
+    ) -> Session:
+        """Own an agent, and see to it that no node claims it after this session. One that
+        raises :class:`Unprovable` is stopped, too. ``seen`` is as in :func:`own`.
+        """
+        return self._seize_by(partial(self._steal, agent_id, timeout_s, seen), agent_id, reason)
+
+    def seize_released(self, agent_id: str, epoch: int, reason: str) -> Session:
+        """:meth:`seize` for a node that has released the agent in ``epoch``. Raises
+        :class:`AgentOwned` after any later claim, which may be that of a later start.
+        """
+
+        def claim() -> Session:
+            found = self._context().recovery.recover(agent_id)
+            if found.head.epoch != epoch:
+                raise owned_by(found.head, "it was claimed again")
+            return own(self._context(), same_session(found), "refuse", 0.0, found.version, found)
+
+        return self._seize_by(claim, agent_id, reason)
+
+    def _seize_by(self, claim: Callable[[], Session], agent_id: str, reason: str) -> Session:
+        context, directory = self._context(), self._context().directory
+        try:
+            session = claim()
+        except Unprovable:
+            if (route := self._route(agent_id)) is not None and route.needs_node:
+                epoch = max(route.epoch, head_of(context.recovery, agent_id).epoch)
+                directory.set_status(agent_id, route.kind, RouteStatus.STOPPED, epoch, reason)
+                context.claimer.ask_for_release(agent_id, route.node_id, route.epoch)
+            raise
+        try:
+            self._stop_owned(session, reason)
+        except BaseException:
+            session.release_soon()
+            raise
+        return session
+
+    def _stop_owned(self, session: Session, reason: str) -> None:
+        directory, agent_id = self._context().directory, session.agent_id
+        recovery, start = self._context().recovery, start_of(session._document)
+        route, is_certain = directory.recent_route(agent_id)
+        if not (is_certain or (route is not None and route.epoch >= session.epoch - 1)):
+            head, life = noted_agent(recovery, agent_id)
+            if not stands_in(recovery, agent_id, life):
+                route = directory.route(agent_id)
+            else:  # the route of a finished agent may still ask for a node
+                route = None if life.outcome else route_of_life(head, life)
+        if not self.is_routed(session.recovered, route):
+            route = None  # it is late, or the topic was lost
+        named = route or start or noted_life(recovery, agent_id)
+        is_open = outcome_of(session._document) is None
+        is_halted = route is not None and not route.needs_node
+        if not named.kind or (is_halted and not (is_open and self._runs_by_log(route))):
+            return
+        if is_open:
+            directory.set_status(agent_id, named.kind, RouteStatus.STOPPED, session.epoch, reason)
+            return
+        complete_step(session)
+        why = why_done(session._document, reason)
+        done = route_without_node(agent_id, named.kind, RouteStatus.DONE, session.epoch, *why)
+        directory.write(agent_id, {agent_id: done})
+
+    def _steal(self, agent_id: str, timeout_s: float, seen: int | None) -> Session:
+        def claim(found: Recovered, wait_s: float) -> Session:
+            nonlocal seen
+            seen = found.version if seen is None else seen
+            return own(self._context(), same_session(found), "steal", wait_s, seen, found)
+
+        recover = partial(self._context().recovery.recover, agent_id)
+        return self._ask_each_owner(recover, timeout_s, claim)
+
+    def borrow(self, who: Claimant, timeout_s: float) -> Session:
+        """Own an agent as ``claim="steal"`` does. Its node claims it again afterwards."""
+        context = self._context()
+
+        def claim(found: Recovered, wait_s: float) -> Session:
+            return own(context, who, "steal", wait_s, found=found, is_of_act=False)
+
+        return self._ask_each_owner(partial(context.recovery.look, who.agent_id), timeout_s, claim)
+
+    def _ask_each_owner(
+        self,
+        read: Callable[[], Recovered],
+        timeout_s: float,
+        steal: Callable[[Recovered, float], Session],
+    ) -> Session:
+        """Repeat ``steal``, which gets the agent from ``read`` and a timeout, since the agent may
+        move meanwhile, or its node may take it back.
+        """
+        context = self._context()
+        deadline_s, left_s = context.monotonic() + timeout_s, timeout_s
+        while True:
+            found = read()
+            try:
+                return steal(found, min(left_s, patience_s(context.config, found)))
+            except AgentOwned:
+                if (left_s := deadline_s - context.monotonic()) <= 0:
+                    raise
+
+
+def _derive_all(
+    directory: AgentDirectory, records: Sequence[Mapping[str, Route | None]]
+) -> Sequence[object]:
+    directory.derive({key: route for each in records for key, route in each.items()})
+    return records
+
+
+def _forget_all(directory: AgentDirectory, agent_ids: Sequence[str]) -> Sequence[object]:
+    directory.forget(*agent_ids)
+    return agent_ids
+
+
+def why_done(document: Document, reason: str = "") -> tuple[str, Cause | None]:
+    """Reason and cause in the route of an agent that has finished. ``reason`` is a person's."""
+    outcome = outcome_of(document)
+    if outcome is not None and outcome.error is not None:
+        return FAILED_REASON, FAILED_OUTCOME
+    return reason, PERSON if reason else None
+
+
+def patience_s(config: Config, found: Recovered) -> float:
+    """Long enough to see the lease of a dead owner expire."""
+    ask_s = round_trips_of(config).patience_s(_ASK_AGAIN_S, CLAIM_TRIPS)
+    return ask_s + (found.head.lease_ms / 500 if found.head.owned else 0.0)
+
+
+def _is_resumable(route: Route, start: StartRecord | None, head: Head) -> bool:
+    """For an agent without an outcome. If its route says DONE, an earlier version was restored. One
+    that waits for a node may have overtaken a stop, if the agent was claimed since its start.
+    """
+    if route.pending and start is not None and head.epoch > start.epoch:
+        return True
+    # A node writes DONE after its release, so a restore by another process can come between.
+    has_left = not head.owned and head.epoch > route.epoch and head.node_id != route.node_id
+    is_late = route.status is RouteStatus.RUNNING and bool(route.node_id) and has_left
+    is_restored = (route.status is RouteStatus.DONE or is_late) and start is not None
+    situation = Situation.STOPPED if is_restored else route.situation
+    return RULES[situation, LifeEvent.START] is Reaction.RESUME or bool(route.needed_version)

@@ -1,0 +1,1 @@
+"""Fetches Kafka's jars, and finds a Java that runs them."""

@@ -1,0 +1,132 @@
+"""Patches that are larger than a message.
+
+Such a patch is split into parts. Each part is the ``patch`` of a PART record with the agent's key,
+outside of its chain. When the brokers have acknowledged all parts, one CHANGE or RESTORE refers to
+their offsets and has the SHA-256 of the whole patch. So a change of any size is one atomic event
+whose content the chain proves. If a writer dies before that, nothing refers to its parts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from hashlib import sha256
+
+import msgspec
+
+from headwater.errors import UndecodableRecord, Unprovable
+from headwater.log.fold import PATCHING, Admission, Head, admit, is_in_parts
+from headwater.log.lifecycle.entry import acts_in
+from headwater.log.messages.inboxes import RUN_REQUEST
+from headwater.log.records import NO_PATCH, StateChange, parse
+from headwater.state.patch import SET, decode_patch, encode_patch
+from headwater.state.values.codec import shallow
+from headwater.wire.compression import LIMIT_BYTES
+
+PART_BYTES = 900_000
+"""Size of a part. The whole record is then below a broker's default message limit."""
+MAX_PATCH_BYTES = LIMIT_BYTES - (4 << 20)
+"""The largest patch that readers join: larger than any state, smaller than a snapshot's limit."""
+
+_SUMMARY_FIELDS = (["status"], ["step"])
+_SUMMARY_BYTES = 4096
+_NO_OPERATIONS = b"\x90"
+
+
+class LargePatch(msgspec.Struct, frozen=True, kw_only=True):
+    """The reference that a record has in place of a patch in parts.
+
+    ``parts`` are the offsets of the parts, in order; ``size`` (bytes) and ``digest`` (SHA-256) are
+    those of the whole patch. ``summary`` has its operations that set status or step, and its
+    acts, so that the compactor need not read the parts for checkpoint policies and lives.
+    """
+
+    parts: tuple[int, ...]
+    size: int
+    digest: bytes
+    summary: bytes = _NO_OPERATIONS
+
+
+ReadEvents = Callable[[str, Sequence[int]], Mapping[int, bytes]]
+"""Returns the values of events at offsets of an agent's partition, without deleted ones."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(LargePatch).decode
+
+
+def cut(patch: bytes, size_bytes: int = PART_BYTES) -> list[bytes]:
+    """Split a patch into parts."""
+    return [patch[at : at + size_bytes] for at in range(0, len(patch), size_bytes)]
+
+
+def encode_large(patch: bytes, offsets: Sequence[int]) -> bytes:
+    """Encode the reference to the parts of ``patch``, which are at ``offsets``."""
+    large = LargePatch(
+        parts=tuple(offsets),
+        size=len(patch),
+        digest=sha256(patch).digest(),
+        summary=_summary(patch),
+    )
+    return _encode(large)
+
+
+def _summary(patch: bytes) -> bytes:
+    ops = decode_patch(patch)
+    fields = [op for op in ops if op[0] == SET and op[1] in _SUMMARY_FIELDS]
+    acts = {op[1][-1]: op for op in acts_in(ops)}
+    fits = len(encode_patch(fields)) <= _SUMMARY_BYTES
+    asks = [op for op in ops if op[0] == SET and op[1] == RUN_REQUEST]
+    return encode_patch([*(fields if fits else ()), *acts.values(), *asks])
+
+
+def decode_large(patch: bytes, offset: int) -> LargePatch | None:
+    """The reference to parts in the record at ``offset``; None if it has a patch, or neither."""
+    if not is_in_parts(patch):
+        return None
+    try:
+        large = _decode(shallow(patch))
+    except msgspec.DecodeError:
+        return None
+    # Parts precede the record that refers to them.
+    written = all(0 <= part < offset for part in large.parts)
+    return large if written and large.size <= MAX_PATCH_BYTES else None
+
+
+def join(large: LargePatch, agent_id: str, read: ReadEvents) -> bytes:
+    """Read the parts and join them. Returns :data:`NO_PATCH` if they do not match their digest, so
+    that all readers agree.
+
+    Raises :class:`Unprovable` if a part was deleted.
+    """
+    values = read(agent_id, large.parts)
+    key, pieces = agent_id.encode(), []
+    for offset in large.parts:
+        value = values.get(offset)
+        if value is None:
+            raise Unprovable(
+                f"agent {agent_id!r}: a change of {large.size:,} bytes cannot be read, because its "
+                f"part at offset {offset} was deleted"
+            )
+        try:
+            part = parse(key, value)
+        except UndecodableRecord:
+            return NO_PATCH
+        pieces.append(part.patch)
+    patch = b"".join(pieces)
+    return patch if sha256(patch).digest() == large.digest else NO_PATCH
+
+
+def joined(head: Head, change: StateChange, offset: int, read: ReadEvents) -> StateChange:
+    """``change``, the record at ``offset``, with its whole patch, as
+    :func:`~headwater.log.fold.fold` needs it. Reads the parts only if it extends ``head``.
+
+    Raises :class:`Unprovable` if a part was deleted.
+    """
+    if (
+        not is_in_parts(change.patch)
+        or change.kind not in PATCHING
+        or admit(head, change) is not Admission.ADMITTED
+    ):
+        return change
+    large = decode_large(change.patch, offset)
+    patch = NO_PATCH if large is None else join(large, change.agent_id, read)
+    return msgspec.structs.replace(change, patch=patch)

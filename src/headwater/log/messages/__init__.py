@@ -1,0 +1,1 @@
+"""Inboxes, limits, source progress and dead letters, as the log holds them."""

@@ -1,0 +1,1 @@
+"""The records of the two changelog tables, `snapshots` and `index`."""

@@ -1,0 +1,125 @@
+"""A checkpoint as a file from which its state can be restored.
+
+========  ==========================================================================
+bytes     content
+========  ==========================================================================
+8         ``HWCKPT`` and the format's number in two digits; formats 1 and 2 have 01
+4         length of the Checkpoint, big-endian
+...       the Checkpoint record (Avro single-object)
+4         length of the Snapshot, big-endian
+...       a full Snapshot record of that version, with compressed payload
+32        SHA-256 of everything before
+========  ==========================================================================
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+import msgspec
+
+from headwater.errors import CorruptData, UndecodableRecord
+from headwater.log.checkpoints import Checkpoint, decode_checkpoint, encode_checkpoint
+from headwater.log.fold import Agent, Head, genesis
+from headwater.log.snapshots.chunks import Sealed, decode_snapshot
+from headwater.log.snapshots.proof import FULL, full_snapshot, start_agent
+from headwater.state.model import Document, state_hash
+from headwater.wire import check_not_newer
+from headwater.wire.compression import compressed
+
+_NAME = b"HWCKPT"
+_MAGIC = _NAME + b"03"  # the last format that changed the content, so that its release reads it
+_DIGEST_BYTES = 32
+_LENGTH_BYTES = 4
+
+
+def encode_export(checkpoint: Checkpoint, document: Document, codec: str = "by-size") -> bytes:
+    """Encode a checkpoint with its state. ``codec`` is one of
+    :data:`~headwater.wire.compression.CODECS`.
+
+    Raises :class:`CorruptData` if ``document`` is not the checkpoint's state.
+    """
+    agent = Agent(_head_of(checkpoint), document)
+    snapshot = full_snapshot(
+        agent, events_offset=0, node_id=checkpoint.node_id, created_at=checkpoint.created_at
+    )
+    if checkpoint.state_hash not in (None, snapshot.state_hash):
+        raise _wrong("state_hash", "the state is not that of the checkpoint")
+    packed = compressed(snapshot.payload, codec)
+    value = Sealed(snapshot=snapshot, codec=packed.codec.value, stored=packed.data).value()
+    parts = [_MAGIC]
+    for part in (encode_checkpoint(checkpoint), value):
+        parts += [len(part).to_bytes(_LENGTH_BYTES, "big"), part]
+    body = b"".join(parts)
+    return body + sha256(body).digest()
+
+
+def decode_export(data: bytes) -> tuple[Checkpoint, Document]:
+    """Decode and verify a checkpoint and its state.
+
+    Raises :class:`CorruptData` for a file that is truncated, modified or inconsistent,
+    :class:`~headwater.errors.DecompressionBomb` for a state larger than declared, and
+    :class:`UnsupportedFormat` for a file from a newer release.
+    """
+    record, value = split_export(data)
+    try:
+        return _prove(decode_checkpoint(record), value)
+    except UndecodableRecord as error:
+        raise _wrong("record", str(error)) from error
+
+
+def split_export(data: bytes) -> tuple[bytes, bytes]:
+    """The Checkpoint and the Snapshot record of a file whose checksum matches."""
+    if data[: len(_NAME)] != _NAME[: len(data)] or not data:
+        raise _wrong("magic", "not a checkpoint file")
+    if len(data) < len(_MAGIC) + _DIGEST_BYTES:
+        raise _wrong("truncated", f"the file ends after {len(data)} bytes")
+    number = data[len(_NAME) : len(_MAGIC)]
+    if not number.isdigit():
+        raise _wrong("magic", "not a checkpoint file")
+    check_not_newer("checkpoint file", int(number))
+    body, digest = data[:-_DIGEST_BYTES], data[-_DIGEST_BYTES:]
+    record, rest = _cut(body[len(_MAGIC) :])
+    value, rest = _cut(rest)
+    if rest:
+        raise _wrong("trailing", f"{len(rest)} unexpected bytes at the end")
+    if sha256(body).digest() != digest:
+        raise _wrong("checksum", "the content does not match the checksum")
+    return record, value
+
+
+def _prove(checkpoint: Checkpoint, value: bytes) -> tuple[Checkpoint, Document]:
+    snapshot = decode_snapshot(value)
+    expected = (checkpoint.agent_id, checkpoint.version, checkpoint.hash)
+    if (snapshot.agent_id, snapshot.to_version, snapshot.to_hash) != expected:
+        raise _wrong("pointer", "its snapshot belongs to another agent or version")
+    if snapshot.kind != FULL:
+        raise _wrong("kind", "its snapshot is not a full one")
+    document = start_agent(snapshot).document
+    found = state_hash(checkpoint.agent_id, document)
+    if found != snapshot.state_hash or checkpoint.state_hash not in (None, found):
+        raise _wrong("state_hash", "its state is not that of the checkpoint")
+    return checkpoint, document
+
+
+def _cut(data: bytes) -> tuple[bytes, bytes]:
+    size = int.from_bytes(data[:_LENGTH_BYTES], "big")
+    end = _LENGTH_BYTES + size
+    if len(data) < _LENGTH_BYTES or len(data) < end:
+        raise _wrong("truncated", f"expected {end:,} bytes, found {len(data):,}")
+    return data[_LENGTH_BYTES:end], data[end:]
+
+
+def _wrong(check: str, why: str) -> CorruptData:
+    return CorruptData(f"invalid checkpoint file: {why}", check)
+
+
+def _head_of(checkpoint: Checkpoint) -> Head:
+    return msgspec.structs.replace(
+        genesis(checkpoint.agent_id),
+        version=checkpoint.version,
+        sequence=checkpoint.sequence,
+        hash=checkpoint.hash,
+        session_id=checkpoint.session_id,
+        request_id=checkpoint.request_id,
+    )

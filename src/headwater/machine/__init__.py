@@ -1,0 +1,1 @@
+"""This machine: the user's directories, processes, and the local Kafka clusters that run on it."""

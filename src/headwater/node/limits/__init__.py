@@ -1,0 +1,1 @@
+"""Back-pressure: admission control, and the queues of `max_running`."""

@@ -1,0 +1,1 @@
+"""What a node reports: heartbeats, health, metrics and resources."""

@@ -1,0 +1,1 @@
+"""Which agents a node claims, releases and hands over, and what it does when fenced."""

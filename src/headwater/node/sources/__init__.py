@@ -1,0 +1,1 @@
+"""Delivers the records of an application's topics to agents."""

@@ -1,0 +1,1 @@
+"""Runs the steps of a node's agents, and enforces their deadlines."""

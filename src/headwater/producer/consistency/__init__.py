@@ -1,0 +1,1 @@
+"""Barriers and causal tokens for the consistency levels, and samples to check them."""

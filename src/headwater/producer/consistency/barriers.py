@@ -1,0 +1,139 @@
+"""Barriers: empty records whose offset is behind all that was acknowledged before they were sent.
+
+The end that a partition's leader names does not prove that: an isolated broker has an old one.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable
+from math import inf
+
+from headwater.concurrency.clock import suspended_clock
+from headwater.concurrency.threads import pause
+from headwater.errors import HeadwaterError, Unavailable
+from headwater.kafka.errors import UnprovenDelivery
+from headwater.kafka.health.quotas import quota_clause
+from headwater.kafka.produce.delivery import DeliveryReport
+from headwater.kafka.topics.guard import SeenEnds
+from headwater.log.records import READERS, Kind
+from headwater.producer.publish.markers import outside_record
+from headwater.producer.sessions.context import Context
+
+_REMEMBERED = 8
+_AGAIN_S = 0.005
+
+
+class Barrier(DeliveryReport):
+    """The delivery report of a barrier, and when that was sent."""
+
+    __slots__ = ("lost", "sent_s")
+
+    def __init__(self, sent_s: float) -> None:
+        super().__init__("appending a barrier")
+        self.sent_s = sent_s
+        self.lost = False
+        """No report will come: the buffer was full, or a signal's exception took its place."""
+
+
+class Barriers:
+    """Appends barriers, in each partition one at a time: callers that wait together share one.
+    Thread-safe.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._lock = threading.RLock()
+        self._ends: SeenEnds = {}
+        self._sent: dict[int, tuple[Barrier, ...]] = {}
+        """For each partition the newest barrier, then the last acknowledged ones before it."""
+
+    def append(self, partition: int, deadline_s: float) -> Barrier:
+        """A barrier that was sent after this call began, once all in-sync replicas have it.
+
+        Raises :class:`Unavailable` at ``deadline_s``, on the monotonic clock.
+        """
+        return self.append_all([partition], deadline_s)[partition]
+
+    def append_all(self, partitions: Iterable[int], deadline_s: float) -> dict[int, Barrier]:
+        """:meth:`append` for several partitions, whose barriers are sent together."""
+        too_early = {partition: self._newest(partition) for partition in partitions}
+        found: dict[int, Barrier] = {}
+        while too_early and time.monotonic() < deadline_s:
+            sent = {each: self._after(each, early) for each, early in too_early.items()}
+            for partition, barrier in sent.items():
+                if not self._await(barrier, deadline_s) or barrier is too_early[partition]:
+                    continue
+                if isinstance(barrier.error, UnprovenDelivery):
+                    too_early[partition] = barrier  # the next one will have an offset
+                    continue
+                if barrier.error is not None:
+                    self._context.publisher.check_rights()
+                    raise barrier.error
+                guard, topic = self._context.recovery.guard, self._context.config.topic("events")
+                guard.saw_ends(self._ends, topic, {partition: barrier.offset})
+                found[partition] = barrier
+                del too_early[partition]
+        if too_early:
+            raise Unavailable(
+                f"events[{min(too_early)}]: the brokers did not acknowledge a barrier in time, "
+                f"perhaps because most replicas are out of reach{quota_clause()}; try again"
+            )
+        return found
+
+    def _after(self, partition: int, early: Barrier | None) -> Barrier:
+        """A barrier that was sent after ``early``, or that one while it is in flight."""
+        with self._lock:
+            barrier = self._newest(partition)
+            if barrier is None or barrier is early or barrier.lost:
+                return self.renew(partition)
+            return barrier
+
+    def _await(self, barrier: Barrier, deadline_s: float) -> bool:
+        """Whether the barrier's report has come in time."""
+        timeout_s = max(0.0, deadline_s - time.monotonic())
+        self._context.publisher.wait(lambda: barrier.done or barrier.lost, timeout_s)
+        if not barrier.done and time.monotonic() < deadline_s:
+            barrier.lost = True
+            pause(_AGAIN_S)
+        return barrier.done
+
+    def renew(self, partition: int) -> Barrier:
+        """Send a barrier unless one is in flight, and do not wait for it."""
+        with self._lock:
+            newest = self._newest(partition)
+            if newest is None or newest.done or newest.lost:
+                return self._send(partition)
+            return newest
+
+    def since(self, partition: int, moment_s: float) -> Barrier | None:
+        """The first known barrier that was sent at this moment or later."""
+        known = self._known(partition)
+        return next((each for each in reversed(known) if each.sent_s >= moment_s), None)
+
+    def age_s(self, partition: int, end: float) -> float:
+        """How old a state is at most that includes every record below ``end``; inf if unknown."""
+        for barrier in self._sent.get(partition, ()):
+            if 0 <= barrier.offset <= end:
+                return suspended_clock() - barrier.sent_s
+        return inf
+
+    def _newest(self, partition: int) -> Barrier | None:
+        return next(iter(self._sent.get(partition, ())), None)
+
+    def _known(self, partition: int) -> list[Barrier]:
+        return [each for each in self._sent.get(partition, ()) if each.offset >= 0]
+
+    def _send(self, partition: int) -> Barrier:
+        value = outside_record(self._context.lease, READERS, Kind.BARRIER)
+        barrier = Barrier(suspended_clock())
+        # Noted before it is sent: a caller that has not seen it began before it was sent.
+        self._sent[partition] = (barrier, *self._known(partition)[:_REMEMBERED])
+        try:
+            self._context.publisher.send(partition, READERS.encode(), value, barrier, block=False)
+        except BufferError:
+            barrier.lost = True
+        except HeadwaterError as error:
+            barrier.fail(error)
+        return barrier

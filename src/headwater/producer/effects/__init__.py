@@ -1,0 +1,1 @@
+"""Effects: calls outside of Headwater whose results are recorded in the state."""

@@ -1,0 +1,1 @@
+"""Concurrency and rate limits across the fleet."""

@@ -1,0 +1,1 @@
+"""Sends messages to inboxes, and receives them."""

@@ -1,0 +1,303 @@
+"""A session's access to its agent's messages."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Protocol
+
+from headwater.concurrency.threads import in_session_thread
+from headwater.concurrency.waves import Staged
+from headwater.errors import HeadwaterError
+from headwater.log.fold import Head
+from headwater.log.messages.inboxes import InboxLimits, InboxReceipt, Letter
+from headwater.producer.steps.waits import AgentWait
+from headwater.state.model import Document
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage, WakeRequest
+from headwater.state.runtime.replies import ReplyTerms
+
+Notify = Callable[[], None]
+
+on_node_loop: ContextVar[bool] = ContextVar("headwater_on_node_loop", default=False)
+"""Whether the task shares its event loop with a node's agents. Sessions that it opens load their
+inboxes at once, because ``take`` cannot be awaited.
+"""
+
+
+class InboxFeed(Protocol):
+    """One agent's inbox as this process follows it. Thread-safe."""
+
+    def messages(self) -> Sequence[StoredMessage]:
+        """What has arrived, with all that this connection has sent. Blocks until it is loaded;
+        after that, never on an event loop.
+        """
+
+    def is_ready(self) -> bool:
+        """Whether it is loaded, or cannot be. If not, a notification follows."""
+
+    def version(self) -> int | None:
+        """The inbox's version, whose messages later calls include; None until it is loaded."""
+
+    def run_requests(self, until: int) -> Sequence[StoredMessage] | None:
+        """As that of :class:`InboxStore`, if those records have arrived. Never blocks."""
+
+    def wake_request(self) -> WakeRequest:
+        """The newest that has arrived. Does not block."""
+
+    def arrived(self) -> Sequence[StoredMessage] | None:
+        """The same without blocking: what needs the brokers follows with a notification. None if
+        :meth:`messages` would raise a terminal error.
+        """
+
+    def sync(self) -> None:
+        """Wait for every message that was acknowledged before this call."""
+
+    def close(self) -> None:
+        """Stop following."""
+
+
+class InboxStore(Protocol):
+    """The inboxes of all agents."""
+
+    def reply_terms(self) -> ReplyTerms:
+        """The time and the limits for a reply that is made now."""
+
+    def true_ends(self, partitions: Iterable[int], deadline_s: float) -> dict[int, int]:
+        """For each partition, the offset after a barrier. Concurrent callers share barriers."""
+
+    def open(self, agent_id: str, offset: int, notify: Notify) -> InboxFeed:
+        """Follow an inbox, with at least the records below ``offset``. Does no I/O."""
+
+    def sending(
+        self,
+        agent_id: str,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: str | None = None,
+        sender: str = "",
+        unlimited: bool = False,
+        life: int | None = None,
+    ) -> Staged[int]:
+        """:meth:`send` as a call of a wave."""
+
+    def sending_checked(
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: object,
+        sender: object,
+        *,
+        screens_name: bool = False,
+    ) -> Staged[int]:
+        """:meth:`sending` for ``Client.send``. Unlike Headwater's own messages, it raises
+        `KeyReused`, and is refused if the agent can never read it. If it ``screens_name``, it
+        may raise `MayNeedId` instead of sending.
+        """
+
+    def calling(
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: str | None,
+        life: int | None,
+        released: Collection[int],
+        *,
+        needs_reader: bool,
+    ) -> Staged[int]:
+        """:meth:`sending` for a call, which gets the stored id. The keys of the ``released``
+        messages count as unused. Raises `KeyReused`. If it ``needs_reader``, it is refused as in
+        :meth:`sending_checked`.
+        """
+
+    def note_agent(self, agent_id: str, agent: Document) -> None:
+        """Before a send by a caller that has the agent's state: the message gets an id above all
+        that this state has seen, even if the inbox has lost records.
+        """
+
+    def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:
+        """The offset after the messages that this connection has recently sent to an agent, and
+        the inbox as of then or later.
+        """
+
+    def send(
+        self,
+        agent_id: str,
+        payload: Any,
+        *,
+        topic: str = "",
+        key: str | None = None,
+        sender: str = "",
+        unlimited: bool = False,
+        life: int | None = None,
+    ) -> int:
+        """Store a message, if ``unlimited`` even in a full inbox; returns its id. Raises
+        `AgentNotFound` if the agent was deleted after its version ``life``.
+        """
+
+    def delivering(
+        self,
+        agent_id: str,
+        letters: Sequence[Letter],
+        limits: InboxLimits,
+        life: int | None,
+        *,
+        is_new: bool,
+        needs_reader: bool,
+    ) -> Staged[InboxReceipt]:
+        """Store messages that ask for a run, or redeliveries of one message each, in one record.
+        ``life`` is as in :meth:`send`. ``is_new``: the caller has just written the first version.
+        ``needs_reader`` is as in :meth:`calling`.
+        """
+
+    def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
+        """The messages that :meth:`delivering` has stored, at least those below the offset
+        ``until``. Some may have been taken. Usually needs no request.
+        """
+
+    def has_key(self, agent_id: str, key: str) -> bool:
+        """Whether an inbox holds or remembers a message with this key."""
+
+    def renew(self, deleted: Head) -> None:
+        """Before an id is used again: delete its inbox, so that no stalled sender adds to it."""
+
+    def request(self, agent_id: str, request: StoredMessage) -> None:
+        """Store an ``InboxRequest``, even in a full inbox."""
+
+    def delete(self, agent_id: str, version: int, *, erase: bool = False) -> None:
+        """Delete the inbox of an agent that was deleted at ``version``, but not a successor's."""
+
+    def deleting(
+        self, agent_id: str, version: int, *, erase: bool, cursor: InboxCursor | None = None
+    ) -> Staged[None]:
+        """:meth:`delete` as a staged call. ``cursor`` is the agent's last one, if that is known."""
+
+    def bring_back(
+        self, agent_id: str, returning: Document, version: int, check: Callable[[], object]
+    ) -> None:
+        """Before the RESTORE that undoes the deletion at ``version``: store a `returning_part`.
+        ``check`` raises unless the caller still owns the agent.
+        """
+
+    def take_back(self, blank: Head) -> None:
+        """Before a new agent's first change: delete what :meth:`bring_back` has stored for a
+        RESTORE that never came. The caller must own the agent at this head, or no process must.
+        """
+
+
+class SessionInbox:
+    """The source of ``state.inbox``. It follows the inbox from its first use on."""
+
+    __slots__ = (
+        "_feed", "_listeners", "_lock", "_offset", "_open", "_store", "agent_id", "is_expected",
+        "is_void", "max_attempts",
+    )  # fmt: skip
+
+    def __init__(self, store: InboxStore, agent_id: str, offset: int, max_attempts: int) -> None:
+        self.agent_id, self.max_attempts = agent_id, max_attempts
+        self.is_expected = False
+        """Whether the next change probably takes messages, which are not loaded yet."""
+        self.is_void = False
+        """Whether the agent is deleted: what its inbox still has is not for a successor."""
+        self._store = store
+        self._open, self._offset = partial(store.open, agent_id), offset
+        self._feed: InboxFeed | None = None
+        self._listeners: dict[object, Notify] = {}
+        self._lock = threading.RLock()
+
+    @property
+    def is_used(self) -> bool:
+        """Whether the inbox is followed."""
+        return self._feed is not None
+
+    @property
+    def feed(self) -> InboxFeed:
+        """The followed inbox."""
+        with self._lock:
+            if (feed := self._feed) is None:  # read once: `close` takes no lock
+                notify = partial(call_all, self._listeners.values())
+                feed = self._feed = self._open(self._offset, notify)
+            return feed
+
+    def messages(self) -> Sequence[StoredMessage]:
+        """See :meth:`InboxFeed.messages`."""
+        self.is_expected = False
+        return () if self.is_void else self.feed.messages()
+
+    def reply_terms(self) -> ReplyTerms:
+        """See :meth:`InboxStore.reply_terms`."""
+        return self._store.reply_terms()
+
+    def begin_at(self, offset: int, *, is_void: bool) -> None:
+        """The id may have another life now: show no inbox from before ``offset``."""
+        self.is_expected |= self.is_used
+        self._offset, self.is_void = offset, is_void
+        self.close()
+
+    def load(self) -> None:
+        """Load the inbox. An error is left to the call that needs messages."""
+        with suppress(HeadwaterError):
+            self.messages()
+
+    async def load_async(self) -> None:
+        """:meth:`load` off the event loop."""
+        await in_session_thread(self.load)
+
+    def listen(self, notify: Notify) -> Callable[[], object]:
+        """Call ``notify``, on any thread, when a message may have arrived or the session has ended.
+        Returns the function that cancels this.
+        """
+        token = object()
+        self._listeners[token] = notify
+        return partial(self._listeners.pop, token, None)
+
+    def wait(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
+        """Wait until ``is_ready()``. False only after the brokers have confirmed that."""
+        deadline_s, wake = time.monotonic() + timeout_s, AgentWait("a message")
+        cancel = self.listen(wake.set)
+        try:
+            while not is_ready():
+                if (left_s := deadline_s - time.monotonic()) <= 0:
+                    self.feed.sync()
+                    return is_ready()
+                wake.wait(left_s)
+        finally:
+            cancel()
+        return True
+
+    async def wait_async(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
+        """:meth:`wait` for a task; it takes no thread meanwhile."""
+        deadline_s, wake = time.monotonic() + timeout_s, AgentWait("a message")
+        cancel = self.listen(wake.set)
+        try:
+            while not is_ready():
+                if (left_s := deadline_s - time.monotonic()) <= 0:
+                    await in_session_thread(self.feed.sync)
+                    return is_ready()
+                await wake.wait_async(left_s)
+        finally:
+            cancel()
+        return True
+
+    def wake(self) -> None:
+        """Notify the listeners."""
+        call_all(self._listeners.values())
+
+    def close(self) -> None:
+        """The session has ended. Takes no lock: a finalizer may call this."""
+        feed, self._feed = self._feed, None
+        if feed is not None:
+            feed.close()
+        self.wake()
+
+
+def call_all(listeners: Iterable[Notify]) -> None:
+    """Notify each, while others may be added or removed."""
+    for notify in list(listeners):
+        notify()

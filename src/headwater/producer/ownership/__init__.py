@@ -1,0 +1,1 @@
+"""Claims and leases, which give each agent one owner."""

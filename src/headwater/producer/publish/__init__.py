@@ -1,0 +1,1 @@
+"""Sends a session's records to `events`, and learns whether each one counts."""

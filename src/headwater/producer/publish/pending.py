@@ -1,0 +1,267 @@
+"""The records of a session that were sent: which are acknowledged, and which are in doubt."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from confluent_kafka import KafkaError, Message
+
+from headwater.concurrency.threads import Caller
+from headwater.kafka.errors import NO_OFFSET
+from headwater.kafka.offsets import offset_of
+from headwater.producer.ownership.lease import Lease
+
+
+class Delivery(Enum):
+    """What a delivery report says of one record."""
+
+    SENT = "sent"
+    ACKNOWLEDGED = "acknowledged"
+    UNPROVEN = "acknowledged, but not within the owner's lease"
+    FAILED = "not acknowledged"
+
+
+# A member of an enum takes several times as long to look up as a global.
+_SENT, _ACKNOWLEDGED = Delivery.SENT, Delivery.ACKNOWLEDGED
+
+
+@dataclass(slots=True)
+class Receipt:
+    """Whether a report of outcomes has reached ``caller``."""
+
+    caller: Caller
+    delivered: bool = False
+
+
+class Pending:
+    """One record that was sent. The producer calls it with the delivery report.
+
+    ``settled``: it is in the log; ``dropped``: it never will be. ``awaited``: its ``caller`` waits
+    for that, or has ``abandoned`` the wait.
+    """
+
+    __slots__ = (
+        "abandoned", "awaited", "caller", "checkpoint_id", "delivery", "dropped", "error", "flight",
+        "hash", "notify", "offset", "receipts", "report", "settled", "version",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        flight: Flight,
+        chain_hash: bytes,
+        version: int,
+        checkpoint_id: str | None = None,
+        caller: Caller | None = None,
+    ) -> None:
+        self.flight = flight
+        self.hash = chain_hash
+        self.version = version
+        self.delivery = _SENT
+        self.settled = self.dropped = self.awaited = self.abandoned = False
+        self.checkpoint_id = checkpoint_id
+        self.caller = caller
+        self.receipts: tuple[Receipt, ...] = ()
+        self.offset = -1
+        self.report: Message | None = None
+        self.error: KafkaError | None = None
+        self.notify: Callable[[], object] | None = None
+
+    @property
+    def reported(self) -> bool:
+        """Whether any caller has learned its outcome after a doubt."""
+        return any(receipt.delivered for receipt in self.receipts)
+
+    def reported_to(self, caller: Caller) -> bool:
+        """Whether this one has."""
+        return any(receipt.delivered and receipt.caller is caller for receipt in self.receipts)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether its report has an error, and not merely no offset."""
+        return self.delivery is Delivery.FAILED and self.error is not NO_OFFSET
+
+    def wait_is_over(self) -> bool:
+        """Whether it is settled, or waiting for its delivery report will not settle it."""
+        return self.settled or self.flight.doubt is not None or self.flight.frozen
+
+    def __call__(self, error: KafkaError | None, message: Message) -> None:
+        """Take the delivery report."""
+        self.flight.delivered(self, error, message)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settled:
+    """The outcome of changes that were in doubt: versions that are in the log, versions that are
+    not, and ids of checkpoints that are not.
+    """
+
+    applied: tuple[int, ...] = ()
+    dropped: tuple[int, ...] = ()
+    dropped_checkpoints: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, records: Sequence[Pending]) -> Settled:
+        """The outcome of these records."""
+        dropped = [p for p in records if p.dropped]
+        return cls(
+            applied=tuple(p.version for p in records if p.settled and p.checkpoint_id is None),
+            dropped=tuple(p.version for p in dropped if p.checkpoint_id is None),
+            dropped_checkpoints=tuple(p.checkpoint_id for p in dropped if p.checkpoint_id),
+        )
+
+
+class Flight:
+    """The unsettled records of one session, oldest first.
+
+    A record is *settled* once it and all before it were acknowledged while the lease held. At the
+    first that was not, the flight is in *doubt*: what is behind it extends a record that may not
+    be in the log, so that Kafka's acknowledgement of it says nothing.
+
+    ``interrupted`` is set while a record is handed to the producer and the session advances. It
+    stays set where an exception, which can come from a signal at any instruction, ends that early:
+    then it is not known whether the record was sent. ``sending`` is that record, also once it is
+    settled, since the session's state does not have it yet.
+
+    The log has reached ``start``. ``on_rewound`` is called with the offset of a record that is
+    acknowledged below what the log had reached, and with that.
+    """
+
+    __slots__ = (
+        "_generation",
+        "_lease",
+        "_lock",
+        "_on_rewound",
+        "doubt",
+        "frozen",
+        "interrupted",
+        "next_offset",
+        "queue",
+        "sending",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        lease: Lease,
+        generation: int,
+        *,
+        interrupted: bool = False,
+        start: int = 0,
+        on_rewound: Callable[[int, int], None] | None = None,
+    ) -> None:
+        self._on_rewound = on_rewound
+        self._lease = lease
+        self._generation = generation
+        self._lock = threading.Lock()
+        self.queue: deque[Pending] = deque()
+        self.doubt: Pending | None = None
+        self.interrupted = interrupted
+        self.sending: Pending | None = None
+        self.frozen = False
+        self.next_offset = start
+        """After the last record that was settled."""
+
+    def add(
+        self,
+        chain_hash: bytes,
+        version: int,
+        checkpoint_id: str | None = None,
+        caller: Caller | None = None,
+    ) -> Pending:
+        """A new record, behind all others, that is about to be sent."""
+        self.interrupted = True
+        pending = Pending(self, chain_hash, version, checkpoint_id, caller)
+        self.queue.append(pending)
+        self.sending = pending
+        return pending
+
+    def withdraw(self) -> None:
+        """Forget the newest record, which was certainly not sent."""
+        self.queue.pop()
+        self.interrupted, self.sending = False, None
+
+    @property
+    def reported(self) -> bool:
+        """Whether every record has its delivery report."""
+        with self._lock:
+            return all(p.delivery is not _SENT for p in self.queue)
+
+    def calm(self) -> bool:
+        """Whether everything is settled; then there is no doubt any more."""
+        with self._lock:
+            self._settle()
+            if not self.queue:
+                self.doubt = None
+            return not self.queue and not self.interrupted
+
+    def freeze(self) -> tuple[Pending, ...]:
+        """The records that are left. They stay so: an acknowledgement that comes from now on may
+        be of a record behind the claim by which the session settles them.
+        """
+        with self._lock:
+            self._settle()
+            self.stop()
+            return tuple(self.queue)
+
+    def unknown_to_callers(self) -> list[Pending]:
+        """Of a frozen flight: the records without an outcome, and one that was settled though its
+        sending was interrupted.
+        """
+        found = [p for p in self.queue if not (p.settled or p.dropped)]
+        return [*found, self.sending] if self.sending and self.sending.settled else found
+
+    def reopen(self, pending: Pending) -> None:
+        """Readers refuse the newest record, though it was acknowledged."""
+        with self._lock:
+            self.interrupted = self.frozen = True
+            pending.settled = False
+            self.queue.appendleft(pending)
+
+    def stop(self) -> None:
+        """Let no further acknowledgement settle a record. Takes no lock."""
+        self.frozen = True
+        self._notify_all()
+
+    def _notify_all(self) -> None:
+        for waiting in tuple(self.queue):  # another thread may be adding one
+            if waiting.notify is not None:
+                waiting.notify()
+
+    def suspect(self, pending: Pending) -> None:
+        """The wait for ``pending`` ended early: nothing may follow before it is settled."""
+        with self._lock:
+            if self.doubt is None:
+                self.doubt = pending
+
+    def delivered(self, pending: Pending, error: KafkaError | None, message: Message) -> None:
+        """Take a delivery report; it may come from any thread."""
+        with self._lock:
+            if error is not None:
+                pending.error = error
+                pending.delivery = Delivery.FAILED
+            else:
+                pending.report = message
+                pending.offset = offset_of(message)
+                held = self._lease.holds(self._generation)
+                if 0 <= pending.offset < self.next_offset and self._on_rewound is not None:
+                    self._on_rewound(pending.offset, self.next_offset)
+                    held = False
+                pending.delivery = _ACKNOWLEDGED if held else Delivery.UNPROVEN
+            self._settle()
+            if self.doubt is None and pending.delivery is not _ACKNOWLEDGED:
+                self.doubt = pending
+                self._notify_all()
+
+    def _settle(self) -> None:
+        """Settle the oldest records, as far as they are acknowledged."""
+        queue = self.queue
+        while not self.frozen and queue and queue[0].delivery is _ACKNOWLEDGED:
+            first = queue[0]
+            first.settled = True
+            self.next_offset = first.offset + 1
+            if first.notify is not None:
+                first.notify()
+            queue.popleft()

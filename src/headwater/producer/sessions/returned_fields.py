@@ -1,0 +1,171 @@
+"""Finds the new values that a shared state's callback has returned instead of storing them.
+
+A callback may return any result, but many libraries store what such a callback returns. A dict
+whose entries stand for fields, and differ from them, would be a lost update. Which entries stand
+for fields follows from what the callback has read, so that ``{"n": len(data["tasks"])}`` and a
+popped task remain results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from enum import Enum
+from functools import cached_property
+from typing import Any
+
+from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue, describe
+from headwater.producer.sessions.committed_state import before_draft
+from headwater.state.drafts.draft import plain
+from headwater.state.drafts.views import MapView
+from headwater.state.patch import MISSING
+from headwater.state.values.codec import SCALARS
+from headwater.state.values.objects import family_of
+
+_MOST_NAMED = 3
+
+
+class ObservedFields(MapView):
+    """The fields as one call of a callback gets them. It notes how the callback reads them."""
+
+    __slots__ = ("_asked", "_is_iterated", "_is_read", "_undo_start")
+
+    def __init__(self, data: MapView) -> None:
+        super().__init__(data._recorder, data._target, data._path, data._parent)
+        self._asked: dict[Any, Any] = {}
+        """The names that were looked up, also in vain, each with the default that was given."""
+        self._is_iterated = self._is_read = False
+        self._undo_start = len(data._recorder.undo)
+
+    def _read(self) -> Any:
+        self._is_read = True
+        return super()._read()
+
+    def __contains__(self, key: object) -> bool:
+        self._asked.setdefault(key, MISSING)
+        return super().__contains__(key)
+
+    def __getitem__(self, key: Any) -> Any:
+        self._asked.setdefault(key, MISSING)
+        return super().__getitem__(key)
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        """As `dict.get`."""
+        self._asked[key] = default
+        return super().get(key, default)
+
+    def __iter__(self) -> Iterator[Any]:
+        self._is_iterated = True
+        return super().__iter__()
+
+    def _plain_copy(self) -> Any:
+        self._is_iterated = True
+        return super()._plain_copy()
+
+
+def is_from_state(result: object, data: MapView) -> bool:
+    """Whether a result is a value of the state itself. Ask before the draft is written back."""
+    return isinstance(result, MapView) or any(loan.value is result for loan in data._recorder.loans)
+
+
+def check_result(
+    agent_id: str, result: object, given: ObservedFields, data: MapView, edited: Collection[Any]
+) -> None:
+    """Raise :class:`ChangeRejected` if a callback's result has new values of fields. The callback
+    got ``given``, and has changed the fields ``edited`` of ``data`` in place.
+    """
+    altered: Iterable[Any] = ()
+    if isinstance(result, Mapping):
+        returned = _ReturnedDict(result, given, data, edited)
+        altered = filter(returned.alters, returned.field_names())
+    elif not edited:
+        altered = _altered_by_object(result, given, data)
+    if names := ", ".join(sorted(map(describe, altered))[:_MOST_NAMED]):
+        raise ChangeRejected(
+            f"shared state {agent_id!r}: the function of update() returned a value that differs "
+            f"from the fields in {names}, but a returned value is never stored, and nothing was "
+            "written. Change the argument in place, as in data.update(...). If the value is only "
+            "a result, return it inside a tuple"
+        )
+
+
+def _altered_by_object(result: Any, given: ObservedFields, data: MapView) -> list[Any]:
+    """The fields for which a model or dataclass has new values. It stands for a field of its class
+    that the callback has looked up, or for the whole state if it has all its fields.
+    """
+    if isinstance(result, tuple | Enum) or (family := family_of(result.__class__)) is None:
+        return []
+    if alike := [name for name in given._asked if type(data.get(name)) is type(result)]:
+        return [] if any(_is_same(result, data[name]) for name in alike) else alike
+    fields = family.fields(result)
+    if not all(name in fields for name in data):
+        return []
+    return [name for name in data if not _is_same(fields[name], data[name])]
+
+
+class _ReturnedDict:
+    """A callback's result, compared with the fields."""
+
+    def __init__(
+        self,
+        result: Mapping[Any, Any],
+        given: ObservedFields,
+        data: MapView,
+        edited: Collection[Any],
+    ) -> None:
+        self._result, self._given, self._data, self._edited = result, given, data, edited
+
+    def field_names(self) -> set[Any]:
+        """The fields for which the result has, or lacks, a value."""
+        names = set(self._result)
+        if self._stands_for_all():
+            return names | set(self._data)
+        known = {name for name in names if name in self._data or name in self._given._asked}
+        if not self._edited:
+            return {name for name in known if not self._is_default(name)}
+        # It knows how to change a field. A dict with further names is an item or a report.
+        return known - set(self._edited) if known == names else set()
+
+    def _is_default(self, name: Any) -> bool:
+        """Whether the result has what ``get`` returned for a missing field, and that unedited."""
+        value = self._result[name]
+        is_default = name not in self._data and value is self._given._asked[name]
+        return is_default and (type(value) in SCALARS or not value)
+
+    def _stands_for_all(self) -> bool:
+        """Whether it is a new version of all fields, so that added and omitted names count too."""
+        result, given, data = self._result, self._given, self._data
+        shared_names = sum(name in data for name in result)
+        if self._edited:
+            return given._is_iterated and shared_names > 0
+        if not given._is_read:  # a constant answers no query
+            return True
+        has_read_all = given._is_iterated or not given._asked
+        has_all_names = 0 < shared_names == len(data)
+        # Where either is empty, no name can show that the two are unrelated.
+        is_related = shared_names > 0 or not (data and result)
+        return has_all_names or (has_read_all and is_related)
+
+    def alters(self, name: Any) -> bool:
+        """Whether the result has a value for a field that the callback cannot have found there."""
+        value = self._result.get(name, MISSING)
+        if _is_same(value, self._data.get(name, MISSING)):
+            return False
+        return not (name in self._edited and _is_same(value, self._before.get(name, MISSING)))
+
+    @cached_property
+    def _before(self) -> dict[Any, Any]:
+        """The fields before the callback's edits, which it may return as the former values."""
+        recorder = self._data._recorder
+        stored = before_draft(self._data._target, recorder.undo[self._given._undo_start :])
+        fields: dict[Any, Any] = recorder.types.load(stored)
+        return fields
+
+
+def _is_same(value: Any, field: Any) -> bool:
+    if value is MISSING or field is MISSING:
+        return value is field
+    try:
+        value, field = plain(value), plain(field)
+    except UnsupportedValue, TooLarge:  # no field has such a value
+        return False
+    return bool(value == field) or repr(value) == repr(field)  # NaN differs from itself

@@ -1,0 +1,534 @@
+"""The calls by which a program writes to an agent, with a claim or without one.
+
+Each takes the session's turn. The private method of the same name does the work, so that a task
+can wait for the turn on its event loop, and only then takes a thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, suppress
+from functools import partial
+from itertools import islice
+from typing import Any, TypeVar
+
+from headwater.concurrency.threads import Caller, current_caller, in_session_thread, pause
+from headwater.config.convert import DurationLike, LevelLike, as_count, as_duration
+from headwater.config.levels import EVENTUAL, WEAK, Level
+from headwater.diagnostics.crash_points import crash_point
+from headwater.diagnostics.tracing import is_tracing, span
+from headwater.errors import (
+    ChangeRejected,
+    ChangesDropped,
+    Conflict,
+    HeadwaterError,
+    InDoubt,
+    RetryableError,
+    UnsupportedValue,
+)
+from headwater.log.checkpoints import Checkpoint
+from headwater.log.messages.inboxes import InboxRequest
+from headwater.log.messages.limits import Allowance, QueueAddress
+from headwater.producer.limits.retry_after import retry_after_s
+from headwater.producer.limits.tickets import Ticket
+from headwater.producer.ownership.claim import Claimant
+from headwater.producer.publish.markers import Metadata
+from headwater.producer.publish.pending import Pending, Settled
+from headwater.producer.publish.unreported import Hazard, OutcomeReport, UnreportedOutcomes
+from headwater.producer.sessions.base import SessionBase
+from headwater.producer.sessions.change import Change, TracedChange
+from headwater.producer.sessions.context import Context
+from headwater.recovery import Recovered
+from headwater.state.diff import diff
+from headwater.state.drafts.draft import StateView
+from headwater.state.drafts.dropped_fields import check_replacement
+from headwater.state.model import FIELDS, AgentState, Document, document_of
+from headwater.state.patch import encode_patch
+from headwater.state.runtime.asked_questions import inherit_asked
+from headwater.state.runtime.entries import keep_runtime, runtime_of
+from headwater.state.runtime.inbox import WakeRequest, as_topics, has_set_aside, note_failure
+from headwater.state.runtime.kept_calls import keep_calls
+from headwater.state.runtime.ledger import LedgerEntries, keep_ledger
+from headwater.state.runtime.replies import SHIFT
+from headwater.state.runtime.spawns import Spawn, cross_off, spawns_of, unchanged
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import Types
+from headwater.state.values.unknown_fields import OUTDATED, Origins
+from headwater.state.version import STATE_VERSION
+
+log = logging.getLogger("headwater.session")
+
+T = TypeVar("T")
+
+
+class WritingSession(SessionBase, ABC):
+    """A session that any number of threads and tasks may call at once."""
+
+    def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
+        super().__init__(context, who, recovered)
+        self._key = who.agent_id.encode()
+        self._unreported = UnreportedOutcomes()
+
+    def change(
+        self,
+        *,
+        level: LevelLike | None = None,
+        expected_version: int | str | None = None,
+    ) -> Change:
+        """A block whose draft becomes one event. Blocks of several threads or tasks take turns.
+
+        It returns once the change is acknowledged; at :data:`STRONG`, once it was seen to be
+        admitted; at :data:`WEAK` at once, and :meth:`flush` settles what is in flight. Without a
+        ``level`` that of the configuration applies. Raises :class:`Fenced` once the agent belongs
+        to another process, :class:`InDoubt` if this change was sent and its outcome is unknown,
+        :class:`Conflict` if the state is not at ``expected_version``, and :class:`InvalidState` for
+        a state without a status or with a step beyond ``max_steps``: the session then has the state
+        from before the block.
+
+        Without a claim it raises :class:`Conflict`, with the newer state, if another change came
+        first, even if the block changes nothing or raises; and :class:`AgentOwned` if the agent has
+        an owner.
+        """
+        if isinstance(expected_version, str):
+            expected_version = as_count(expected_version, "expected_version")
+        if is_tracing():
+            return TracedChange(self, self._level_of(level), expected_version, self.agent_id)
+        return Change(self, self._level_of(level), expected_version)
+
+    def _internal_change(
+        self, *, level: Level | None = None, expected_version: int | None = None
+    ) -> Change:
+        """:meth:`change` for Headwater's own writes; see `Recorder.is_internal`."""
+        change = self.change(level=level, expected_version=expected_version)
+        change._is_internal = True
+        return change
+
+    def _open_internal_draft(self, caller: Caller | None = None) -> StateView:
+        """With the turn: open the draft of one of Headwater's own writes."""
+        state = self._open_draft(caller)
+        state._recorder.is_internal = True
+        return state
+
+    def replace(self, state: AgentState, *, level: LevelLike | None = None) -> None:
+        """Make the state equal to ``state`` in one change: for callers who have whole states."""
+        with span("change", agent_id=self.agent_id):
+            self._in_turn(self._replacing, self._replace, state, self._level_of(level))
+
+    async def _replace_async(self, state: AgentState, *, level: LevelLike | None = None) -> None:
+        """:meth:`replace` without blocking the event loop."""
+        with span("change", agent_id=self.agent_id):
+            await self._in_turn_async(self._replacing, self._replace, state, self._level_of(level))
+
+    def _replacing(self, write: Callable[..., T], *args: Any) -> T:
+        """With the turn: write a whole state, and let senders know if it has shifted the ids."""
+        before, result = runtime_of(self._document).get(SHIFT), write(*args)
+        try:
+            if (shift := runtime_of(self._document).get(SHIFT)) and shift != before:
+                self._context.inboxes.request(self.agent_id, InboxRequest.to_continue(shift, {}))
+        except HeadwaterError as error:  # the state is written
+            log.warning("agent %s: its inbox lacks its new ids: %s", self.agent_id, error)
+        return result
+
+    def _take_runtime(
+        self,
+        document: Document,
+        keep: Callable[[Document, Document], None],
+        is_foreign: bool = False,
+    ) -> None:
+        """Give a new state this agent's runtime entries by ``keep``, and apply `keep_calls`."""
+        given = runtime_of(document)
+        keep(document, self._document)
+        keep_calls(document, given, self._now_ms(), is_foreign=is_foreign)
+        inherit_asked(document, given)
+
+    def _difference(self, state: AgentState) -> tuple[Document, bytes | None]:
+        """``state`` as this session would store it, and the patch to it; None if it is equal."""
+        document = document_of(state, self._types)
+        document["session_id"], document["request_id"] = self.session_id, self._who.request_id
+        self._stamp(document["metadata"])
+        self._watch.accept([getattr(state, name) for name in FIELDS])
+        self._check_unknown_fields(state, document)
+        keep_ledger(document, self._document)
+        self._follow_calls(document["tool_contexts"])
+        if document["step"] < self._document["step"]:
+            LedgerEntries(document["tool_contexts"]).begin_round()
+        self._take_runtime(document, keep_runtime, state.agent_id != self.agent_id)
+        self._check_rules(document)
+        ops = diff(self._document, document)
+        if not ops:
+            return document, None
+        self._check_size(document, len(pack(document)))
+        return document, encode_patch(ops)
+
+    def _check_unknown_fields(self, state: AgentState, document: Document) -> None:
+        """Refuse a new state that may drop unknown fields. Only a migration may drop them."""
+        new, old = (each["metadata"].get(STATE_VERSION, 1) for each in (document, self._document))
+        if not OUTDATED or new != old:
+            return
+        origins: Origins = {}
+        with suppress(UnsupportedValue):  # a subclass of the state may convert its own values
+            Types.any().store({name: getattr(state, name) for name in FIELDS}, (), origins)
+        check_replacement(self._document, document, origins, self._types)
+
+    def checkpoint(
+        self,
+        type: str = "manual",  # noqa: A002 - the name that the log has for it
+        label: str = "",
+        metadata: Metadata | None = None,
+        *,
+        level: LevelLike | None = None,
+        self_contained: bool = False,
+    ) -> Checkpoint:
+        """Make a checkpoint of all changes so far, by writing one small event.
+
+        ``type`` is "manual", "milestone" (kept longest), "emergency" or "automatic". Changes that
+        are in flight are waited for together with it. ``self_contained``: the retention job
+        stores its whole state at the next pass, not after an hour. ``level`` and errors as in
+        :meth:`change`; :class:`TooLarge` for more than 64 KiB of label and metadata.
+        """
+        note = type, label, metadata, self_contained
+        return self._in_turn(self._checkpoint, self._level_of(level), *note)
+
+    def _checkpoint(self, level: Level, *note: Any) -> Checkpoint:
+        made, pending = self._send_checkpoint(*note)
+        if level is not WEAK:
+            self._settle(pending, level)
+        return made
+
+    def flush(self) -> Settled:
+        """Wait for everything in flight. Where something failed, or an exception interrupted the
+        session, the log is read to learn which changes count: returns if they all do, raises
+        :class:`ChangesDropped` (without a claim, :class:`Conflict`) if some do not, and
+        :class:`Unavailable` while the brokers do not answer. The state is then as the log has it.
+
+        After :class:`InDoubt` it answers for the caller's own change alone. A draft that this
+        caller left open is taken back.
+        """
+        self._turn.evict(current_caller())
+        return self._deliver_flush(self._in_turn(self._flush))
+
+    async def _flush_async(self) -> Settled:
+        """:meth:`flush` without blocking the event loop."""
+        self._turn.evict(current_caller())
+        return self._deliver_flush(await self._in_turn_async(self._flush))
+
+    def _deliver_flush(self, report: OutcomeReport) -> Settled:
+        is_unsent = self._unreported.take_unsent(current_caller())
+        settled = self._deliver(report)
+        if is_unsent:
+            raise ChangesDropped(
+                f"agent {self.agent_id!r}: the last change is not in the log, because another call "
+                "raised InDoubt inside its block; settle that call, and make the change again",
+                (),
+            )
+        return settled
+
+    def _report_earlier(self, *, replaces: bool = False) -> None:
+        """With the turn, once all doubt is settled and before a call does anything: raise what its
+        caller must know of earlier changes. ``replaces``: whether the call writes a whole state.
+        """
+        caller, unreported = current_caller(), self._unreported
+        repeated = unreported.at_risk(caller, Hazard.REPETITION)
+        overwritten = unreported.at_risk(caller, Hazard.OVERWRITE) if replaces else []
+        report = unreported.for_change(caller, *unreported.undecided(caller), *overwritten)
+        error = self._error_of(report)
+        if error is not None:
+            error.args = (f"{error}. That concerns an earlier call, and this one did nothing",)
+        elif repeated:
+            error = ChangeRejected(
+                f"agent {self.agent_id!r}: the earlier change that raised InDoubt is in the log. "
+                "This call did nothing, since it might repeat that change; if it does not, make it "
+                "again. After InDoubt, call flush() until it tells the outcome"
+            )
+        elif overwritten:
+            error = Conflict(
+                f"agent {self.agent_id!r}: an interrupted change is in the log, and replace() did "
+                "nothing, since the given state may lack it; copy the state and replace it again",
+                self.copy(),
+            )
+        report.deliver(error)
+        unreported.forget(caller)
+
+    def _note_failed_block(self, error: BaseException) -> None:
+        """After ``InDoubt`` from a call inside the block, a flush must not vouch for the block."""
+        if isinstance(error, InDoubt):
+            self._unreported.note_unsent(current_caller())
+
+    def _allow_repetition(self) -> None:
+        """After a failed write of Headwater's own, which the caller's next call cannot repeat."""
+        self._unreported.allow_repetition(current_caller())
+
+    def _flush(self, *, last: bool = False) -> OutcomeReport:
+        self._settle_all()
+        return self._unreported.for_flush(current_caller(), last=last)
+
+    def refresh(self) -> bool:
+        """Read what others have written since this session last read the log, and return whether
+        there was anything. An owner's state is always the newest. Afterwards, ``state.inbox`` has
+        every message that was acknowledged before this call.
+        """
+        if self._inbox.is_used:
+            self._sync_inbox()
+        return self._in_turn(self._refresh)
+
+    def _refresh(self) -> bool:
+        return False
+
+    def wait_for_message(self, *topics: str, timeout: DurationLike | None = None) -> bool:
+        """Wait until the agent has an unread message of these topics (none: of any), and take
+        nothing. False after ``timeout``, once the brokers have confirmed that there is none.
+        """
+        return self._inbox.wait(*self._message_wait(topics, timeout))
+
+    def _message_wait(
+        self, topics: Collection[str], timeout: DurationLike | None
+    ) -> tuple[Callable[[], bool], float]:
+        timeout_s = math.inf if timeout is None else as_duration(timeout, "timeout").total_seconds()
+        return partial(self._has_message, as_topics(topics)), timeout_s
+
+    def _has_message(self, topics: Collection[str]) -> bool:
+        self._check_blocked()
+        return bool(self._unread_ids(topics))
+
+    def _unread_ids(self, topics: Collection[str]) -> list[tuple[int, int]]:
+        """Id and attempts of each message that can be taken. Does not wait for the brokers: what
+        has to be read first follows with a call of :meth:`_on_message`'s function.
+        """
+        stored = () if self._inbox.is_void else self._inbox.feed.arrived()
+        if stored is None:
+            stored = self._inbox.messages()
+        cursor = self._reader.inbox._cursor()
+        return [(m.id, cursor.attempts.get(m.id, 0)) for m in cursor.select(stored, topics)]
+
+    def _wake_request(self) -> WakeRequest:
+        """The newest that has arrived. Does not wait for the brokers, as :meth:`_unread_ids`."""
+        return self._inbox.feed.wake_request()
+
+    def _on_message(self, notify: Callable[[], None]) -> Callable[[], object]:
+        """See :meth:`SessionInbox.listen`."""
+        return self._inbox.listen(notify)
+
+    def _sync_inbox(self) -> None:
+        """Wait for every message that was acknowledged before this call."""
+        self._check_blocked()
+        self._inbox.feed.sync()
+
+    def _count_attempt(self, change: object, error: BaseException, block: bool) -> None:
+        """If a change failed after taking messages, write only that in its place. Cancellations,
+        Headwater's retryable errors and those with a retry time say nothing about a message.
+        """
+        taken = self._recorder.taken
+        if not taken or not isinstance(error, Exception) or isinstance(error, RetryableError):
+            return
+        if retry_after_s(error, self._now_ms()) is not None:
+            return
+        if self.ended or not self._turn.is_held_by(change) or self._draft_was_sent():
+            return
+        if not block:
+            raise BufferError
+        try:
+            self._open_internal_draft()
+            aside = note_failure(self._recorder, taken, self._inbox.max_attempts)
+            if (pending := self._publish(block=True)) is not None:
+                self._settle(pending, EVENTUAL)
+        except HeadwaterError as failure:
+            self._allow_repetition()
+            log.warning("agent %s: a message's attempt was not counted: %s", self.agent_id, failure)
+            return
+        shift = runtime_of(self._document).get(SHIFT, 0)
+        for message_id in aside:
+            log.error(
+                "agent %s: message %d is set aside after %s; `headwater redeliver` delivers it",
+                self.agent_id, message_id + shift, type(error).__name__,
+            )  # fmt: skip
+        if aside:
+            self._update_mark()
+
+    def _update_mark(self) -> None:
+        """With the turn: have the directory say whether a message is set aside."""
+        self._is_marked = has_set_aside(self._document)
+        try:
+            self._context.lives.mark_set_aside(self.agent_id, self._document)
+        except HeadwaterError as error:
+            self._is_marked = True  # unknown: a later change removes the mark
+            log.warning("agent %s: its alert MessageSetAside is outdated: %s", self.agent_id, error)
+
+    def _start_children(self) -> None:
+        """Start the children of the changes that count. Each wave is then taken out of the outbox,
+        so that a successor continues after it.
+        """
+        version, outbox = self._in_turn(self._settled_outbox)
+        lives, left = self._context.lives, iter(outbox.items())
+        while spawns := dict(islice(left, self._context.waves.size)):
+            with self._outside_deadline():
+                self._check_blocked()
+                crash_point("spawn.before_start")
+                lives.start_children(self.agent_id, version, spawns)
+                crash_point("spawn.after_start")
+                self._in_turn(self._cross_off, spawns)
+
+    def _outside_deadline(self) -> AbstractContextManager[object]:
+        """A node stops the step's deadline as for a permit. The ticket is in no queue."""
+        ticket = Ticket(QueueAddress("", ""), Allowance(), bool, self, is_ended=True)
+        return self._context.permits.waiting(ticket)
+
+    def _cross_off(self, spawns: Mapping[str, Spawn]) -> None:
+        """Not by :meth:`change`, whose end would start the other children, and whose beginning
+        would report losses to a caller that only logs them.
+        """
+        try:
+            self._make_ready()
+            cross_off(self._open_internal_draft()._recorder, unchanged(self._document, spawns))
+            if (pending := self._publish(block=True)) is not None:
+                self._settle(pending, EVENTUAL)
+        finally:
+            if not self._draft_was_sent():
+                self._abandon()
+
+    def _settled_outbox(self) -> tuple[int, dict[str, Spawn]]:
+        self._settle_all()
+        return self.version, spawns_of(self._document)
+
+    def _follow_up(self) -> None:
+        """Raises nothing, since the caller's change counts; the compactor completes the rest."""
+        try:
+            if self._is_marked:
+                self._in_turn(self._update_mark)
+            self._start_children()
+        except HeadwaterError as error:
+            self._allow_repetition()
+            log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
+
+    def _deliver(self, report: OutcomeReport) -> Settled:
+        return report.deliver(self._error_of(report))
+
+    def release(self) -> None:
+        """Wait for the changes of other callers, settle what is in flight, and release the agent,
+        so that others can claim it at once.
+
+        Where that fails, because the brokers do not answer, it is released in the background.
+        """
+        try:
+            self._turn.evict(current_caller())
+            if self._blocked is None:
+                for pause_s in self._pauses_before_release():
+                    pause(pause_s)
+                if self._has_follow_up:
+                    self._follow_up()
+                with self._turn():
+                    self._release()
+            else:  # no caller can write any more
+                self._release()
+        finally:
+            self.release_soon()
+        self._watch.check_all()
+
+    async def _release_async(self) -> None:
+        try:
+            self._turn.evict(current_caller())
+            if self._blocked is None:
+                for pause_s in self._pauses_before_release():
+                    await asyncio.sleep(pause_s)
+                if self._has_follow_up:
+                    await in_session_thread(self._follow_up)
+                async with self._turn():
+                    await in_session_thread(self._release)
+            else:
+                await in_session_thread(self._release)
+        finally:
+            self.release_soon()
+        self._watch.check_all()
+
+    def _pauses_before_release(self) -> Iterator[float]:
+        """How long to sleep each time, while other callers are making effects."""
+        return iter(())
+
+    def _is_in_use(self) -> bool:
+        """Whether another caller has the turn, and so may be reading the log."""
+        first = self._turn.first()
+        return first is not None and first.caller is not current_caller()
+
+    def _in_turn(self, call: Callable[..., T], *args: Any) -> T:
+        self._check_blocked()
+        with self._turn():
+            return call(*args)
+
+    async def _in_turn_async(self, call: Callable[..., T], *args: Any) -> T:
+        self._check_blocked()
+        async with self._turn():
+            return await self._on_thread(call, *args)
+
+    async def _on_thread(self, call: Callable[..., T], *args: Any) -> T:
+        """With the turn: make a call that may report losses, without blocking the event loop."""
+        with self._unreported.kept_if_cancelled():
+            return await in_session_thread(call, *args)
+
+    # What differs with and without a claim; see also Changeable.
+
+    @property
+    @abstractmethod
+    def version(self) -> int:
+        """Version of the state."""
+
+    @property
+    @abstractmethod
+    def _needs_settling(self) -> bool:
+        """Whether :meth:`_begin` would have to read the log, or refuse."""
+
+    @abstractmethod
+    def _make_ready(self) -> None:
+        """With the turn: settle any doubt without reporting it; raise unless it may send."""
+
+    @abstractmethod
+    def _check_version(self, expected: int) -> None:
+        """Raise :class:`Conflict` unless the state is at this version."""
+
+    @abstractmethod
+    def _begin(self, change: object, caller: Caller | None, is_internal: bool) -> StateView:
+        """Open the draft of ``change``, which has the turn."""
+
+    @abstractmethod
+    def _send_checkpoint(
+        self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
+    ) -> tuple[Checkpoint, Pending]:
+        """With the turn: send the event of :meth:`checkpoint`, and do not wait for it."""
+
+    @abstractmethod
+    def _settle(self, pending: Pending, level: Level) -> None:
+        """With the turn: wait until the event counts at ``level``, or raise."""
+
+    @abstractmethod
+    def release_soon(self) -> None:
+        """End the session without waiting."""
+
+    @abstractmethod
+    def _end_change(
+        self, change: object, error: BaseException | None, level: Level, block: bool
+    ) -> Pending | None: ...
+
+    @abstractmethod
+    def _publish(self, *, block: bool) -> Pending | None: ...
+
+    @abstractmethod
+    def _confirm(self, pending: Pending) -> None: ...
+
+    @abstractmethod
+    async def _confirm_async(self, pending: Pending) -> None: ...
+
+    @abstractmethod
+    def _replace(self, state: AgentState, level: Level) -> None: ...
+
+    @abstractmethod
+    def _release(self) -> None: ...
+
+    @abstractmethod
+    def _settle_all(self) -> None:
+        """Learn the outcome of every record that was sent, without reporting it."""
+
+    @abstractmethod
+    def _error_of(self, report: OutcomeReport) -> HeadwaterError | None:
+        """The error for records that are not in the log; None if all are."""

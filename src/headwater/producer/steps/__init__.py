@@ -1,0 +1,1 @@
+"""What a session does around the step of a hosted agent."""

@@ -1,0 +1,1 @@
+"""Atomic changes of several agents, outputs and input offsets."""

@@ -1,0 +1,721 @@
+"""Transactions: changes of several agents, outputs, and the offsets of an input, all or nothing.
+
+The changes are collected in drafts. At the end of the block their records are sent in one short
+Kafka transaction, and it is committed only if each is the next one that its agent's log admits: so
+either all changes count, or none. Agents that were only read are validated after these records are
+in the log, which makes transactions serializable. Why this is so: docs/decisions/ownership.md.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import math
+import queue
+import random
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import cache, partial
+from types import TracebackType
+from typing import NamedTuple, Self
+from weakref import WeakValueDictionary
+
+from confluent_kafka import Consumer, Message
+
+from headwater.concurrency.clock import back_offs
+from headwater.concurrency.threads import check_cancelled, pause
+from headwater.config import Config
+from headwater.diagnostics.crash_points import crash_point
+from headwater.diagnostics.tracing import span
+from headwater.errors import (
+    AgentOwned,
+    ChangeRejected,
+    Conflict,
+    HeadwaterError,
+    InDoubt,
+    RetryableError,
+    TopicMismatch,
+    Unavailable,
+    UndecodableRecord,
+    Unprovable,
+    UnsupportedValue,
+)
+from headwater.kafka.consume.transaction_outcomes import ATTEMPT_HEADER, HEADER
+from headwater.kafka.errors import NEEDS_NEW_WRITER
+from headwater.kafka.produce.user_records import (
+    RecordData,
+    RecordHeaders,
+    RecordParts,
+    as_partition,
+    as_parts,
+    as_topic,
+)
+from headwater.kafka.produce.writer import TransactionalWriter, take_over_id
+from headwater.kafka.topics.acls import CLIENT
+from headwater.log.chain import genesis_hash, record_digest
+from headwater.log.fold import Admission, Head, admit
+from headwater.log.records import IdLike, Kind, as_id, check_agent_id, parse
+from headwater.producer.consistency.barriers import Barriers
+from headwater.producer.ownership.claim import Claimant, owned_by, same_session
+from headwater.producer.publish.appender import AttemptEncoder, event_time_ms
+from headwater.producer.publish.markers import outside_record
+from headwater.producer.publish.pending import Flight, Pending
+from headwater.producer.sessions.base import SessionBase
+from headwater.producer.sessions.context import Context
+from headwater.producer.sessions.lifetime import releasing
+from headwater.producer.sessions.mutex import Turn
+from headwater.producer.sessions.session import Session
+from headwater.producer.sessions.unclaimed import UnclaimedSession
+from headwater.producer.transactions.inputs import InputGaps, TransactionInput
+from headwater.recovery import Recovered
+from headwater.state.drafts.draft import StateView
+
+log = logging.getLogger("headwater.transaction")
+
+_LONGEST_MS = 10_000
+"""Kafka aborts a transaction that is open for longer, if its process died and no reader does."""
+_IDLE_S = 3600.0
+"""Kafka forgets transactional ids that are not used for long, by default 7 days."""
+_PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.5
+_RETRY_S, _RETRY_WAITS = 0.5, 4
+_MOST_LOSERS = 16
+"""Each waits in a thread, and tasks have only twice as many for their commits."""
+_attempts = itertools.count(1)
+
+
+class FreeAgent(SessionBase):
+    """An agent without an owner, changed by compare-and-set."""
+
+    def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
+        super().__init__(context, who, recovered)
+        self._take_in(recovered)
+
+    def _take_in(self, recovered: Recovered) -> None:
+        if recovered.head.owned:
+            raise owned_by(
+                recovered.head,
+                "a transaction changes it only through its session, or while it has no owner",
+            )
+        self._head: Head = recovered.head
+        self._is_blank = bool(recovered.version and not recovered.agent.document["session_id"])
+        """Deleted, or revived by a claim since."""
+        self._next_offset = recovered.next_offset
+        self._inbox.begin_at(recovered.next_offset, is_void=recovered.head.deleted)
+
+    @property
+    def version(self) -> int:
+        """The agent's version before the transaction."""
+        return self._head.version
+
+    def _join(self, transaction: object) -> StateView:
+        """Open a draft, which only ``transaction`` publishes."""
+        return self._open_draft()
+
+    def _leave(self, holder: object) -> None:
+        self._abandon()
+
+    def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
+        """The record for a patch, which extends the agent's head."""
+        if self._is_blank:
+            self._context.inboxes.renew(self._head)
+        encoder = AttemptEncoder(self._context.lease, self._who)
+        return encoder.extend(self._head, "CHANGE", patch, event_time_ms(self._context))
+
+    def _comes_first(self, pending: Pending) -> bool:
+        """Whether no other record extends the head before this one."""
+        return self.is_current(pending.offset)
+
+    def is_current(self, until: int) -> bool:
+        """Whether no record before offset ``until`` extends the head. One that is in a transaction
+        counts, whatever its outcome: two transactions could wait for each other.
+        """
+        events, key = self._context.recovery.undecided.topic("events"), self.agent_id.encode()
+        try:
+            for batch in events.batches(self._partition, self._next_offset, until):
+                if any(m.key() == key and self._is_rival(m) for m in batch):
+                    return False
+        except Unprovable:  # deleted meanwhile
+            return False
+        return True
+
+    def _is_rival(self, message: Message) -> bool:
+        try:
+            change = parse(message.key(), message.value(), self._context.recovery.skips)
+        except UndecodableRecord:
+            return False
+        return admit(self._head, change) is Admission.ADMITTED
+
+    def _prepare_retry(self) -> None:
+        """After an abort: read the agent again. Raises :class:`Conflict` if it has changed."""
+        recovered = self._context.recovery.look(self.agent_id)
+        self._causality.recovered(self._partition, recovered.next_offset)
+        before = self._head
+        self._take_in(recovered)
+        if recovered.version != before.version:
+            self._install(recovered.agent.document)
+            raise Conflict(
+                f"agent {self.agent_id!r}: another change came first, and the transaction changed "
+                f"nothing; the state is now at version {recovered.version}: run the block again",
+                self.copy(),
+            )
+
+    def _end_transaction(self, pending: Pending, committed: bool) -> None:
+        """Take in the outcome of the record."""
+        if committed:
+            self._close_draft()
+
+    def _follow_up(self) -> None:
+        """After the commit: start its children. Raises nothing; the compactor does the rest."""
+        try:
+            found = self._context.recovery.look(self.agent_id)
+        except HeadwaterError as error:
+            log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
+            return
+        with releasing(UnclaimedSession(self._context, self._who, found)) as session:
+            session._follow_up()
+
+
+Member = Session | FreeAgent
+"""An agent of a transaction."""
+Patches = Sequence[tuple[Member, bytes]]
+
+
+class NamedWriter(NamedTuple):
+    """A writer, its transactional id, and until when it may be used again."""
+
+    name: str
+    writer: TransactionalWriter
+    until_s: float = math.inf
+
+
+class _CommitTurn(Turn):
+    """A turn that exists only while it is used."""
+
+    __slots__ = ("__weakref__", "_commits", "_losers", "_retry")
+
+    def __init__(self, busy: str, timeout_s: float) -> None:
+        super().__init__(busy, timeout_s)
+        self._retry = threading.Lock()  # taken by a loser, released by the next commit
+        self._losers: set[object] = set()
+        self._commits = 0
+
+    def stagger(self, loser: object) -> None:
+        """Before a conflict is raised: wait until earlier losers have committed, while they do.
+        If all ran their blocks again at once, n transactions would need n * n / 2 attempts.
+        """
+        try:
+            self._losers.add(loser)
+            for _ in range(_RETRY_WAITS if len(self._losers) <= _MOST_LOSERS else 0):
+                commits = self._commits
+                if self._retry.acquire(timeout=_RETRY_S) or commits == self._commits:
+                    return
+                check_cancelled()
+        finally:
+            self._losers.discard(loser)
+
+    def note_commit(self) -> None:
+        """With the turn: let the next loser continue."""
+        self._commits += 1
+        if self._retry.locked():
+            self._retry.release()
+
+
+class TransactionWriters:
+    """A process's transactional producers, each with an id that no other process has. They are kept
+    for the next transactions, because a new one takes 0.1 s.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._config = context.config
+        self._prefix = transactional_prefix(context.config, context.lease.incarnation)
+        self._numbers = itertools.count(1)
+        self._idle: queue.SimpleQueue[NamedWriter] = queue.SimpleQueue()
+        self._closed = False
+        self._found_topics: set[str] = set()
+        self.gaps = InputGaps()
+        self._lock = threading.Lock()
+        self._turns: WeakValueDictionary[object, _CommitTurn] = WeakValueDictionary()
+        context.recovery.transactions.end = self.end
+
+    def turn_of(self, subject: object) -> _CommitTurn:
+        """The turn of this process's commits that use an agent, or a partition of an input."""
+        busy = f"{subject!r}: a transaction is being committed"
+        timeout_s = self._config.send_timeout.total_seconds()
+        with self._lock:
+            return self._turns.setdefault(subject, _CommitTurn(busy, timeout_s))
+
+    def take(self) -> NamedWriter:
+        """A writer without a transaction, for one thread."""
+        with suppress(queue.Empty):
+            while (named := self._idle.get_nowait()).until_s < time.monotonic():
+                self.discard(named)
+            return named
+        name = f"{self._prefix}{next(self._numbers)}"
+        return NamedWriter(name, _open(self._config, name))
+
+    def give_back(self, named: NamedWriter) -> None:
+        """Its transaction has ended."""
+        self._idle.put(named._replace(until_s=time.monotonic() + _IDLE_S))
+        if self._closed:
+            self.close()
+
+    def discard(self, named: NamedWriter) -> None:
+        """Its transaction may be open: abort it in the background, and never use it again."""
+        with suppress(RuntimeError):  # Python starts no thread at exit; Kafka aborts it then
+            threading.Thread(
+                target=named.writer.close, name="headwater-transaction", daemon=True
+            ).start()
+
+    def require(self, topic: str) -> None:
+        """Raise if a topic is missing or hidden from this client. A transaction would wait for it
+        until its timeout, and hold up the readers of `events` meanwhile.
+        """
+        if topic in self._found_topics:
+            return
+        named = self.take()
+        try:
+            refusal = named.writer.refusal_of(topic)
+        except BaseException:
+            self.discard(named)
+            raise
+        self.give_back(named)
+        if refusal is not None:
+            raise refusal
+        self._found_topics.add(topic)
+
+    def forget_topics(self) -> None:
+        """A transaction has failed, perhaps because a topic was deleted."""
+        self._found_topics.clear()
+
+    def end(self, name: str) -> None:
+        """See :func:`end_transaction`."""
+        end_transaction(self._config, name)
+
+    def close(self) -> None:
+        """Disconnect idle writers now, and others as they come back."""
+        self._closed = True
+        while True:
+            try:
+                self._idle.get_nowait().writer.close()
+            except queue.Empty:
+                return
+
+
+def transactional_prefix(config: Config, incarnation: bytes) -> str:
+    """How the transactional ids of one process begin."""
+    return f"{CLIENT.transactional_id(config)}-{incarnation.hex()}-"
+
+
+def end_transaction(config: Config, name: str) -> None:
+    """End the transaction of an id, of any client: abort it, unless it is decided already. Its
+    outcome is final then.
+    """
+    if name.startswith(CLIENT.transactional_id(config)):
+        _open(config, name).close()
+
+
+def _open(config: Config, name: str) -> TransactionalWriter:
+    timeout_s = config.send_timeout.total_seconds()
+    return take_over_id(
+        config,
+        name,
+        "events",
+        "a transaction",
+        check_cancelled,
+        transaction_timeout_ms=_LONGEST_MS,
+        message_timeout_ms=min(_LONGEST_MS, round(timeout_s * 1000)),
+        # The coordinator rejects a transaction that begins right after another: retry soon.
+        retry_backoff_ms=2,
+        # For a user's topics: Java's rule, where librdkafka's default is CRC-32.
+        partitioner="murmur2_random",
+    )
+
+
+class _Output(NamedTuple):
+    """A record for another topic."""
+
+    topic: str
+    partition: int
+    parts: RecordParts
+
+
+class Transaction:
+    """``with hw.transaction() as tx``: everything done with ``tx`` happens at the end of the block,
+    or nothing does. An exception inside the block publishes nothing.
+    Threads may add agents at the same time; each draft is for one thread at a time.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        writers: TransactionWriters,
+        upgrade: Callable[[str], Session | UnclaimedSession] | None,
+    ) -> None:
+        self._context = context
+        self._writers = writers
+        self._upgrade = upgrade
+        self._timeout_s = context.config.send_timeout.total_seconds()
+        self._members: dict[str, tuple[Member, StateView]] = {}
+        self._outputs: list[_Output] = []
+        self._required_topics: set[str] = set()
+        """The output topics that must exist before it begins."""
+        self._input: TransactionInput | None = None
+        self._unchanged: list[Member] = []
+        """The agents that were only read, or set to the values that they had."""
+        self._sent: list[tuple[Member | None, int, Pending]] = []
+        """The events of the present attempt: member, partition and outcome."""
+        self._deciding: str | None = None
+        """The transactional id, once a commit may have been sent and its outcome is not known."""
+        self._ended = self._left = False
+        self._ending, self._joining = threading.RLock(), threading.RLock()
+        self.committed: bool | None = None
+        """Whether the transaction counts; None before its end, and while that is not known."""
+
+    def change(
+        self, agent: IdLike | Session | UnclaimedSession, *, session: IdLike | None = None
+    ) -> StateView:
+        """The state of an agent, to be changed until the block ends.
+
+        ``agent`` is a session of this client that owns its agent, whose other changes then wait; or
+        the id of an agent without an owner, which gets the session id ``session`` or keeps its own.
+        Raises :class:`AgentOwned` for an id whose agent has an owner.
+        """
+        self._check_open()
+        agent_id = check_agent_id(agent.agent_id if isinstance(agent, SessionBase) else agent)
+        if isinstance(agent, Session):
+            with self._joining:
+                if agent_id not in self._members:
+                    self._add(agent)
+        elif agent_id not in self._members:
+            self._add(self._free(agent_id, session))
+        return self._members[agent_id][1]
+
+    def _add(self, member: Member) -> None:
+        try:
+            state = member._join(self)
+            with self._ending:
+                self._check_open()
+                self._members.setdefault(member.agent_id, (member, state))
+        finally:
+            self._leave_unless_member(member)
+
+    def _leave_unless_member(self, member: Member) -> None:
+        known = self._members.get(member.agent_id)
+        if known is None or known[0] is not member or self._left:
+            member._leave(self)
+
+    def version_of(self, agent_id: IdLike) -> int:
+        """The version that an agent, which was changed, will have."""
+        return self._members[check_agent_id(agent_id)][0].version + 1
+
+    def send(
+        self,
+        topic: str,
+        value: RecordData,
+        key: RecordData = None,
+        *,
+        partition: int = -1,
+        headers: RecordHeaders = None,
+    ) -> None:
+        """Write a record to any topic, if the transaction commits. Consumers have to read committed
+        records, which is librdkafka's default but not Java's.
+
+        Notes:
+        - Text becomes UTF-8. Another type raises ``UnsupportedValue``, and an illegal topic name
+          raises ``ConfigError``. A record of over 1 MB fails the commit.
+        - Without ``partition``, a key goes to the partition that Java's producers choose, unless
+          you set ``HEADWATER_KAFKA_PARTITIONER``. A record without a key goes to any partition.
+        """
+        self._check_open()
+        parts = as_parts(value, key, headers, UnsupportedValue)
+        self._outputs.append(_Output(as_topic(topic), as_partition(partition), parts))
+
+    def consume(self, consumer: Consumer, *messages: Message) -> None:
+        """Mark ``messages`` as consumed if the transaction commits. ``consumer`` must have read
+        them as a member of its group, and must not commit offsets by itself.
+
+        Notes:
+        - Pass all records of a batch. ``InputRevoked.inputs`` lists the refused ones, so that you
+          can run the block again without them.
+        - A rebalance raises ``Conflict``. Poll before you run the block again.
+        - After 25 refusals of one record the error becomes ``ChangeRejected``, which ends a loop
+          that retries every ``Conflict``.
+        - Headwater does not enforce the order of a partition's records.
+        - To consume records again on purpose, move the group's offset back with
+          ``consumer.commit(offsets=...)``. A ``seek()`` alone is not enough.
+        """
+        self._check_open()
+        for message in messages:
+            self._input = self._input or TransactionInput(consumer, self._writers.gaps)
+            if self._input.consumer is not consumer:
+                raise ChangeRejected("a transaction takes its input from one consumer")
+            self._input.add(message)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if kind is None:
+            self.commit()
+            return
+        self.abandon()
+        for member, _ in self._members.values():
+            if isinstance(member, Session) and error is not None:
+                member._note_failed_block(error)
+        if isinstance(error, Exception) and not isinstance(error, RetryableError):
+            self._check_seen_together()
+
+    def _check_seen_together(self) -> None:
+        """Raise :class:`Conflict` in place of the block's exception, if that may rest on states
+        which never existed at the same time.
+        """
+        for member, _ in list(self._members.values())[:-1]:
+            if isinstance(member, FreeAgent):
+                with suppress(AgentOwned, Unavailable):
+                    member._prepare_retry()
+
+    def abandon(self) -> None:
+        """End the transaction before its commit, and take back all drafts."""
+        with self._ending:
+            self._ended = self._left = True
+        for member, _ in self._members.values():
+            member._leave(self)
+
+    def commit(self) -> None:
+        """Make everything happen; the end of the block calls this.
+
+        Raises :class:`Conflict` if an agent without an owner was changed meanwhile, and
+        :class:`Unavailable` if the brokers do not answer; nothing has happened then, and the block
+        can be run again, but after :class:`InputRevoked` only with other messages. Raises
+        :class:`InDoubt` if it is not known whether the transaction was committed; :meth:`settle`
+        tells.
+        """
+        with self._ending:
+            self._check_open()
+            self._ended, self.committed = True, False
+        contended = None
+        try:
+            self._require_topics()
+            patches, turns = self._pack(), self._turns()
+            with span("transaction"), ExitStack() as held:
+                for turn in turns:
+                    if contended is None and turn.first() is not None:
+                        contended = turn
+                    held.enter_context(turn())
+                if contended is not None:
+                    self._renew()  # finds a conflict without writing records in vain
+                self._repeat(patches)
+                for turn in turns:
+                    turn.note_commit()
+        except Conflict:
+            if contended is not None and self._input is None:  # a consumer has to poll
+                self.abandon()
+                contended.stagger(self)
+            raise
+        finally:
+            self.abandon()
+        self._follow_up()
+
+    def _follow_up(self) -> None:
+        for member, _ in self._members.values():
+            if self.committed and member._has_follow_up:
+                member._follow_up()
+
+    def _require_topics(self) -> None:
+        try:
+            for topic in self._required_topics:
+                self._writers.require(topic)
+        except TopicMismatch:
+            raise self._refused("the brokers report an unknown topic") from None
+
+    def _refused(self, cause: object) -> Unavailable:
+        topics = ", ".join(sorted({output.topic for output in self._outputs}))
+        advice = f". Check that its output topics exist: {topics}" if topics else ""
+        return Unavailable(f"a transaction was refused, and changed nothing: {cause}{advice}")
+
+    def _pack(self) -> Patches:
+        patches = []
+        for member, _ in self._members.values():
+            if isinstance(member, Session):
+                member._check_joined(self)
+            if (patch := member._pack_draft()) is None:
+                self._unchanged.append(member)
+            else:
+                patches.append((member, patch))
+        return patches
+
+    def _turns(self) -> list[_CommitTurn]:
+        """Those of this process's commits that would abort this one, or consume the same
+        partition; in the order in which all take them.
+        """
+        inputs = self._input.offsets if self._input else {}
+        return [self._writers.turn_of(each) for each in (*sorted(self._members), *sorted(inputs))]
+
+    def _renew(self) -> None:
+        for member, _ in self._members.values():
+            member._prepare_retry()
+
+    def settle(self) -> bool:
+        """Whether the transaction was committed; this is final. Needed only after :class:`InDoubt`,
+        or where an exception, as from a signal, has interrupted the end of the block.
+
+        Raises :class:`Unavailable` while the brokers do not answer.
+        """
+        self.abandon()
+        if self._deciding is not None:
+            self._find_outcome(self._deciding)
+            self._follow_up()
+        return bool(self.committed)
+
+    def _find_outcome(self, name: str) -> bool:
+        """End the transaction of a commit that may have been sent; whether it was committed."""
+        self._writers.end(name)
+        _, partition, pending = self._sent[0]
+        outcomes = self._context.recovery.transactions
+        committed = bool(outcomes.committed(partition, [pending.offset]))
+        self._conclude(committed)
+        return committed
+
+    def _check_open(self) -> None:
+        if self._ended:
+            raise ChangeRejected("this transaction has ended; begin another with hw.transaction()")
+
+    def _free(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
+        if self._upgrade is not None:
+            self._upgrade(agent_id).release()
+        recovered = self._context.recovery.look(agent_id)
+        who = same_session(recovered)
+        if session_id is not None:
+            who = replace(who, session_id=as_id(session_id, "session"))
+        return FreeAgent(self._context, who, recovered)
+
+    def _repeat(self, patches: Patches) -> None:
+        """Run Kafka transactions until one is committed, or fails for good."""
+        deadline = time.monotonic() + self._timeout_s
+        pauses = back_offs(_PAUSE_S, _LONGEST_PAUSE_S)
+        while not self._attempt(patches):
+            if time.monotonic() > deadline:
+                raise Conflict(
+                    "a transaction was aborted again and again, because others change the same "
+                    "agents, and changed nothing; run the block again"
+                )
+            # Two transactions that stopped each other must not meet again.
+            pause(random.uniform(0, next(pauses)))
+            self._renew()
+
+    def _attempt(self, patches: Patches) -> bool:
+        """One Kafka transaction. False if it was aborted, and may succeed the next time."""
+        if not (patches or self._outputs or self._input):
+            self.committed = self._are_reads_current()
+            return self.committed
+        self._context.check_clock()
+        named = self._writers.take()
+        writer = named.writer
+        try:
+            ready = self._prepare(named, patches)
+            clean = ready or writer.abort()
+        except BaseException as error:
+            # No commit was sent, and none will be.
+            self._writers.discard(named)
+            self._writers.forget_topics()
+            self._conclude(committed=False)
+            # It took so long that a reader aborted it, or its writer is unreliable.
+            if isinstance(error, NEEDS_NEW_WRITER):
+                return False
+            if isinstance(error, Unavailable):
+                raise self._refused(error) from error
+            raise
+        if not ready:
+            (self._writers.give_back if clean else self._writers.discard)(named)
+            self._conclude(committed=False)
+            return False
+        self._deciding, self.committed = named.name, None
+        try:
+            crash_point("transaction.before_commit")
+            writer.commit()
+            crash_point("transaction.after_commit")
+        except BaseException as error:
+            self._writers.discard(named)
+            if not isinstance(error, HeadwaterError):
+                raise
+            log.info("looking for the outcome of a transaction: %s", error)
+            try:
+                return self._find_outcome(named.name)
+            except HeadwaterError as unsettled:
+                for member, _, pending in self._sent:
+                    if isinstance(member, Session):
+                        member._leave_in_doubt(pending)
+                raise self._in_doubt(unsettled) from error
+        self._writers.give_back(named)
+        self._conclude(committed=True)
+        return True
+
+    def _in_doubt(self, cause: HeadwaterError) -> InDoubt:
+        agents = ", ".join(map(repr, self._members)) or "no agent"
+        return InDoubt(
+            f"a transaction that changes {agents} may have been committed or not; call settle() on "
+            f"it to learn which: {cause}"
+        )
+
+    def _prepare(self, named: NamedWriter, patches: Patches) -> bool:
+        """Write everything, without committing it. Whether all changes would count."""
+        writer, mark = named.writer, (HEADER, named.name.encode())
+        events, recovery = self._context.config.topic("events"), self._context.recovery
+        self._sent = []
+        attempt = (ATTEMPT_HEADER, b"%d" % next(_attempts))
+        writer.begin()
+        changes: Sequence[tuple[Member | None, bytes]] = patches or [(None, b"")]
+        for member, patch in changes:
+            key = named.name if member is None else member.agent_id
+            pending, value = self._marker(key) if member is None else member._extend(patch)
+            partition = recovery.partition_of(key)
+            self._sent.append((member, partition, pending))
+            written = partial(setattr, pending, "offset")
+            headers = [mark, attempt, *self._context.causality.headers(partition)]
+            headers += [] if member is None else member._step_marks.headers()
+            writer.put(events, partition, key.encode(), value, written, headers=headers)
+            crash_point("transaction.event_sent")
+        for topic, partition, parts in self._outputs:
+            writer.put(topic, partition, parts.key, parts.value, headers=parts.headers)
+        writer.settle()
+        if self._input is not None:
+            writer.add_offsets(*self._input.validate(self._timeout_s))
+        crash_point("transaction.all_sent")
+        if not self._are_reads_current():
+            return False
+        return all(member is None or member._comes_first(p) for member, _, p in self._sent)
+
+    def _are_reads_current(self) -> bool:
+        """Whether the agents that it leaves unchanged are still as they were read."""
+        deadline_s = time.monotonic() + self._timeout_s
+        barrier_of = cache(partial(Barriers(self._context).append, deadline_s=deadline_s))
+        for member in self._unchanged:
+            if isinstance(member, Session):
+                member.check_ownership()
+            elif not member.is_current(barrier_of(member.recovered.partition).offset):
+                return False
+        return True
+
+    def _marker(self, name: str) -> tuple[Pending, bytes]:
+        """An event for a transaction that changes no agent, so that its outcome can be read."""
+        value = outside_record(self._context.lease, name, Kind.BARRIER, prev=genesis_hash(name))
+        return Flight(self._context.lease, -1).add(record_digest(value), 0), value
+
+    def _conclude(self, committed: bool) -> None:
+        for member, partition, pending in self._sent:
+            if committed:
+                self._context.causality.saw(partition, pending.offset + 1)
+            if member is not None:
+                member._end_transaction(pending, committed)
+        if committed and self._input is not None:
+            self._input.conclude()
+        self.committed = committed
+        self._deciding = None  # last: until then, settle() does all of this again

@@ -1,0 +1,1 @@
+"""Keeps recovered states up to date from the log."""

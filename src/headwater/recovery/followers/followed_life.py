@@ -1,0 +1,65 @@
+"""An agent's head and life entry, kept up to date from the records that the follower has anyway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from confluent_kafka import Message
+
+from headwater.log.fold import Head, genesis
+from headwater.log.lifecycle.entry import LifeEntry
+from headwater.recovery.bulk import next_life, noted_until
+from headwater.recovery.recover import Recovery
+
+
+class KnownLife(NamedTuple):
+    """A head and its life, with at least the records below ``next_offset``."""
+
+    head: Head
+    life: LifeEntry
+    next_offset: int
+    is_glanced: bool = False
+    """Whether it is from the follower, and so may lack the newest records."""
+
+
+class FollowedLife:
+    """It never reads the agent's state. Thread-safe: each read replaces ``known`` as a whole."""
+
+    def __init__(self, recovery: Recovery, agent_id: str) -> None:
+        self._recovery, self._agent_id = recovery, agent_id
+        self.known: KnownLife | None = None
+
+    def glance(self) -> KnownLife | None:
+        """As far as the follower has read, usually without a request; None if it lacks records."""
+        if (known := self._advance(0)) is not None:
+            return known
+        if (recent := self._recovery.recent_events(self._agent_id, lives=True)) is None:
+            return None
+        head = genesis(self._agent_id) if recent.entry is None else recent.entry.head
+        return self._take(KnownLife(head, recent.life, 0), recent.events, recent.end)
+
+    def catch_up(self, until: int) -> KnownLife | None:
+        """After a glance: add the records below ``until``, which the follower may have lacked."""
+        if self.known is None or not self.known.is_glanced:
+            return self.known
+        return self._advance(until) or self.read()
+
+    def read(self) -> KnownLife:
+        """At the end of the log."""
+        self.known = known = KnownLife(*noted_until(self._recovery, self._agent_id))
+        return known
+
+    def _advance(self, until: int) -> KnownLife | None:
+        if (known := self.known) is None:
+            return None
+        partition, keys = self._recovery.partition_of(self._agent_id), [self._agent_id.encode()]
+        tail = self._recovery.recent_tail(partition, keys, known.next_offset, until)
+        return None if tail is None else self._take(known, *tail)
+
+    def _take(self, before: KnownLife, events: Iterable[Message], end: int) -> KnownLife:
+        head, life = before.head, before.life
+        for event in events:
+            head, life = next_life(self._recovery, head, life, event)
+        self.known = known = KnownLife(head, life, end, is_glanced=True)
+        return known

@@ -1,0 +1,76 @@
+"""Reads inboxes: once, or by following the log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from headwater.log.messages.inboxes import inbox_id, messages_of
+from headwater.recovery.followers.agent_log import Records
+from headwater.recovery.followers.followed_agent import FollowedAgent
+from headwater.recovery.recover import Recovered, Recovery
+from headwater.state.runtime.entries import runtime_of
+from headwater.state.runtime.inbox import InboxCursor, Message, StoredMessage
+
+
+def unread_messages(recovery: Recovery, agent_id: str) -> list[Message]:
+    """The messages that an agent has not taken, oldest first, with those that are set aside.
+    Writes nothing. Raises :class:`AgentNotFound`.
+    """
+    inbox = recovery.look(inbox_id(agent_id, recovery.partitions))
+    cursor = InboxCursor.of(runtime_of(recovery.recover(agent_id).agent.document))
+    stored = messages_of(inbox.agent.document)
+    return [cursor.load(each, recovery.types) for each in stored if cursor.is_unread(each.id)]
+
+
+class InboxCopy(FollowedAgent):
+    """An agent's inbox in memory. Any thread may read ``messages``."""
+
+    def __init__(
+        self, recovery: Recovery, agent_id: str, notify: Callable[[], None] | None = None
+    ) -> None:
+        self.inbox_id = inbox_id(agent_id, recovery.partitions)
+        super().__init__(recovery, self.inbox_id, notify)
+        self.messages: Sequence[StoredMessage] = ()
+        self._shown = self.head
+
+    @property
+    def version(self) -> int:
+        """That of ``messages``, or an earlier one."""
+        return self._shown.version
+
+    def adopt(self, found: Recovered) -> None:
+        """Continue from a recovery of the inbox."""
+        super().adopt(found)
+        self._show()
+
+    def read(self, until: int = 0) -> None:
+        """Take in what has arrived, and wait for the records below ``until``."""
+        until = max(until, self.next_offset)  # an isolated broker has an older log
+        self.read_arrived(block=True)
+        if self.next_offset < until:
+            self.read_through(until - 1)
+
+    def as_recovered(self) -> Recovered:
+        """A loaded inbox as far as it was read, for the caller to advance."""
+        return Recovered(
+            agent=self.agent.share(),
+            partition=self.partition,
+            next_offset=self._follow().next_offset,
+            records=0,
+            size_bytes=0,
+            snapshots=0,
+            tail_records=0,
+            seconds=0.0,
+        )
+
+    def has_read(self, until: int) -> bool:
+        """Whether ``messages`` has the records below an offset."""
+        return self.is_loaded and self._follow().next_offset >= until
+
+    def _take_all(self, records: Records) -> None:
+        super()._take_all(records)
+        self._show()
+
+    def _show(self) -> None:
+        if self._shown is not self.head:
+            self.messages, self._shown = messages_of(self.agent.document), self.head

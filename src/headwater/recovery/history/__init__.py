@@ -1,0 +1,1 @@
+"""An agent's past: versions, checkpoints, snapshots and timeline."""

@@ -1,0 +1,210 @@
+"""Lists an agent's snapshots: the last ones of each session, newest first."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import islice, takewhile
+
+from headwater.errors import AgentNotFound, ConfigError
+from headwater.log.fold import Agent
+from headwater.log.messages.inboxes import is_inbox
+from headwater.log.snapshots.chunks import is_chunk_key
+from headwater.log.snapshots.proof import (
+    INCREMENTAL,
+    PROOF_ERRORS,
+    Pointer,
+    Snapshot,
+    extend_agent,
+    split_patches,
+    start_agent,
+)
+from headwater.recovery.chains import SnapshotChain
+from headwater.recovery.history.past import Past
+from headwater.recovery.history.time_travel import past_of
+from headwater.recovery.recover import Recovery
+from headwater.state.describe import Changes, describe
+from headwater.state.patch import decode_patch
+from headwater.wire import codec
+
+_MOST = 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotInfo:
+    """One snapshot. ``snapshot_id`` is its range of versions, unique for the agent.
+
+    ``kind`` is "full" or "incremental", ``base_id`` the snapshot that an incremental one extends,
+    ``records`` the number of snapshots to read for its state, ``size_bytes`` its own size.
+    ``changes`` summarises an incremental one. If the state cannot be proved, ``status`` and
+    ``step`` are None and ``error`` says why.
+    """
+
+    snapshot_id: str
+    agent_id: str
+    session_id: str
+    kind: str
+    base_id: str | None
+    version: int
+    status: str | None
+    step: int | None
+    created_at: datetime
+    size_bytes: int
+    records: int
+    changes: Changes | None = None
+    error: str | None = None
+
+
+def list_snapshots(
+    recovery: Recovery, agent_id: str | None, session: str | None = None, limit: int | None = None
+) -> list[SnapshotInfo]:
+    """The last ``limit`` snapshots of each session, or of ``session`` only, newest first.
+
+    Leaves out what retention does not keep by the configuration, which also has the default for
+    ``limit``, and looks at the agent's newest thousand at most. Raises :class:`AgentNotFound`.
+    Without ``agent_id``, lists the session across its agents.
+    """
+    limit = recovery.config.snapshots_listed if limit is None else limit
+    if agent_id is None:
+        if session is None:
+            raise ConfigError("listing snapshots requires an agent id, a session, or both")
+        return _of_session(recovery, session, limit)
+    past = past_of(recovery, agent_id)
+    if past.entry is None and not past.newest().agent.head.sequence:
+        raise AgentNotFound(f"agent {agent_id!r} is not in the log")
+    config = recovery.config
+    since = time.time() - config.snapshots_keep.total_seconds()
+    deletion = recovery.deletions.last(agent_id)
+    first = 0 if deletion is None else deletion.version
+    newest = takewhile(lambda each: each.version >= first, islice(newest_first(past, since), _MOST))
+    return last_of_each(newest, session, limit)
+
+
+def _of_session(recovery: Recovery, session: str, limit: int) -> list[SnapshotInfo]:
+    found: list[SnapshotInfo] = []
+    for agent_id, newest_ms in _agents_of(recovery, session).most_common():
+        if found and len(found) == limit and newest_ms < found[-1].created_at.timestamp() * 1000:
+            break
+        with suppress(AgentNotFound):
+            found += list_snapshots(recovery, agent_id, session, limit)
+        found = sorted(found, key=lambda info: info.created_at, reverse=True)[:limit]
+    return found
+
+
+def _agents_of(recovery: Recovery, session: str) -> Counter[str]:
+    """The agents with a snapshot of a session, each with the time of the newest.
+
+    Reads all snapshots, because the index has only each agent's last session.
+    """
+    newest: Counter[str] = Counter()
+    name = session.encode()
+    for partition in range(recovery.partitions):
+        for batch in recovery.read_decided("snapshots", partition):
+            for message in batch:
+                key, value = message.key() or b"", message.value() or b""
+                if name not in value or is_chunk_key(key) or is_inbox(key):
+                    continue
+                with suppress(*PROOF_ERRORS):
+                    record = codec("Snapshot").decode(value)
+                    if record["session_id"] == session:
+                        agent_id = record["agent_id"]
+                        newest[agent_id] = max(newest[agent_id], record["created_at"])
+    return newest
+
+
+def last_of_each(
+    infos: Iterable[SnapshotInfo], session: str | None, limit: int
+) -> list[SnapshotInfo]:
+    """Select the last ``limit`` of each session from ``infos``, which are newest first."""
+    found: list[SnapshotInfo] = []
+    counts: Counter[str] = Counter()
+    for info in infos:
+        if session in (None, info.session_id) and counts[info.session_id] < limit:
+            counts[info.session_id] += 1
+            found.append(info)
+        if session is not None and counts[session] >= limit:
+            break
+    return found
+
+
+def newest_first(past: Past, since: float = 0) -> Iterator[SnapshotInfo]:
+    """Every snapshot in an agent's current chain, and in the chains that were replaced after
+    ``since`` (seconds since 1970). Reads them chain by chain.
+    """
+    for chain in past.chains():
+        infos = list(_chain(past, chain))
+        yield from reversed(infos)
+        if infos and infos[0].created_at.timestamp() < since:
+            return  # it replaced the next one before that
+
+
+def _chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
+    agent: Agent | None = None
+    base_id: str | None = None
+    error: str | None = None
+    for records, pointer in enumerate(chain.pointers, 1):
+        try:
+            snapshot = past.read(pointer)
+        except PROOF_ERRORS as problem:
+            past.warnings.append(str(problem))
+            return
+        if error is None:
+            try:
+                agent = _take(agent, snapshot)
+            except PROOF_ERRORS as problem:
+                error = str(problem)
+        yield _info(snapshot, pointer, None if error else agent, base_id, records, error)
+        base_id = short_id(pointer)
+
+
+def _take(agent: Agent | None, snapshot: Snapshot) -> Agent:
+    if agent is None:
+        return start_agent(snapshot)
+    extend_agent(agent, snapshot)
+    return agent
+
+
+def short_id(pointer: Pointer) -> str:
+    """A snapshot's id without the agent's."""
+    return f"{pointer.from_version}-{pointer.to_version}"
+
+
+def _info(
+    snapshot: Snapshot,
+    pointer: Pointer,
+    agent: Agent | None,
+    base_id: str | None,
+    records: int,
+    error: str | None,
+) -> SnapshotInfo:
+    document = agent.document if agent is not None else {"status": None, "step": None}
+    changes = _changes(snapshot) if snapshot.kind == INCREMENTAL and error is None else None
+    return SnapshotInfo(
+        snapshot_id=short_id(pointer),
+        agent_id=snapshot.agent_id,
+        session_id=snapshot.session_id,
+        kind=snapshot.kind.lower(),
+        base_id=base_id,
+        version=snapshot.to_version,
+        status=document["status"],
+        step=document["step"],
+        created_at=datetime.fromtimestamp(snapshot.created_at / 1000, UTC),
+        size_bytes=len(snapshot.payload),
+        records=records,
+        changes=changes,
+        error=error,
+    )
+
+
+def _changes(snapshot: Snapshot) -> Changes:
+    ops = []
+    for patch in split_patches(snapshot.payload):
+        try:
+            ops += decode_patch(patch)
+        except PROOF_ERRORS:
+            continue  # it changed nothing
+    return describe(ops)

@@ -1,0 +1,102 @@
+"""Which version of a LangGraph thread belongs to a version of its hosted agent.
+
+The thread's runtime entry `WORK` names the work that has last fenced it, and the thread's version
+before that. Those versions form a chain, which a restore of the thread alone does not change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from headwater.errors import AgentNotFound, CodeMismatch, PointNotFound
+from headwater.recovery.recover import Recovered
+from headwater.state.model import Document, new_document
+from headwater.state.runtime.entries import runtime_of
+
+MARK = "thread_mark"
+"""In ``state.data`` of a hosted graph: the fields of `ThreadMark`; ``task``, the digest of a
+finished graph's task; and ``travelled``, once the agent has been restored or forked."""
+WORK = "graph_work"
+"""Has ``life``, ``work``, ``after`` (a version), and whether the work began by a ``rewind``."""
+LIFE = "graph_life"
+"""A runtime entry: tells an agent that was restored to its start from a new one with its id."""
+
+ReadVersion = Callable[[str, int], Recovered]
+
+
+class ThreadMark(NamedTuple):
+    """Where an agent expects a thread to be: in its current ``work``, or the one that ``ended``."""
+
+    thread: str
+    life: str
+    work: str
+    ended: str | None
+
+    @classmethod
+    def of(cls, document: Document) -> ThreadMark | None:
+        """The mark in an agent's state; None unless it is a hosted graph that has one."""
+        stored = document["data"].get(MARK)
+        if isinstance(stored, dict) and stored.keys() >= {"thread", "life"}:
+            return cls(
+                stored["thread"], stored["life"], stored.get("work", ""), stored.get("ended")
+            )
+        return None
+
+    def work_in(self, thread: Document) -> str | None:
+        """A thread's last work; None before the first one of this agent."""
+        entry = runtime_of(thread).get(WORK)
+        return entry["work"] if entry and entry["life"] == self.life else None
+
+    def find(self, read: ReadVersion, agent_id: str, thread: Document) -> Document | None:
+        """The newest state of a thread that is at this mark; None if it never was."""
+        while (work := self.work_in(thread)) not in (self.work, self.ended):
+            if work is None:
+                return None
+            thread = _before_last_work(read, agent_id, thread, self)
+        return thread
+
+    def lost(self) -> CodeMismatch:
+        """The error that pauses the agent if the thread cannot be brought to this mark."""
+        return CodeMismatch(
+            f"thread {self.thread!r} no longer has the checkpoint of the version that was restored "
+            "or forked: it was pruned or deleted, or its retention has ended; undo the restore, or "
+            "use a later version"
+        )
+
+
+def next_mark(document: Document, agent_id: str) -> ThreadMark:
+    """Where a graph's next run will expect its thread, without changing the agent."""
+    data = document["data"]
+    mark = data.get(MARK)
+    if not (mark and (mark["thread"] == agent_id or "work" in mark or data.get("interrupts"))):
+        life = runtime_of(document).get(LIFE) if mark or not document["step"] else None
+        mark = {"thread": agent_id, "life": life}
+    return ThreadMark(*map(mark.get, ThreadMark._fields))
+
+
+def awaits_rewind(agent_id: str, document: Document, thread: Document) -> bool:
+    """Whether a hosted graph was restored, so that its next run returns its thread to the past."""
+    mark = next_mark(document, agent_id)
+    if mark.thread != agent_id:  # a fork at its beginning
+        return mark.work_in(thread) is not None
+    return mark.work_in(thread) not in (None, mark.work, mark.ended)
+
+
+def before_any_work(
+    read: ReadVersion, agent_id: str, thread: Document, mark: ThreadMark
+) -> Document:
+    """A fork's thread before the fork first ran: the copy of its origin's thread at ``mark``."""
+    while WORK in runtime_of(thread):
+        thread = _before_last_work(read, agent_id, thread, mark)
+    return thread
+
+
+def _before_last_work(
+    read: ReadVersion, agent_id: str, thread: Document, mark: ThreadMark
+) -> Document:
+    version = runtime_of(thread)[WORK]["after"]
+    try:
+        return read(agent_id, version).agent.document if version else new_document()
+    except (PointNotFound, AgentNotFound) as error:
+        raise mark.lost() from error

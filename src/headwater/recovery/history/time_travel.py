@@ -1,0 +1,371 @@
+"""Time travel: an agent's proved state at a version, time, checkpoint or snapshot."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from headwater.config.convert import as_moment
+from headwater.diagnostics.text import Content
+from headwater.errors import (
+    AgentNotFound,
+    HeadwaterError,
+    InvalidState,
+    PointNotFound,
+    UndecodableRecord,
+    Unprovable,
+)
+from headwater.kafka.offsets import offset_of
+from headwater.log.checkpoints import Checkpoint, CheckpointState
+from headwater.log.fold import OUTSIDE, VERSIONED, Admission, Head, admit, advance
+from headwater.log.records import parse
+from headwater.log.snapshots.proof import PROOF_ERRORS, Pointer
+from headwater.recovery.history.checkpoints import find_checkpoint
+from headwater.recovery.history.past import Missing, Past, Point
+from headwater.recovery.history.replaced import find_replaced
+from headwater.recovery.recover import Recovered, Recovery
+from headwater.state.model import check_structure, invalid_state, state_hash
+
+log = logging.getLogger("headwater.recovery")
+
+Moment = int | datetime | str
+"""A version, a time with a zone, text such as ``"10m ago"``, or a checkpoint's or snapshot's id."""
+
+_REFUSED: tuple[type[HeadwaterError], ...] = (*PROOF_ERRORS, Unprovable)
+_VERSION = re.compile(r"-(\d+)(?:-|$)")
+_SNAPSHOT = re.compile(r"(?:.*\0)?(\d+)-(\d+)", re.DOTALL)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PastState:
+    """The agent at a moment, and the checkpoint if the moment names one."""
+
+    recovered: Recovered
+    checkpoint: Checkpoint | None = None
+
+    def check_usable(self) -> None:
+        """Raise :class:`InvalidState` if no agent can be restored to this state.
+
+        One that breaks a rule can be: it may be all that is left. See ``Recovered.invalid``.
+        """
+        target = self.recovered
+        try:
+            check_structure(target.agent.document, target.agent_id)
+            if not target.agent.document["session_id"]:
+                raise invalid_state(target.agent_id, "session_id", "it had no state yet")
+        except InvalidState as error:
+            raise InvalidState(
+                f"agent {target.agent_id!r} cannot be restored to version {target.version}: "
+                f"{error}",
+                error.check,
+            ) from error
+
+
+def at(recovery: Recovery, agent_id: str, moment: Moment) -> Recovered:
+    """The agent at a moment of its past, with the same proof as any recovery.
+
+    Versions count the agent's changes; 0 is the empty state. A time includes the agent's changes
+    before its first with a later timestamp, by the sender's clock. If the events of that time were
+    deleted, the result is the newest snapshot before it, with a warning. Deleted agents are found
+    as long as their records are kept. At a version inside an increment, only the head's version is
+    known.
+
+    Raises :class:`AgentNotFound`, :class:`PointNotFound`, which names the oldest state that is
+    kept, and :class:`Unprovable`.
+    """
+    return travel(recovery, agent_id, moment).recovered
+
+
+def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
+    """Like :func:`at`, with the checkpoint that the moment names."""
+    started = time.perf_counter()
+    moment = as_moment(moment)
+    journey = _Journey(recovery, agent_id)
+    past = journey.past
+    try:
+        point, checkpoint = journey.find(moment)
+    except (Missing, Unprovable) as error:
+        if isinstance(moment, int) and moment >= 0:
+            recovery.deletions.check_readable(agent_id, moment, (past.entry, past.position))
+        raise journey.not_found(moment, str(error)) from error
+    recovery.deletions.check_readable(agent_id, point.version, (past.entry, past.position))
+    if isinstance(moment, datetime) and not (point.agent.head.sequence or point.version):
+        raise journey.not_found(moment, "it did not exist yet")
+    for warning in past.warnings:
+        log.warning("agent %s: %s", agent_id, Content(warning))
+    return PastState(
+        recovered=Recovered(
+            types=recovery.types,
+            agent=point.agent,
+            partition=recovery.partition_of(agent_id),
+            next_offset=point.next_offset,
+            records=past.reader.records + journey.records,
+            size_bytes=past.reader.size_bytes + journey.size_bytes,
+            snapshots=past.reader.records,
+            tail_records=past.tail_records,
+            seconds=time.perf_counter() - started,
+            warnings=tuple(past.warnings),
+        ),
+        checkpoint=checkpoint,
+    )
+
+
+def last_state(recovery: Recovery, agent_id: str, version: int) -> Recovered | None:
+    """The agent before the deletions that end at ``version``; None if that is no longer kept."""
+    with suppress(PointNotFound, AgentNotFound):
+        for earlier in range(version - 1, 0, -1):
+            if (found := at(recovery, agent_id, earlier)).agent.document["session_id"]:
+                return found
+    return None
+
+
+def past_of(recovery: Recovery, agent_id: str) -> Past:
+    """The past of an agent, of which only the index entry has been read."""
+    return _Journey(recovery, agent_id).past
+
+
+def milliseconds(moment: datetime) -> int:
+    """A time in milliseconds since 1970. Raises :class:`PointNotFound` if it has no time zone."""
+    if moment.tzinfo is None:
+        raise PointNotFound(f"{moment.isoformat()} has no time zone; add one, such as +00:00")
+    return int(moment.timestamp() * 1000)
+
+
+class _Journey:
+    """Finds moments in one agent's past; also its :class:`~.past.EventLog`."""
+
+    def __init__(self, recovery: Recovery, agent_id: str) -> None:
+        self._recovery = recovery
+        self._key = agent_id.encode()
+        self._partition = recovery.partition_of(agent_id)
+        self.records = 0
+        self.size_bytes = 0
+        entry, position = recovery.lookup(self._partition, self._key)
+        reader = recovery.snapshots(self._partition, recovery.cache)
+        self.past = Past(agent_id, reader, self, entry, position, recovery.skips)
+
+    def range(self) -> tuple[int, int]:
+        """The offsets of the oldest event that is kept and of the next one to be written."""
+        return self._recovery.events_range(self._partition)
+
+    def events(self, start: int, until: int) -> Iterator[tuple[int, bytes | None]]:
+        """Offset and value of the agent's events from ``start`` to before ``until``."""
+        before = self.records
+
+        def count(partition: int, records: int) -> None:
+            self.records = before + records
+
+        for event in self._recovery.events(self._partition, {self._key}, start, until, count):
+            value = event.value()
+            self.size_bytes += len(value or b"")
+            yield offset_of(event), value
+
+    def read_events(self, agent_id: str, offsets: Sequence[int]) -> Mapping[int, bytes]:
+        """The values of events by offset, without deleted ones."""
+        return self._recovery.read_events(agent_id, offsets)
+
+    def listed(self) -> Iterator[tuple[bytes, int, int]]:
+        """Key, offset and size of every snapshot record of the agent."""
+        prefix = self._key + b"\0"
+        kept: dict[bytes, tuple[int, int]] = {}
+        for batch in self._recovery.read_decided("snapshots", self._partition):
+            for message in batch:
+                key, value = message.key() or b"", message.value()
+                if key.startswith(prefix):
+                    kept.pop(key, None)
+                    if value is not None:
+                        kept[key] = offset_of(message), len(value)
+        return ((key, *place) for key, place in kept.items())
+
+    def find(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
+        """The agent at a moment, and the checkpoint if the moment names one."""
+        try:
+            return self._in_log(moment)
+        except (Missing, Unprovable) as error:
+            if not isinstance(moment, int):
+                raise
+            try:
+                point = find_replaced(self._recovery, self.past.agent_id, moment)
+            except Unprovable as reason:
+                raise Missing(f"{error}; {reason}") from reason
+            if point is None:
+                raise
+            return point, None
+
+    def _in_log(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
+        try:
+            return self._find(moment)
+        except Missing:
+            # No index entry refers to the snapshots from before a deletion.
+            if not self._may_be_unlisted(moment) or not self.past.search():
+                raise
+            return self._find(moment)
+
+    def _find(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
+        if isinstance(moment, datetime):
+            return self.at_time(moment), None
+        if isinstance(moment, str):
+            return self.at_name(moment)
+        return self.at_version(moment), None
+
+    def _may_be_unlisted(self, moment: Moment) -> bool:
+        entry = self.past.entry
+        if entry is None or not isinstance(moment, int):
+            return entry is not None
+        return 0 < moment < entry.head.version
+
+    def at_version(self, version: int) -> Point:
+        """The agent at a version."""
+        if version < 0:
+            raise Missing("versions start at 0")
+        point = self.past.at_version(version)
+        if version == 0 and self.past.entry is None and not self.past.newest().agent.head.sequence:
+            raise AgentNotFound(f"agent {self.past.agent_id!r} is not in the log")
+        return point
+
+    def at_time(self, moment: datetime) -> Point:
+        """The agent at a time."""
+        past, limit = self.past, milliseconds(moment)
+        topic = self._recovery.undecided.topic("events")
+        first, end = topic.range(self._partition)
+        later = (topic.first_kept_after if first else topic.first_after)(self._partition, limit)
+        offset = end if later is None else later
+        try:
+            entry = past.entry
+            # Without any later event, the newest state is right if it is that old.
+            is_newest = later is None and entry is not None and entry.head.updated_at <= limit
+            point = None
+            with suppress(Missing):
+                point = past.at_offset(offset) if offset < end else None
+            own = self._end_of_time(limit, offset, end, point.agent.head if point else None)
+            if own == first > 0 and not is_newest:
+                raise Missing("the events of that time were deleted")
+            return point if point is not None and own == offset else past.at_offset(own)
+        except Missing as error:
+            point = past.at_snapshot(limit)
+            past.warnings.append(
+                f"{error}: returning version {point.version} from the newest snapshot before it, "
+                f"written at {when(point.created_at)}"
+            )
+            return point
+
+    def _end_of_time(self, limit: int, start: int, end: int, head: Head | None) -> int:
+        """The offset after the agent's last record up to the time ``limit``, or else ``start``.
+
+        The partition's first later record is at ``start``, but may be from a clock that is ahead.
+        So only a later change of this agent ends the search. With its ``head`` at ``start``,
+        records that are not admitted do not count.
+        """
+        found, entry = start, self.past.entry
+        if entry is not None and entry.head.updated_at <= limit and start < self.past.position:
+            start, head = self.past.position, entry.head
+            found = start
+        if start >= end:
+            return found
+        for event in self._recovery.events(self._partition, {self._key}, start, end):
+            try:
+                change = parse(self._key, event.value(), self._recovery.skips)
+            except UndecodableRecord:
+                continue
+            if head is not None:
+                if admit(head, change) is not Admission.ADMITTED:
+                    continue
+                head = advance(head, change)
+            if event.timestamp()[1] > limit:
+                if change.kind in VERSIONED:
+                    break
+            elif change.kind not in OUTSIDE:
+                found = offset_of(event) + 1
+        return found
+
+    def at_name(self, name: str) -> tuple[Point, Checkpoint | None]:
+        """The agent at a checkpoint or snapshot, by its id."""
+        agent_id = self.past.agent_id
+        finding = self._recovery.submit(find_checkpoint, self._recovery, agent_id, name)
+        guess = self._guess(name)
+        try:
+            checkpoint, state = finding.result()
+        except PointNotFound:
+            if (match := _SNAPSHOT.fullmatch(name)) is None:
+                raise
+            return self._at_snapshot(int(match[1]), int(match[2])), None
+        if guess is not None:
+            point, digest = guess
+            if point.version == checkpoint.version and checkpoint.state_hash in (None, digest):
+                return point, checkpoint
+        return self._at_checkpoint(checkpoint, state), checkpoint
+
+    def _guess(self, name: str) -> tuple[Point, bytes] | None:
+        """The state at the version in a checkpoint's id, and its hash. Read while the checkpoint's
+        record is still being searched.
+        """
+        match, entry = _VERSION.search(name), self.past.entry
+        if match is None or entry is None or not 0 < int(match[1]) <= entry.head.version:
+            return None
+        warnings = len(self.past.warnings)
+        try:
+            point = self.past.at_version(int(match[1]))
+        except _REFUSED:
+            del self.past.warnings[warnings:]
+            return None
+        return point, _hash_of(point)
+
+    def _at_snapshot(self, first: int, last: int) -> Point:
+        """The agent at a snapshot, which may have been merged into a larger one since."""
+        for chain in self.past.chains():
+            for pointer in chain.pointers:
+                if pointer.from_version <= first <= last <= pointer.to_version:
+                    return self.at_version(last)
+        raise Missing("it has no such snapshot or checkpoint")
+
+    def _at_checkpoint(self, checkpoint: Checkpoint, state: CheckpointState | None) -> Point:
+        past, version = self.past, checkpoint.version
+        if state is not None:
+            try:
+                held = Pointer(state.offset, version, version, state.original_size)
+                return past.held(held, checkpoint.state_hash)
+            except PROOF_ERRORS as error:
+                past.warnings.append(f"the checkpoint's own snapshot is invalid: {error}")
+        point = past.at_version(version)
+        if checkpoint.state_hash not in (None, _hash_of(point)):
+            raise Missing(f"the state at version {version} is not the checkpoint's")
+        return point
+
+    def not_found(self, moment: Moment, why: str) -> PointNotFound | AgentNotFound:
+        """The error for a moment that is not kept. Names the oldest state that is."""
+        past = self.past
+        if past.entry is None and not past.newest().agent.head.sequence:
+            return AgentNotFound(f"agent {past.agent_id!r} is not in the log")
+        what = {int: "version", str: "point"}.get(type(moment), "time")
+        shown = moment.isoformat() if isinstance(moment, datetime) else repr(moment)
+        return PointNotFound(
+            f"agent {past.agent_id!r}: {what} {shown} is not available: {why}. {self._kept()}"
+        )
+
+    def _kept(self) -> str:
+        past, oldest = self.past, None
+        if self.range()[0] == 0:
+            return "All its versions are available"
+        try:
+            for chain in past.chains():
+                oldest = past.read(chain.pointers[0])
+        except PROOF_ERRORS as error:
+            past.warnings.append(str(error))
+        if oldest is None:
+            return "No snapshot is kept, only recent events"
+        created = when(oldest.created_at)
+        return f"The oldest snapshot has version {oldest.to_version}, written at {created}"
+
+
+def _hash_of(point: Point) -> bytes:
+    return state_hash(point.agent.head.agent_id, point.agent.document)
+
+
+def when(created_at: int) -> str:
+    """Milliseconds since 1970 as ISO time."""
+    return datetime.fromtimestamp(created_at / 1000, UTC).isoformat(timespec="seconds")

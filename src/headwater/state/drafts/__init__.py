@@ -1,0 +1,1 @@
+"""Drafts: views of a state that record each change as a patch."""

@@ -1,0 +1,199 @@
+"""The values that a draft shares with the program: the values that the program has inserted, and
+the objects and tuples that it has read.
+
+They cannot record edits as views do. So the document holds a copy of each, the state shows the
+value itself in place of that copy, and the end of the change writes back what differs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from operator import is_
+from typing import Any, Protocol
+
+from headwater.errors import PathItem, UnsupportedValue, format_path
+from headwater.state.values.codec import pack
+from headwater.state.values.conversion import Types, shown_path
+from headwater.state.values.unknown_fields import Origins
+
+Place = tuple[PathItem, ...]
+
+
+class ContainerView(Protocol):
+    """What a loan needs of the view of a container."""
+
+    _target: Any
+
+    def _locate(self) -> Place | None: ...
+
+
+@dataclass(slots=True, eq=False)
+class Loan:
+    """A value of the program, and its copy in the document."""
+
+    value: Any
+    stored: Any
+    """The copy. It is known by its identity, wherever it moves within its parent."""
+    place: Place
+    """Where the copy stood at first."""
+    parent: ContainerView | None
+    """The view of the container that holds the copy; None for a field of the state."""
+    packed: bytes | None = None
+    """The bytes of the copy, if they are known."""
+    entries: list[Any] | None = None
+    """Only for a list or dict that shares items with the one that it replaced: its entries when it
+    was assigned. Each item records its own edits, or has its own loan."""
+    was_loaded: bool = False
+    """Whether the value was made from the copy, and not inserted."""
+    was_read: bool = False
+    """Whether the state has returned the value to the program."""
+    was_popped: bool = False
+    """Whether the program has taken the value out of the state again."""
+
+    def has_same_entries(self) -> bool:
+        """For a loan with `entries`: whether nothing was added, removed, replaced or moved."""
+        assert self.entries is not None
+        now = entries_of(self.value)
+        return len(now) == len(self.entries) and all(map(is_, now, self.entries, strict=False))
+
+
+class Loans:
+    """The loans of one draft."""
+
+    def __init__(self, types: Types, origins: Origins) -> None:
+        self._types = types
+        self._origins = origins
+        self._by_stored: dict[int, Loan] = {}
+        self._successors: dict[int, tuple[Any, Any]] = {}
+        """By id, a replaced list or dict, and the one that has taken over some of its items."""
+        self._keys: dict[int, dict[int, Any]] = {}
+        """For each container that `place_of` has searched, the key of each item; all by id."""
+        self._being_stored: set[int] = set()
+        self.exported: dict[int, Any] = {}
+        """The draft's views that were stored elsewhere, as in another agent's draft."""
+        self.is_storing = False
+        """Whether the draft itself is storing a value, so that its views are not exported."""
+
+    def __iter__(self) -> Iterator[Loan]:
+        return iter(list(self._by_stored.values()))
+
+    def of(self, stored: Any) -> Loan | None:
+        """The loan whose copy this is."""
+        return self._by_stored.get(id(stored))
+
+    def add(self, loan: Loan) -> Loan:
+        """Note a loan, and return it."""
+        self._by_stored[id(loan.stored)] = loan
+        return loan
+
+    def note_successor(self, old: Any, new: Any) -> None:
+        """Note that ``new`` has replaced the list or dict ``old``, and holds some of its items."""
+        self._successors[id(old)] = old, new
+
+    def successor(self, container: Any) -> Any:
+        """The newest container that may hold the items of this one."""
+        while id(container) in self._successors:
+            container = self._successors[id(container)][1]
+        return container
+
+    def place_of(self, loan: Loan, document: Any) -> Place | None:
+        """At the end of the change, where a value's copy stands; None if it was removed."""
+        if at(document, loan.place) is loan.stored:
+            return loan.place
+        if loan.parent is None or (path := loan.parent._locate()) is None:
+            return None
+        siblings = self.successor(loan.parent._target)
+        if id(siblings) not in self._keys:
+            self._keys[id(siblings)] = {id(item): key for key, item in pairs_of(siblings)}
+        key = self._keys[id(siblings)].get(id(loan.stored))
+        return None if key is None else (*path, key)
+
+    def current(self, stored: Any) -> Any:
+        """A part of the document, with the edits that are not written back yet."""
+        if (loan := self.of(stored)) is not None:
+            if loan.entries is not None:
+                return self._store_lent(loan)[0]
+            edited = self.edited(loan)
+            return stored if edited is None else edited[0]
+        if type(stored) is dict:
+            return {key: self.current(item) for key, item in stored.items()}
+        if type(stored) is list:
+            return [self.current(item) for item in stored]
+        return stored
+
+    def value(self, stored: Any, on_part: Callable[[Any, Any], None] | None = None) -> Any:
+        """The value of a part of the document: a copy that holds the lent values themselves.
+        ``on_part`` gets each stored part with its value.
+        """
+        value: Any
+        if (loan := self.of(stored)) is not None:
+            value = loan.value
+        elif type(stored) is dict:
+            load_key = self._types.load_key
+            value = {load_key(key): self.value(item, on_part) for key, item in stored.items()}
+        elif type(stored) is list:
+            value = [self.value(item, on_part) for item in stored]
+        else:
+            value = self._types.load(stored)
+        if on_part is not None:
+            on_part(stored, value)
+        return value
+
+    def is_edited(self, loan: Loan) -> bool:
+        """Whether the end of the change has to write a value back."""
+        return (
+            self.edited(loan) is not None if loan.entries is None else not loan.has_same_entries()
+        )
+
+    def edited(self, loan: Loan) -> tuple[Any, bytes] | None:
+        """The new stored form of a value and its bytes; None if its copy is up to date."""
+        stored, packed = self._store_lent(loan)
+        if packed == (loan.packed or pack(loan.stored)):
+            return None
+        # A class that changed gives other bytes for the same object; reading must not rewrite it.
+        if loan.was_loaded and packed == self._types.store(self._types.load(loan.stored))[1]:
+            return None
+        return stored, packed
+
+    def store(self, value: Any, place: Place) -> tuple[Any, bytes]:
+        """`Types.store` for a value that goes into this draft."""
+        was_storing, self.is_storing = self.is_storing, True
+        try:
+            return self._types.store(value, place, self._origins)
+        finally:
+            self.is_storing = was_storing
+
+    def _store_lent(self, loan: Loan) -> tuple[Any, bytes]:
+        if id(loan) in self._being_stored:
+            where = shown_path(loan.place)
+            raise UnsupportedValue(
+                f"{format_path(where)} cannot be stored: it contains itself; insert a copy, as "
+                "made by headwater.plain()",
+                where,
+            )
+        self._being_stored.add(id(loan))
+        try:
+            return self.store(loan.value, loan.place)
+        finally:
+            self._being_stored.discard(id(loan))
+
+
+def entries_of(container: Any) -> list[Any]:
+    """The items of a collection, or the keys and values of a dict."""
+    return [*container, *container.values()] if isinstance(container, dict) else list(container)
+
+
+def pairs_of(container: Any) -> Iterable[tuple[Any, Any]]:
+    """The keys of a dict, or the indexes of a list, with their items."""
+    return container.items() if type(container) is dict else enumerate(container)
+
+
+def at(node: Any, place: Place) -> Any:
+    """What stands at a place; None if nothing does."""
+    with suppress(LookupError, TypeError):
+        for key in place:
+            node = node[key]
+        return node
+    return None

@@ -1,0 +1,78 @@
+"""Views of what ``pop`` has taken out of a draft.
+
+``pop`` returns real lists and dicts, which outlast the change. A view that the program got earlier
+stands for the same value, so from then on it passes every call to that list, dict or set.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from headwater.errors import ChangeRejected
+from headwater.state.drafts.sequence_views import ListView, SetView
+from headwater.state.drafts.views import ENDED, MapView, View, value_of
+
+
+class _Popped(View):
+    """A view whose target is a value of the program, and no longer a part of the document."""
+
+    __slots__ = ()
+
+    def _read(self) -> Any:
+        if self._recorder.popped.get(id(self)) is not self:
+            raise ChangeRejected(ENDED)
+        return self._target
+
+    def _value(self) -> Any:
+        return self._read()
+
+    def _stored(self) -> Any:
+        self._recorder.note_export(self)
+        return self._recorder.types.store(self._read(), self._path)[0]
+
+    def _outlast(self, stored: Any) -> None:
+        self._recorder = self._recorder.ended()
+        self._recorder.popped[id(self)] = self
+
+    def _plain_copy(self) -> Any:
+        return self._recorder.types.load(self._stored())
+
+    def _locate(self) -> None:
+        return None
+
+    def _is_of_this_change(self) -> bool:
+        return self._recorder.popped.get(id(self)) is self
+
+
+def _operand(value: Any) -> Any:
+    """The value for a popped view, so that it is one object wherever it is inserted."""
+    return value._value() if isinstance(value, _Popped) else value
+
+
+def _forward(name: str) -> Callable[..., Any]:
+    def call(self: View, /, *args: Any, **options: Any) -> Any:
+        operand = value_of if isinstance(self, SetView) else _operand  # a set takes no views
+        return getattr(self._read(), name)(*map(operand, args), **options)
+
+    return call
+
+
+def _popped_class(view: type[View], container: type) -> type[View]:
+    """A subclass of ``view`` in which each of its own methods calls that of ``container``."""
+    names = [name for name in vars(view) if callable(vars(container).get(name))]
+    # The view's own `__add__` also takes another view, which that of a list does not.
+    methods = {name: _forward(name) for name in (*names, "copy") if name != "__add__"}
+    return type(f"Popped{view.__name__}", (_Popped, view), {"__slots__": (), **methods})
+
+
+_CLASSES: dict[type[View], type[View]] = {
+    view: _popped_class(view, container)
+    for view, container in ((MapView, dict), (ListView, list), (SetView, set))
+}
+
+
+def forward_to(view: View, value: Any) -> None:
+    """Let a view stand for ``value``, which ``pop`` has made from its target."""
+    view.__class__, view._target = _CLASSES[type(view)], value
+    view._recorder.popped[id(view)] = view

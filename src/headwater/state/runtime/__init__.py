@@ -1,0 +1,1 @@
+"""Headwater's own entries in a state: effects, journal, inbox, children and outcome."""

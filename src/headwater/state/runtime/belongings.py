@@ -1,0 +1,150 @@
+"""What belongs to an agent beside its state. Deletion, erasure, expiry and restores walk this list.
+
+========== ===========================================================================
+inbox      its id follows from the agent's; it is deleted after the agent
+children   the runtime entry ``children``
+attached   the runtime entry ``attached``: by id, whether only an erasure reaches it
+========== ===========================================================================
+
+A restore keeps these entries, and a fork gets only copies of its origin's conversations. Format 3
+attaches nothing, so its threads and pages are found by the layout of
+`headwater.ext.graph_threads.store`, which services cannot import.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from enum import Enum
+from typing import NamedTuple
+
+import msgspec
+
+from headwater.errors import ConfigError
+from headwater.state.ids import IdLike, check_agent_id, prefixed_id
+from headwater.state.model import Document
+from headwater.state.runtime.entries import (
+    RUNTIME,
+    RuntimeDraft,
+    reinstate_runtime,
+    runtime_of,
+    set_runtime,
+)
+from headwater.state.runtime.lifecycle import children_of, parent_of
+from headwater.state.values.codec import shallow
+
+ATTACHED = "attached"
+RESTORED_RUN = "restored_run"
+"""A runtime entry: run id and step of a restored state, until its graph has checked its thread."""
+THREAD_PREFIX, PAGE_PREFIX, LAYOUT_KEY = "langgraph/", "langgraph-page/", "langgraph_layout"
+
+
+class Relation(Enum):
+    """Why an id is listed."""
+
+    CHILD = "child"
+    ATTACHED = "attached"
+    THREAD = "thread"
+    """The thread that the agent has if a hosted graph of format 3 ran under its id."""
+
+
+class Belonging(NamedTuple):
+    """An id that may belong to ``owner``."""
+
+    agent_id: str
+    relation: Relation
+    owner: str
+
+    def includes(self, document: Document) -> bool:
+        """Whether the agent with this id and state does. An id may be another agent's."""
+        if self.relation is Relation.CHILD:
+            return parent_of(document) == self.owner
+        if self.relation is Relation.THREAD:
+            return LAYOUT_KEY in document["data"] and document["data"].get("host") == self.owner
+        return True
+
+
+def belongings_of(agent_id: str, document: Document, *, kept: bool = False) -> Iterator[Belonging]:
+    """What is deleted with an agent; with ``kept``, also what only an erasure reaches. Children
+    come first, since they may use the rest.
+    """
+    attached = attached_to(agent_id, document)
+    found = dict.fromkeys(children_of(document), Relation.CHILD)
+    found |= {name: Relation.ATTACHED for name, keep in attached.items() if kept or not keep}
+    if kept and not agent_id.startswith((THREAD_PREFIX, PAGE_PREFIX)):
+        found.setdefault(prefixed_id(THREAD_PREFIX, agent_id), Relation.THREAD)
+    return (Belonging(name, how, agent_id) for name, how in found.items() if name != agent_id)
+
+
+def has_relatives(agent_id: str, document: Document) -> bool:
+    """Whether the agent's deletion can take several steps. Only its life entry then tells that
+    this has begun, so senders need not read the entry of any other agent.
+    """
+    return bool(children_of(document) or parent_of(document) or attached_to(agent_id, document))
+
+
+def attached_to(agent_id: str, document: Document) -> dict[str, bool]:
+    """By id, whether only an erasure reaches it."""
+    declared: dict[str, bool] = runtime_of(document).get(ATTACHED, {})
+    return dict.fromkeys(_pages_in_layout(agent_id, document), False) | declared
+
+
+def _is_thread(agent_id: str, document: Document) -> bool:
+    """False for an older release's fork of a thread, whose data name the original's pages."""
+    data = document["data"]
+    return LAYOUT_KEY in data and prefixed_id(THREAD_PREFIX, str(data.get("thread_id"))) == agent_id
+
+
+def _pages_in_layout(agent_id: str, document: Document) -> list[str]:
+    data = document["data"]
+    if _is_thread(agent_id, document):
+        with suppress(LookupError, TypeError, msgspec.DecodeError):  # not written by a saver
+            names = [
+                *(page[0] for page in msgspec.msgpack.decode(shallow(data["pages"]))),
+                *data["loose"],
+            ]
+            return [name for name in names if str(name).startswith(PAGE_PREFIX)]
+    return []
+
+
+def thread_labels(agent_id: str, document: Document) -> dict[str, str]:
+    """The labels that a saver takes a thread to have, and so does not set again."""
+    return dict(document["data"].get("labels", ())) if _is_thread(agent_id, document) else {}
+
+
+def keep_belongings(agent_id: str, document: Document, present: Document) -> None:
+    """Attach to a restored state the pages that only the layout of ``present`` names."""
+    known = attached_to(agent_id, document)
+    for name, keep in attached_to(agent_id, present).items():
+        if name not in known:
+            entries = document["tool_contexts"].setdefault(RUNTIME, {})
+            entries.setdefault(ATTACHED, {})[name] = keep
+
+
+def note_restored_run(agent_id: str, document: Document, present: Document) -> None:
+    """Tell a hosted graph that it was restored to a point between two runs."""
+    if prefixed_id(THREAD_PREFIX, agent_id) in attached_to(agent_id, present):
+        entries, data = document["tool_contexts"][RUNTIME], document["data"]
+        if document["status"] not in ("interrupted", "idle") or "run_id" not in data:
+            entries.pop(RESTORED_RUN, None)
+        elif data != present["data"]:
+            entries[RESTORED_RUN] = [data["run_id"], document["step"]]
+
+
+def attach(draft: RuntimeDraft, agent_id: IdLike, keep: bool) -> None:
+    """See ``StateView.attach``."""
+    agent_id = check_agent_id(agent_id)
+    if not isinstance(keep, bool):
+        raise ConfigError("keep must be True or False")
+    reinstate_runtime(draft)
+    if ATTACHED not in runtime_of(draft.document):
+        set_runtime(draft, ATTACHED, {})
+    draft.tool_contexts[RUNTIME][ATTACHED][agent_id] = keep
+
+
+def detach(draft: RuntimeDraft, agent_id: IdLike) -> None:
+    """See ``StateView.detach``."""
+    agent_id = check_agent_id(agent_id)
+    reinstate_runtime(draft)
+    if agent_id in runtime_of(draft.document).get(ATTACHED, ()):
+        del draft.tool_contexts[RUNTIME][ATTACHED][agent_id]

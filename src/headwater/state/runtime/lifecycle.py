@@ -1,0 +1,481 @@
+"""An agent's life as its runtime entries hold it.
+
+========== ===========================================================================
+start      `StartRecord`: how the agent was started
+started_at when that was, in ms since 1970; missing before 0.9.0
+first_task the `RequestDigests` of its task then, and their state version; since 0.13.0
+next       `StoredWait` or `AgentOutcome`: what follows its last step; see also `is_ending`
+children   the kind of each child, by id
+requests   what each child of ``state.spawn`` was asked; see `headwater.state.drafts.spawn`
+outbox     the children that may not have been started yet: their start and task, by id
+versions   the state version of those among them that have one, by id
+spawned    of a child: a version of its parent, which names the life that gets the outcome
+reported   True once the parent has the outcome
+fresh      the version of the start, if that left the state version to the node
+strict     True once a kind with upgrades has had it: no kind ignores its state version
+blocks     how many steps in a row have cost a node its event loop
+reopened   the id of the last message or redelivery for which its outcome was removed
+cancelled  the reason of its cancellation; until it has an outcome, it cleans up
+cleans     True once a node has had it whose class has ``on_cancel``
+failing    the reason of its failure, while it cleans up; then that becomes its outcome
+undoes     True once a node has had it whose class has ``on_failure``
+========== ===========================================================================
+"""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, NamedTuple, Protocol
+
+from headwater.errors import (
+    AgentCancelled,
+    AgentFailed,
+    ChangeRejected,
+    ConfigError,
+    HeadwaterError,
+    describe,
+)
+from headwater.state.ids import as_id
+from headwater.state.model import Document
+from headwater.state.runtime.child_reports import (
+    AWAITED,
+    FORMER,
+    RETRY,
+    USUAL_TOPIC,
+)
+from headwater.state.runtime.entries import CANCELLED as CANCELLED
+from headwater.state.runtime.entries import (
+    FAILING,
+    NEXT,
+    RUNTIME,
+    UNDOES,
+    RuntimeDraft,
+    reinstate_runtime,
+    runtime_of,
+    set_runtime,
+)
+from headwater.state.runtime.inbox import InboxCursor, StoredMessage, WakeRequest
+from headwater.state.runtime.ledger import LedgerEntries
+from headwater.state.runtime.replies import RefusedReply
+from headwater.state.values.conversion import NO_TYPES, Stored
+
+START, CHILDREN, SPAWNED, REPORTED = "start", "children", "spawned", "reported"
+FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
+REOPENED, STARTED_AT, FIRST_TASK = "reopened", "started_at", "first_task"
+
+NODES_VERSION = 0
+"""As the state version of a new agent: that of the node that takes its first step."""
+
+KindLike = type | str
+"""A subclass of `HostedAgent`, or the name of its kind."""
+LabelsLike = Mapping[str, Any]
+"""Names with values: strings, or UUIDs and whole numbers, which stand for their text."""
+
+_ENDING = "ending"
+_CLEAN_UP_FAILED = "; its clean-up failed: "
+_MOST_LABELS = 64
+_LONGEST_LABEL = 1024
+_LONGEST_KIND = 1000
+_LONGEST_REASON = 10_000
+
+
+class NextStep(Protocol):
+    """`Wait`, `Done` or `Failed`."""
+
+    def _entry(self) -> dict[str, Any]:
+        """The entry ``next``, without the time of its change."""
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """A step returns this when the agent's work is finished. ``value`` is its result: anything that
+    a state can hold. ``headwater.DONE`` finishes without a result.
+    """
+
+    value: Any = None
+
+    def _entry(self) -> dict[str, Any]:
+        return {"value": self.value}
+
+
+on_failed: ContextVar[Callable[[Failed], None] | None] = ContextVar("on_failed", default=None)
+"""Gets each new `Failed`. A function's sagas set it, to learn which blocks were open then."""
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class Failed(RefusedReply):
+    """A step returns ``Failed(reason)`` when the agent's work has failed for good.
+
+    Calls about many agents also yield it, with ``agent_id`` and ``error``, for an agent that could
+    not be recovered.
+    """
+
+    agent_id: str
+    error: HeadwaterError
+
+    def __init__(
+        self, reason: object = "", *, agent_id: str = "", error: HeadwaterError | None = None
+    ) -> None:
+        if error is None:
+            text = _text_of(reason)
+            if isinstance(reason, BaseException):
+                text = f"{type(reason).__name__}: {text}".removesuffix(": ")
+            error = AgentFailed(agent_id, text or "no reason was given")
+        object.__setattr__(self, "agent_id", agent_id)
+        object.__setattr__(self, "error", error)
+        if (note := on_failed.get()) is not None:
+            note(self)
+
+    @property
+    def reason(self) -> str:
+        """Why it failed."""
+        return self.error.reason if isinstance(self.error, AgentFailed) else str(self.error)
+
+    def _entry(self) -> dict[str, Any]:
+        return {"error": _encodable(self.reason, _LONGEST_REASON)}
+
+
+class StartRecord(NamedTuple):
+    """How an agent was started. A child's outcome goes to the ``topic`` of its ``parent``. Epochs
+    up to ``epoch`` belong to deleted agents with the same id.
+    """
+
+    kind: str
+    labels: dict[str, str]
+    parent: str | None = None
+    topic: str = ""
+    epoch: int = 0
+
+
+class StoredWait(NamedTuple):
+    """A wait for a message of ``topics`` (None: of any), or until ``due_at``, in ms since 1970."""
+
+    topics: tuple[str, ...] | None
+    due_at: int | None
+
+
+class StepOrigin(NamedTuple):
+    """How a step began: at a ``version`` of the agent, after the wake with the id ``woken``.
+    ``is_early``: its wait had not ended.
+    """
+
+    version: int
+    woken: int
+    is_early: bool
+
+
+class AgentOutcome(NamedTuple):
+    """How an agent finished: with a ``value`` in its stored form, or with an ``error``."""
+
+    value: Any
+    error: str | None
+    at: int = 0
+
+
+def start_of(document: Document) -> StartRecord | None:
+    """How the agent was started; None unless by ``start()`` or ``spawn()``."""
+    entry = runtime_of(document).get(START)
+    return None if entry is None else StartRecord(**entry)
+
+
+def parent_of(document: Document) -> str | None:
+    """The agent that spawned this one."""
+    start = start_of(document)
+    return None if start is None else start.parent
+
+
+def children_of(document: Document) -> dict[str, str]:
+    """The kind of each spawned agent, by id. An id may have been another agent's already, so check
+    `parent_of` before acting on a child.
+    """
+    return dict(runtime_of(document).get(CHILDREN, ()))
+
+
+def wait_of(document: Document) -> StoredWait | None:
+    """What the agent waits for."""
+    entry = runtime_of(document).get(NEXT)
+    if entry is None or "topics" not in entry:
+        return None
+    topics, after_ms = entry["topics"], entry.get("after_ms")
+    due_at = entry.get("until") if after_ms is None else entry.get("at", 0) + after_ms
+    return StoredWait(None if topics is None else tuple(topics), due_at)
+
+
+def is_woken(document: Document, wake: WakeRequest) -> bool:
+    """Whether a wake came too late for the step that stored the agent's wait."""
+    entry = runtime_of(document).get(NEXT, {})
+    return bool(wake.id > entry.get("woken", 0) and wake.version >= entry.get("since", 0))
+
+
+def outcome_of(document: Document) -> AgentOutcome | None:
+    """How the agent finished."""
+    entry = runtime_of(document).get(NEXT)
+    if entry is None or "topics" in entry:
+        return None
+    return AgentOutcome(entry.get("value"), entry.get("error"), entry.get("at", 0))
+
+
+def reopening_message(document: Document, requests: Sequence[StoredMessage]) -> int:
+    """Of the unread messages that ask for a run, the lowest id or ``rerun_id`` for which the agent
+    was not reopened yet; 0 if there is none, or if it was cancelled.
+    """
+    runtime = runtime_of(document)
+    unread, last = list(InboxCursor.of(runtime).select(requests, ())), runtime.get(REOPENED, 0)
+    if CANCELLED in runtime or not unread:
+        return 0
+    own = [asked for each in unread if (asked := each.rerun_id or each.id) > last]
+    # A redelivered message is taken first and alone, perhaps in the run of a later message. That
+    # one then gets the run of the redelivery.
+    spare = (each.rerun_id for each in requests if each.rerun_id > last and each.id < unread[-1].id)
+    return min(own or spare, default=0)
+
+
+def reopen(draft: RuntimeDraft, message_id: int) -> None:
+    """Remove the outcome. A child keeps the one that it has reported."""
+    runtime = runtime_of(draft.document)
+    if REPORTED in runtime and FORMER not in runtime:
+        set_runtime(draft, FORMER, Stored(runtime[NEXT]))
+    set_runtime(draft, NEXT, None)
+    set_runtime(draft, REOPENED, message_id)
+
+
+def cancel_reason(document: Document) -> str | None:
+    """Why the agent was cancelled; None if it was not."""
+    return runtime_of(document).get(CANCELLED)
+
+
+def is_failing(document: Document) -> bool:
+    """Whether the agent has failed, and its ``on_failure`` has yet to end."""
+    return FAILING in runtime_of(document)
+
+
+def is_cleaning(document: Document) -> bool:
+    """Whether any further steps of the agent are those of a clean-up."""
+    return is_failing(document) or cancel_reason(document) is not None
+
+
+def is_ending(document: Document) -> bool:
+    """Whether the agent's outcome is held back until its unknown effects are decided.
+
+    The outcome is kept inside a wait that is due, so earlier releases repeat the last step.
+    """
+    return _ENDING in runtime_of(document).get(NEXT, ())
+
+
+def release_outcome(draft: RuntimeDraft) -> None:
+    """Store the outcome that was held back."""
+    set_runtime(draft, NEXT, Stored(runtime_of(draft.document)[NEXT][_ENDING]))
+
+
+def awaits_on_failure(document: Document) -> bool:
+    """Whether the agent is failing, and the round of its clean-up has yet to begin."""
+    return is_failing(document) and LedgerEntries(document["tool_contexts"]).cancelled_step is None
+
+
+def failure_of(agent_id: str, document: Document, error: str) -> AgentFailed:
+    """What a wait for the result raises, if ``error`` keeps the agent from having one."""
+    if (reason := cancel_reason(document)) is None:
+        failed = AgentFailed(agent_id, error)
+        if outcome_of(document) is None and not is_failing(document):  # paused or quarantined
+            failed.args = (f"agent {agent_id!r} has no result: {error}",)
+        return failed
+    cancelled = AgentCancelled(agent_id, reason)
+    cancelled.args = (str(cancelled) + "".join(error.partition(_CLEAN_UP_FAILED)[1:]),)
+    return cancelled
+
+
+def as_reason(reason: object) -> str:
+    """The reason of a cancellation. Raises `ConfigError`."""
+    if not isinstance(reason, str):
+        raise ConfigError(f"reason must be a text, not {describe(reason)}")
+    return _encodable(reason, _LONGEST_LABEL)
+
+
+def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
+    """Cancel an agent that has not finished. It ends now, unless it ``cleans_up`` and has a
+    clean-up to run or an effect to decide. The first reason stays. One that cleans up after a
+    failure is left to do so.
+    """
+    if outcome_of(draft.document) is not None or (cleans_up and is_failing(draft.document)):
+        return
+    if cancel_reason(draft.document) is None:
+        set_runtime(draft, CANCELLED, reason)
+        set_runtime(draft, NEXT, None)
+        # The clean-up does not repeat the interrupted step, and owes it no effects.
+        ledger = LedgerEntries(draft.tool_contexts)
+        if ledger.cancelled_step is None:
+            ledger.cancel(draft.document["step"], cleans_up=CLEANS in runtime_of(draft.document))
+        set_runtime(draft, FAILING, None)
+    # An agent that has taken no step since its `on_failure` would only refund a second time.
+    entries = LedgerEntries(draft.document["tool_contexts"])
+    cleaned = entries.clean_up
+    is_clean = cleaned is not None and cleaned.is_open and cleaned.is_complete
+    has_work = CLEANS in runtime_of(draft.document) or entries.unanswered()
+    if is_clean or not (cleans_up and has_work):
+        set_next(draft, Done())
+
+
+def set_next(draft: RuntimeDraft, following: NextStep) -> None:
+    """See ``StateView.then``. Any outcome of a clean-up is the cancellation or the failure."""
+    if isinstance(following, type) or not hasattr(following, "_entry"):
+        raise ConfigError(f"then() takes a Wait, Done or Failed, not {describe(following)}")
+    reinstate_runtime(draft)
+    outcome = outcome_of(draft.document)
+    if (outcome is not None and outcome.at) or awaits_on_failure(draft.document):
+        raise ChangeRejected("the agent has finished; restore an earlier version to continue it")
+    entry, error = following._entry(), runtime_of(draft.document).get(FAILING)
+    if (reason := cancel_reason(draft.document)) is not None:
+        error = f"it was cancelled: {reason}" if reason else "it was cancelled"
+    if "topics" not in entry and error is not None:
+        problem = _CLEAN_UP_FAILED + entry["error"] if "error" in entry else ""
+        entry = {"error": error + problem}
+    set_runtime(draft, NEXT, entry)
+
+
+def hold_outcome(draft: RuntimeDraft) -> None:
+    """Before `seal_next`, in a change of a class: hold a new outcome back while effects are
+    unknown. A failure that begins ``on_failure`` is no outcome yet.
+    """
+    runtime = runtime_of(draft.document)
+    entry = runtime[NEXT]
+    if "at" in entry or "topics" in entry:
+        return
+    begins_clean_up = "error" in entry and UNDOES in runtime and not is_cleaning(draft.document)
+    if not begins_clean_up and LedgerEntries(draft.document["tool_contexts"]).unanswered():
+        set_runtime(draft, NEXT, Stored({"topics": [], "until": 0, _ENDING: entry}))
+
+
+def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, now_ms: int) -> None:
+    """At the end of a change: date a new entry ``next``, or remove a wait that has ended.
+
+    A step's first change removes the wait. Otherwise an agent that took its message and crashed
+    would wait again, instead of repeating the step. A number tells a wait from an equal one before.
+
+    An early step keeps the wait to its end, since its wake holds as long. If it asks for the same
+    wait again, the time that has passed counts.
+    """
+    entry = runtime_of(draft.document)[NEXT]
+    is_early = origin is not None and origin.is_early
+    if "at" not in entry:
+        if "error" in entry and _cleans_up_first(draft, entry["error"]):
+            return
+        _check_awaits_child(runtime_of(draft.document))
+        marks = {"at": now_ms, "number": (ended_wait or {}).get("number", 0) + 1}
+        if origin is not None and "topics" in entry:
+            marks |= {"since": origin.version, "woken": origin.woken}
+            if is_early and "after_ms" in entry and entry["after_ms"] == ended_wait.get("after_ms"):
+                marks["at"] = ended_wait["at"]
+        _entries(draft)[NEXT].update(marks)
+    elif entry == ended_wait and not is_early:
+        set_runtime(draft, NEXT, None)
+
+
+def _cleans_up_first(draft: RuntimeDraft, error: str) -> bool:
+    """For a new outcome with an error: put it off until ``on_failure`` has ended, or end that."""
+    runtime = runtime_of(draft.document)
+    if FAILING in runtime:
+        ledger = LedgerEntries(draft.tool_contexts)
+        ledger.end_clean_up(draft.document["step"], is_complete=error == runtime[FAILING])
+        set_runtime(draft, FAILING, None)
+    elif UNDOES in runtime and CANCELLED not in runtime:
+        set_runtime(draft, FAILING, error)
+        set_runtime(draft, NEXT, None)
+    return is_failing(draft.document)
+
+
+def _check_awaits_child(runtime: Mapping[str, Any]) -> None:
+    is_for_children = runtime[NEXT] == {"topics": [USUAL_TOPIC]}
+    if is_for_children and REOPENED in runtime and runtime.get(AWAITED) == {}:
+        raise ChangeRejected(
+            "this wait would never end: the reopened agent has taken the reports of all its "
+            "children, and spawning an id again does nothing; give each run's children new ids"
+        )
+
+
+def run_again(draft: RuntimeDraft, retry: int, topic: str) -> None:
+    """Remove the outcome of a failed child, which then reports again, to ``topic``."""
+    for name in (NEXT, REPORTED, FORMER, BLOCKS):
+        set_runtime(draft, name, None)
+    set_runtime(draft, RETRY, retry)
+    if topic != (start := runtime_of(draft.document)[START])["topic"]:
+        set_runtime(draft, START, Stored({**start, "topic": topic}))
+    LedgerEntries(draft.tool_contexts).renew_step(draft.document["step"])
+
+
+def _entries(draft: RuntimeDraft) -> Any:
+    return draft.tool_contexts[RUNTIME]
+
+
+def _text_of(reason: object) -> str:
+    """Abbreviated if it is a huge container, of whose text only the beginning would be kept."""
+    if isinstance(reason, dict | list | tuple):
+        try:
+            NO_TYPES.limited(1 << 20).check_size(reason)
+        except HeadwaterError:
+            return reprlib.repr(reason)
+    return str(reason)
+
+
+def _encodable(text: str, length: int) -> str:
+    kept = text[: length + 1].encode(errors="backslashreplace").decode()
+    return kept if len(kept) <= length else kept[: length - 1] + "…"
+
+
+def kind_name(kind: KindLike) -> str:
+    """The name under which nodes know a class."""
+    if isinstance(kind, type) and hasattr(kind, "step"):
+        return _encodable(getattr(kind, "kind", "") or kind.__name__, _LONGEST_KIND)
+    if not (isinstance(kind, str) and 0 < len(kind) <= _LONGEST_LABEL):
+        raise ConfigError(f"kind must be a HostedAgent class or its name, not {describe(kind)}")
+    return as_id(kind, "kind")
+
+
+def former_names(kind: KindLike) -> tuple[str, ...]:
+    """The ``former_kinds`` of a class. A subclass of another kind does not inherit them."""
+    for cls in getattr(kind, "__mro__", ()):
+        if (names := vars(cls).get("former_kinds")) is not None:
+            if not isinstance(names, list | tuple | set | frozenset):
+                raise ConfigError(f"{cls.__name__}.former_kinds must be a list of names")
+            is_own = (getattr(cls, "kind", "") or cls.__name__) == kind_name(kind)
+            return tuple(map(kind_name, names)) if is_own else ()
+    return ()
+
+
+def state_version_of(kind: KindLike) -> int | None:
+    """The state version of a new agent of this kind; None for a class without migrations."""
+    if isinstance(kind, str):
+        return NODES_VERSION
+    migrations = getattr(kind, "migrations", None)
+    return getattr(migrations, "current", None)
+
+
+def as_labels(labels: LabelsLike | None) -> dict[str, str]:
+    """Labels as text. Raises `ConfigError`."""
+    found = as_selector({} if labels is None else labels)
+    return {name: as_id(value, f"label {name!r}") for name, value in found.items()}
+
+
+def as_selector(labels: object) -> dict[str, str | None]:
+    """`as_labels`, where a value may be ``...``, which becomes None. None itself is refused: a
+    missing user id must not select the agents of all users.
+    """
+    if not isinstance(labels, Mapping):
+        raise ConfigError(f"labels must be a mapping of names to values, not {describe(labels)}")
+    if len(labels) > _MOST_LABELS:
+        raise ConfigError(f"{len(labels)} labels are over the limit of {_MOST_LABELS}")
+    return {
+        _label_text(name, "a label's name"): (
+            None if value is ... else _label_text(value, f"label {name!r}")
+        )
+        for name, value in labels.items()
+    }
+
+
+def _label_text(value: object, name: str) -> str:
+    text = str(value) if type(value) is int else as_id(value, name)
+    if len(text) > _LONGEST_LABEL:
+        raise ConfigError(f"{name} has {len(text)} characters; the limit is {_LONGEST_LABEL}")
+    return text

@@ -1,0 +1,1 @@
+"""The values that a state can hold: their conversion, size and encoding."""

@@ -1,0 +1,625 @@
+"""The conversion between an application's values and the stored forms that documents hold.
+
+Only classes that the application named are instantiated, and nothing is imported. The stored forms
+are listed in `headwater.state.values.tags`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache
+from itertools import chain
+from typing import Any, get_origin
+from uuid import UUID
+
+import msgspec
+
+from headwater.errors import (
+    CodeMismatch,
+    ConfigError,
+    PathItem,
+    TooLarge,
+    UndecodableRecord,
+    UnsupportedValue,
+    format_path,
+)
+from headwater.state.values import objects, tags
+from headwater.state.values.codec import MAX_DEPTH, SCALARS, TOO_DEEP, copy_and_pack, pack, unpack
+from headwater.state.values.equivalents import as_builtin, in_known_zone
+from headwater.state.values.objects import (
+    StoredObject,
+    classes_in,
+    family_of,
+    name_of,
+    subclasses_of,
+)
+from headwater.state.values.repeats import check_repeats
+from headwater.state.values.scalars import RecordedZone, Refused
+from headwater.state.values.size_limit import Oversized, ValueMeasure, note_place
+from headwater.state.values.sizes import FIXED_SIZE, flat_size, measure_text, room_after
+from headwater.state.values.unknown_fields import OUTDATED, Origins, note_read, with_hidden_fields
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+_KEYS = (str, int, Enum, UUID, StoredObject)
+_MALFORMED = (ValueError, TypeError, AttributeError, OverflowError, UndecodableRecord)
+MOST_BYTES = 96 << 20
+"""More than any state or change may have."""
+_UNMEASURED_ITEMS, _UNMEASURED_CONTAINERS = 20_000, 200_000
+"""So many are converted, or only looked at, before a value is measured: ordinary ones never are."""
+
+
+class Proxy:
+    """The base of objects that stand for a part of a document, as views do."""
+
+    __slots__ = ()
+
+    def _stored(self) -> Any:
+        """The stored form, which the caller must not change."""
+        raise NotImplementedError
+
+
+class Stored(Proxy):
+    """A value that is in its stored form already, and is assigned as it is."""
+
+    __slots__ = ("_value",)
+
+    def __init__(self, value: Any) -> None:
+        self._value = value
+
+    def _stored(self) -> Any:
+        return self._value
+
+
+class Types:
+    """The classes that an application named, with those in the annotations of their fields.
+
+    An item of ``named`` is a class, an annotation such as a union, or a mapping from former names
+    (``"module:Class"``) to classes. No value above ``max_bytes`` is stored. Thread-safe.
+    """
+
+    def __init__(self, named: Iterable[Any] = (), *, max_bytes: int = sys.maxsize) -> None:
+        if isinstance(named, str | type) or not isinstance(named, Iterable):
+            raise ConfigError("types must be a list of classes, as in types=[Plan]")
+        self._set_limit(max_bytes, "a value")
+        self.members: dict[Any, tuple[Enum, ...]] = {}
+        """The members of named enums that equal a builtin, by that builtin."""
+        self._classes: dict[str, type] = {}
+        self._takes_any = self._takes_subclasses = self._is_strict = False
+        for each in [named] if isinstance(named, Mapping) else named:
+            self._name(each)
+
+    @classmethod
+    def any(cls) -> Types:
+        """Types that name the class of each object that they store. For one thread."""
+        types = cls()
+        types._takes_any = True
+        return types
+
+    def limited(self, max_bytes: int, what: str = "a value") -> Types:
+        """These types with another limit for values, which its error calls ``what``."""
+        types = copy(self)
+        types._set_limit(max_bytes, what)
+        return types
+
+    def strict(self) -> Types:
+        """These types, whose `load` raises `CodeMismatch` in place of a `StoredObject`."""
+        return _strict(self)
+
+    def _set_limit(self, max_bytes: int, what: str) -> None:
+        self.max_bytes, self._what = max_bytes, what
+        self._room = min(max_bytes, MOST_BYTES) // 4  # characters that certainly fit
+        self._toll = self._room // _UNMEASURED_CONTAINERS
+
+    def including(self, annotation: Any, *, subclasses: bool = False) -> Types:
+        """These types and those in ``annotation``; `ConfigError` if its values cannot be stored.
+        With ``subclasses``, a class also names those of its subclasses that are loaded.
+        """
+        try:
+            return _cached_including(self, annotation, subclasses)
+        except TypeError:  # not hashable
+            return self._including(annotation, subclasses)
+
+    def _including(self, annotation: Any, subclasses: bool) -> Types:
+        _check_annotation(annotation)
+        types = copy(self)
+        types._takes_subclasses = subclasses
+        types._classes, types.members = dict(self._classes), dict(self.members)
+        for cls in classes_in(annotation):
+            types._add(cls)
+        return types
+
+    def _name(self, item: Any) -> None:
+        if isinstance(item, Mapping):
+            for former, cls in item.items():
+                if ":" not in str(former) or not (isinstance(cls, type) and family_of(cls)):
+                    raise ConfigError('types: give a former name as {"module:Class": NewClass}')
+                self._name(cls)
+                self._classes[former] = cls
+            return
+        _check_annotation(item)
+        for cls in classes_in(item):
+            if self._classes.get(name_of(cls), cls) is not cls:
+                raise ConfigError(f"types: two classes have the name {name_of(cls)}; rename one")
+            self._add(cls)
+
+    def _add(self, cls: type) -> None:
+        if self._classes.get(name_of(cls)) is cls:
+            return
+        self._classes[name_of(cls)] = cls
+        if issubclass(cls, Enum) and issubclass(cls, str | int):
+            for member in cls:
+                builtin = as_builtin(member)
+                self.members[builtin] = (*self.members.get(builtin, ()), member)
+
+    def accepts(self, cls: type) -> bool:
+        """Whether objects of this class are stored with their class."""
+        if self._takes_any:
+            self._add(cls)
+        name = name_of(cls)
+        if name in self._classes or name.partition("[")[0] in self._classes:
+            return True
+        return self._takes_subclasses and any(name_of(e) in self._classes for e in cls.__mro__)
+
+    def _add_subclass(self, name: str) -> None:
+        """Of classes with one name, such as those of a function, the newest counts."""
+        short = name.partition("[")[0].partition(":")[2]
+        loaded = chain.from_iterable(map(subclasses_of, list(self._classes.values())))
+        for subclass in [each for each in loaded if each.__qualname__ == short]:
+            for cls in classes_in(subclass):
+                self._add(cls)
+
+    def class_for(self, name: str) -> type | None:
+        """The named class whose objects are stored under this name."""
+        found = self._classes.get(name) or self._classes.get(name.partition("[")[0])
+        if found is not None:
+            return found
+        # A script's classes are in `__main__`, and in a top-level module where it is imported.
+        module, _, short = name.partition(":")
+        if module != "__main__":
+            return self._classes.get(f"__main__:{short}") if module == _script() else None
+        alike = {cls for cls in list(self._classes.values()) if cls.__qualname__ == short}
+        alike = {cls for cls in alike if "." not in cls.__module__}
+        return alike.pop() if len(alike) == 1 else None
+
+    def store(
+        self, value: Any, path: Sequence[PathItem] = (), origins: Origins | None = None
+    ) -> tuple[Any, bytes]:
+        """The stored form of a value, which shares nothing mutable with it, and its bytes.
+
+        Raises `UnsupportedValue`, and `TooLarge` before anything large is copied; both name the
+        place, given that the value stands at ``path``. Objects that were read go into ``origins``.
+        """
+        kind = type(value)
+        try:
+            if kind is dict or kind is list:
+                if 0 <= flat_size(value) <= self._room and len(path) < MAX_DEPTH:
+                    copied = value.copy()
+                    return copied, _encode(copied)
+                if room_after(value, self._room, len(path), self._toll) >= 0:
+                    packed = _encode(value)
+                    return _decode(packed), packed
+            elif kind in FIXED_SIZE or (kind in SCALARS and len(value) <= self._room):
+                return value, _encode(value)
+        except OverflowError, UnicodeEncodeError:  # a large int, a lone surrogate
+            pass
+        self._check_repeats(value)
+        try:
+            return self._write(_ValueWriter(self, _UNMEASURED_ITEMS, origins), value, path)
+        except _ManyItems:
+            pass
+        self._convert(self.new_measure().add, value, path)
+        if kind in (dict, list) and room_after(value, sys.maxsize, len(path)) >= 0:
+            with suppress(OverflowError, UnicodeEncodeError):
+                packed = _encode(value)
+                return _decode(packed), packed
+        return self._write(_ValueWriter(self, origins=origins), value, path)
+
+    def check_size(self, value: Any, path: Sequence[PathItem] = ()) -> None:
+        """Raise `TooLarge` as `store` does, and `UnsupportedValue` for nesting that is too deep.
+        It copies nothing, and does not look into objects of classes that are not named.
+        """
+        if type(value) not in (dict, list) or room_after(value, self._room, 0, self._toll) < 0:
+            self._check_repeats(value)
+            self._convert(self.new_measure().add, value, path)
+
+    def _check_repeats(self, value: Any) -> None:
+        """Without a limit, a value may have any size that it has in memory already."""
+        if self.max_bytes == sys.maxsize:
+            check_repeats(value, lambda each: self._opened(each)[1])
+
+    def new_measure(self) -> ValueMeasure:
+        """What measures one value against the limit."""
+        return ValueMeasure(self.max_bytes, self._opened)
+
+    def _opened(self, value: Any) -> tuple[int, Any]:
+        if isinstance(value, Proxy):
+            return 0, value._stored()
+        cls = value.__class__
+        if cls is StoredObject:
+            return len(tags.OBJECT) + len(value.type_name), value.fields
+        if (family := family_of(cls)) is not None and self.accepts(cls):
+            with suppress(Refused):  # the writer decides
+                return len(tags.OBJECT) + len(name_of(cls)), family.fields(value)
+        return 0, str(value) if cls is Decimal else value
+
+    def _write(
+        self, writer: _ValueWriter, value: Any, path: Sequence[PathItem]
+    ) -> tuple[Any, bytes]:
+        stored = self._convert(writer.write, value, path)
+        return copy_and_pack(stored, path) if writer.needs_copy else (stored, pack(stored, path))
+
+    def store_key(self, key: Any, path: Sequence[PathItem] = ()) -> str:
+        """The stored form of a key of the map at ``path``. Raises as `store`."""
+        stored: str = self._convert(_ValueWriter(self).key, key, path)
+        return stored
+
+    def _convert(self, write: Callable[..., Any], value: Any, path: Sequence[PathItem]) -> Any:
+        try:
+            return write(value, len(path))
+        except Oversized as error:
+            where = shown_path((*path, *reversed(error.path)))
+            what = f"{self._what}, as far as it was measured,"
+            raise TooLarge(what, error.size_bytes, self.max_bytes, where) from None
+        except Refused as error:
+            where = shown_path((*path, *reversed(error.path)))
+            message = f"{format_path(where)} cannot be stored: {error.reason}"
+            raise UnsupportedValue(message, where) from None
+
+    def load(self, stored: Any) -> Any:
+        """The value of a stored form, which shares nothing mutable with it.
+
+        An object that cannot be rebuilt is a `StoredObject`; a malformed tag is left as it is.
+        """
+        kind = type(stored)
+        if kind not in tags.CONTAINERS:
+            return stored
+        if kind is dict:
+            return {
+                key if type(key) is not str or key.isascii() else self.load_key(key): (
+                    item if type(item) in SCALARS else self.load(item)
+                )
+                for key, item in stored.items()
+            }
+        if kind is tuple and tags.is_tagged(stored):
+            with suppress(*_MALFORMED):
+                return self._load_tagged(*stored)
+        if SCALARS.issuperset(map(type, stored)):
+            return kind(stored)
+        try:
+            return kind(map(self.load, stored))
+        except TypeError:  # the class of a set's elements is no longer hashable
+            return kind(map(NO_TYPES.load, stored))
+
+    def load_key(self, key: str) -> Any:
+        """The key that has this stored form."""
+        try:
+            if key.startswith(tags.INT_KEY):
+                return int(key.removeprefix(tags.INT_KEY))
+            if key.startswith(tags.PACKED_KEY):
+                loaded = self.load(unpack(bytes.fromhex(key.removeprefix(tags.PACKED_KEY))))
+                hash(loaded)
+                return loaded
+        except _MALFORMED:
+            pass
+        return key
+
+    def _load_tagged(self, tag: str, *parts: Any) -> Any:
+        if tag == tags.OBJECT:
+            found = self._load_object(*parts)
+            if self._is_strict and type(found) is StoredObject:
+                raise CodeMismatch(found.problem or f"the class {found.type_name} is not named")
+            return found
+        if tag == tags.LITERAL:
+            return tuple(map(self.load, parts))
+        if tag == tags.TIMEDELTA:
+            return timedelta(*parts)
+        (part,) = parts
+        if tag == tags.TIME:
+            return part.timetz()
+        if tag == tags.SURROGATES:
+            return part.decode(errors="surrogatepass")
+        raise ValueError("unknown tag")
+
+    def _load_object(self, name: str, flat: Any, unset: Any, as_json: Any) -> Any:
+        if (cls := self.class_for(name)) is None and self._takes_subclasses:
+            self._add_subclass(name)  # before its fields, whose classes it names
+            cls = self.class_for(name)
+        fields = self.load(dict(zip(flat[::2], flat[1::2], strict=True)))
+        stored = StoredObject(name, fields, tuple(unset), tuple(as_json))
+        if cls is None or (family := family_of(cls)) is None:
+            return stored
+        try:
+            value = family.build(cls, stored)
+        except MemoryError, RecursionError:
+            raise
+        except Exception as error:  # noqa: BLE001 - defaults and hooks are the application's code
+            problem = f"the stored {name} does not fit its class ({error}); migrate the state"
+            return replace(stored, problem=problem)
+        if cls in OUTDATED or not fields.keys() <= objects.declared_fields(cls):
+            _note_read(value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value))
+        return value
+
+
+def _note_read(value: Any, stored: tuple[Any, ...], held: Collection[str]) -> None:
+    """Keep the stored fields that an object's class does not declare. ``held`` names the fields
+    that the object has as attributes.
+    """
+    cls: type = type(value)
+    declared, flat, as_json = objects.declared_fields(cls), stored[2], stored[4]
+    unknown = [name for name in flat[::2] if name not in declared]
+    hidden = [name for name in unknown if name in as_json or name not in held]
+    if not objects.takes_extra_fields(cls):
+        OUTDATED.add(cls)
+    if hidden or cls in OUTDATED:
+        note_read(value, stored, hidden)
+
+
+NO_TYPES = Types()
+_cached_including = lru_cache(256)(Types._including)
+
+
+def _script() -> str:
+    """The name that the running script has where it is imported."""
+    main = sys.modules["__main__"]
+    if (spec := getattr(main, "__spec__", None)) is not None:
+        return str(spec.name)
+    file: str = getattr(main, "__file__", "")
+    return file.replace("\\", "/").rpartition("/")[2].removesuffix(".py")
+
+
+def _check_annotation(annotation: Any) -> None:
+    if isinstance(annotation, type):
+        if annotation in (Any, object) or family_of(annotation):
+            return
+        if issubclass(annotation, (*_WRITERS, *FIXED_SIZE)):
+            return
+    elif annotation is None or get_origin(annotation) or _is_alias(annotation):
+        return
+    what = name_of(annotation) if isinstance(annotation, type) else f"a {type(annotation).__name__}"
+    raise ConfigError(
+        f"{what} cannot be named in types or as result_type: it is not the class of a Pydantic 2 "
+        "model, a dataclass, a msgspec struct, a named tuple or an enum"
+    )
+
+
+def _is_alias(annotation: Any) -> bool:
+    return type(annotation).__module__ in ("typing", "typing_extensions")
+
+
+def shown_path(path: Iterable[PathItem]) -> tuple[PathItem, ...]:
+    """A path in a document with its keys as the application wrote them, for messages."""
+    return tuple(_shown_key(str(item)) if tags.is_tag(item) else item for item in path)
+
+
+def _shown_key(stored: str) -> PathItem:
+    key = NO_TYPES.load_key(stored)
+    if type(key) is StoredObject:
+        key = key.fields.get("value")
+    return key if type(key) is int else str(key).encode(errors="backslashreplace").decode()
+
+
+class _ManyItems(Exception):
+    """A value has so many items that it must be measured before it is copied."""
+
+
+class _ValueWriter:
+    """Makes the stored form of one value, and counts at most the bytes that it will have.
+    Raises `_ManyItems` before it converts more than ``most_items``.
+    """
+
+    __slots__ = ("_items_left", "_origins", "_size_bytes", "_types", "_verbatim", "needs_copy")
+
+    def __init__(
+        self, types: Types, most_items: int = sys.maxsize, origins: Origins | None = None
+    ) -> None:
+        self._types = types
+        self._origins = origins
+        self._items_left = most_items
+        self._size_bytes = 0
+        self._verbatim = False
+        """Whether the current part is in its stored form already."""
+        self.needs_copy = False
+        """Whether the result shares a list, or decoding may give it other time zones."""
+
+    def write(self, value: Any, level: int) -> Any:
+        """The stored form of a value that stands ``level`` containers deep. Raises `Refused`."""
+        kind = type(value)
+        if kind is str and value.isascii():
+            self._size_bytes += len(value) + 1
+        elif kind in FIXED_SIZE:
+            self._size_bytes += 9 if kind is float else 1 + (value or 0).bit_length() // 8
+        elif level > MAX_DEPTH:
+            raise Refused(TOO_DEEP)
+        else:
+            self._size_bytes += 1
+            value = _WRITERS.get(kind, _ValueWriter._other)(self, value, level)
+        if self._size_bytes > self._types.max_bytes:
+            raise Oversized(self._size_bytes)
+        return value
+
+    def key(self, key: Any, level: int) -> str:
+        """The stored form of a key. Raises `Refused`."""
+        if type(key) is str and key.isascii():
+            self._size_bytes += len(key)
+            return key
+        builtin = as_builtin(key)
+        if type(builtin) is bool or not (isinstance(builtin, _KEYS) or type(builtin) is date):
+            name = type(key).__name__
+            raise Refused(f"a map with a key of type {name}, not str, int, UUID, date or an enum")
+        stored = self.write(key, level)
+        if type(stored) is str and (self._verbatim or not tags.is_tag(stored)):
+            return stored
+        if type(stored) is int and stored.bit_length() <= 64:
+            return f"{tags.INT_KEY}{stored}"
+        return tags.PACKED_KEY + pack(stored).hex()
+
+    def _item(self, key: PathItem, value: Any, level: int) -> Any:
+        before = self._size_bytes
+        try:
+            return self.write(value, level + 1)
+        except Refused as error:
+            note_place(error, key, before)
+            raise
+
+    def _count(self, items: int) -> None:
+        self._items_left -= items
+        if self._items_left < 0:
+            raise _ManyItems
+
+    def _dict(self, value: dict[Any, Any], level: int) -> dict[str, Any]:
+        self._count(len(value))
+        stored = {}
+        for key, item in value.items():
+            name = self.key(key, level)
+            stored[name] = self._item(name, item, level)
+        return stored
+
+    def _list(self, value: Any, level: int) -> list[Any]:
+        if len(value) > 16:
+            self._count(len(value) // 16)
+            if size := _size_of_numbers(value):
+                self._size_bytes += size
+                self.needs_copy = True
+                return value  # type: ignore[no-any-return]
+        self._count(len(value))
+        return [self._item(index, item, level) for index, item in enumerate(value)]
+
+    def _tuple(self, value: tuple[Any, ...], level: int) -> tuple[Any, ...]:
+        stored = tuple(self._list(value, level))
+        return (tags.LITERAL, *stored) if tags.is_tagged(stored) and not self._verbatim else stored
+
+    def _set(self, value: Any, level: int) -> Any:
+        self.needs_copy = True
+        self._count(len(value))
+        elements = [self.write(element, level + 1) for element in value]
+        with suppress(TypeError):
+            if len(stored := type(value)(elements)) == len(value):
+                return stored
+        raise Refused("a set of objects that have equal fields, or mutable ones; use a list")
+
+    def _text(self, value: str, level: int) -> Any:
+        size, surrogates = measure_text(value)
+        self._size_bytes += size
+        if surrogates and self._size_bytes <= self._types.max_bytes:
+            return tags.SURROGATES, value.encode(errors="surrogatepass")
+        return value
+
+    def _bytes(self, value: bytes, level: int) -> bytes:
+        self._size_bytes += len(value)
+        return value
+
+    def _datetime(self, value: datetime, level: int) -> datetime:
+        self._size_bytes += 26
+        self.needs_copy |= type(value.tzinfo) is RecordedZone
+        return in_known_zone(value)
+
+    def _time(self, value: time, level: int) -> tuple[Any, ...]:
+        return tags.TIME, self._datetime(datetime.combine(tags.DAY, in_known_zone(value)), level)
+
+    def _timedelta(self, value: timedelta, level: int) -> tuple[Any, ...]:
+        self._size_bytes += len(tags.TIMEDELTA)
+        return tags.TIMEDELTA, value.days, value.seconds, value.microseconds
+
+    def _unchanged(self, value: Any, level: int) -> Any:
+        self._size_bytes += len(str(value)) if type(value) is Decimal else 10
+        return value
+
+    def _other(self, value: Any, level: int) -> Any:
+        self._size_bytes -= 1  # counted again with what stands for it
+        if isinstance(value, Proxy):
+            return self._proxy(value, level)
+        cls = value.__class__
+        family = family_of(cls)
+        if family is not None and self._types.accepts(cls):
+            if family is objects.MODELS:
+                stored = self._model(value, level)
+            else:
+                stored = self._object(StoredObject(name_of(cls), family.fields(value)), level)
+            return with_hidden_fields(value, stored, self._origins)
+        if isinstance(value, str | bytes) and len(value) > self._types.max_bytes:
+            raise Oversized(len(value))
+        builtin = as_builtin(value)
+        if type(builtin) is not type(value):
+            return self.write(builtin, level)
+        if family is not None:
+            raise Refused(objects.not_named(name_of(cls)))
+        name = name_of(cls).removeprefix("builtins:").replace(":", ".")
+        advice = "call .tolist()" if hasattr(cls, "tolist") else "convert it to a builtin type"
+        raise Refused(f"type {name} is not supported; {advice}")
+
+    def _proxy(self, value: Proxy, level: int) -> Any:
+        before, self._verbatim = self._verbatim, True
+        try:
+            return self.write(value._stored(), level)
+        finally:
+            self._verbatim = before
+
+    def _object(self, value: StoredObject, level: int) -> tuple[Any, ...]:
+        fields = self._dict(value.fields, level + 1)
+        return self._tagged(value.type_name, fields, value.unset, value.as_json)
+
+    def _model(self, model: Any, level: int) -> tuple[Any, ...]:
+        fields: dict[str, Any] = {}
+        as_json = []
+        self._count(len(given := objects.MODELS.fields(model)))
+        for name, item in given.items():
+            key = self.key(name, level)
+            try:
+                fields[key] = self._item(key, item, level + 1)
+            except Refused as error:
+                if type(error) is Oversized or error.reason == TOO_DEEP:
+                    raise
+                self._types.new_measure().add({key: item}, level)
+                if (text := objects.field_as_json(model, name)) is None:
+                    raise
+                fields[key] = self._item(key, text, level)
+                as_json.append(name)
+        return self._tagged(name_of(type(model)), fields, objects.unset_fields(model), as_json)
+
+    def _tagged(
+        self, name: str, fields: dict[str, Any], unset: Sequence[str], as_json: Sequence[str]
+    ) -> tuple[Any, ...]:
+        self._size_bytes += len(tags.OBJECT) + len(name)
+        return tags.OBJECT, name, tuple(chain(*fields.items())), tuple(unset), tuple(as_json)
+
+
+def _size_of_numbers(items: Sequence[Any]) -> int:
+    """At most the packed size of a list of floats, or of ints; 0 for any other list."""
+    kinds = set(map(type, items))
+    if kinds == {int}:
+        return max(len(items), sum(map(int.bit_length, items)) // 8)
+    return 9 * len(items) if kinds == {float} else 0
+
+
+_WRITERS: dict[type, Callable[[_ValueWriter, Any, int], Any]] = {
+    dict: _ValueWriter._dict,
+    list: _ValueWriter._list,
+    tuple: _ValueWriter._tuple,
+    set: _ValueWriter._set,
+    frozenset: _ValueWriter._set,
+    str: _ValueWriter._text,
+    bytes: _ValueWriter._bytes,
+    datetime: _ValueWriter._datetime,
+    time: _ValueWriter._time,
+    timedelta: _ValueWriter._timedelta,
+    date: _ValueWriter._unchanged,
+    UUID: _ValueWriter._unchanged,
+    Decimal: _ValueWriter._unchanged,
+    StoredObject: _ValueWriter._object,
+}
+
+
+@lru_cache(1024)
+def _strict(given: Types) -> Types:
+    """Each call of a rerun asks for it."""
+    types = copy(given)
+    types._is_strict = True
+    return types

@@ -1,0 +1,189 @@
+"""The MessagePack extensions for the scalar types that MessagePack lacks.
+
+A payload is language-neutral: text in the type's usual notation, or plain big-endian bytes. The
+extension codes and payloads are listed in `headwater.state.values.codec`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import date, datetime, timedelta, timezone, tzinfo
+from decimal import Context, Decimal
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+from msgspec.msgpack import Ext
+
+BIG_INT, TUPLE, SET, FROZENSET, DATETIME, DATE, UUID_, DECIMAL = range(1, 9)
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+_MICROSECOND = timedelta(microseconds=1)
+_ZERO = timedelta(0)
+# str(Decimal) follows the thread's context (capitals); the bytes must not.
+_DECIMAL_TEXT = Context(capitals=1).to_sci_string
+
+
+class Refused(Exception):
+    """An unsupported value; ``path`` grows from the inside out while it unwinds."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.path: list[str | int] = []
+
+
+class RecordedZone(tzinfo):
+    """An IANA zone at the offset that it had when the datetime was written.
+
+    Stands in for a ``ZoneInfo`` where this machine's tz database lacks the zone or gives another
+    offset, and always inside sets, whose elements must be equal or different on every machine.
+    It packs to the same bytes as the ``ZoneInfo`` did.
+    """
+
+    def __init__(self, key: str, offset: timedelta) -> None:
+        self.key = key
+        self.offset = offset
+
+    def __repr__(self) -> str:
+        return f"RecordedZone(key={self.key!r}, offset={self.offset!r})"
+
+    def __eq__(self, other: object) -> bool:
+        if type(other) is not RecordedZone:
+            return NotImplemented
+        return (other.key, other.offset) == (self.key, self.offset)
+
+    def __hash__(self) -> int:
+        return hash((self.key, self.offset))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return RecordedZone, (self.key, self.offset)
+
+    def utcoffset(self, when: datetime | None, /) -> timedelta:
+        """The recorded offset."""
+        return self.offset
+
+    def dst(self, when: datetime | None, /) -> None:
+        """None: not recorded."""
+
+    def tzname(self, when: datetime | None, /) -> str:
+        """The zone's key."""
+        return self.key
+
+    def fromutc(self, when: datetime, /) -> datetime:
+        """As `tzinfo.fromutc`, which needs a ``dst()``."""
+        return when + self.offset
+
+
+def check_text(text: str) -> str:
+    """The text itself, or `Refused` where it has no UTF-8 form."""
+    if not text.isascii():
+        try:
+            text.encode()
+        except UnicodeEncodeError as error:
+            raise Refused(f"text with a lone surrogate at {error.start}") from None
+    return text
+
+
+def _pack_zone(value: datetime, zone: tzinfo) -> Any:
+    kind = type(zone)
+    if kind is timezone:
+        offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]
+        microseconds = offset // _MICROSECOND
+        return [microseconds, check_text(name[0])] if name else microseconds
+    if kind is ZoneInfo or kind is RecordedZone:
+        key: str | None = zone.key  # type: ignore[attr-defined]
+        if key is None:
+            raise Refused("a datetime whose ZoneInfo has no key")
+        return [check_text(key), (value.utcoffset() or _ZERO) // _MICROSECOND]
+    name_of = f"{kind.__module__}.{kind.__qualname__}"
+    raise Refused(f"a datetime with a time zone of type {name_of}, not timezone or ZoneInfo")
+
+
+def _pack_datetime(value: datetime) -> Ext:
+    zone = None if value.tzinfo is None else _pack_zone(value, value.tzinfo)
+    text = value.replace(tzinfo=None).isoformat(timespec="microseconds")
+    return Ext(DATETIME, _encode([text, value.fold, zone]))
+
+
+def unpack_element_datetime(data: bytes) -> datetime:
+    """A datetime inside a set: its zone is a `RecordedZone`, whatever is installed."""
+    text, fold, zone = _decode(data)
+    value = datetime.fromisoformat(text)
+    # `fromisoformat` takes more forms with each release of Python; a change must not.
+    if value.isoformat(timespec="microseconds") != text or value.tzinfo is not None:
+        raise ValueError("not the text of a datetime")
+    return value.replace(tzinfo=_unpack_zone(zone), fold=fold)
+
+
+def _unpack_zone(zone: Any) -> tzinfo | None:
+    if zone is None:
+        return None
+    if type(zone) is int:
+        return timezone(timedelta(microseconds=zone))
+    first, second = zone
+    if type(first) is int and type(second) is str:
+        return timezone(timedelta(microseconds=first), second)
+    if type(first) is str and type(second) is int:
+        # By way of `timezone`, which refuses an offset of a day or more.
+        return RecordedZone(first, timezone(timedelta(microseconds=second)).utcoffset(None))
+    raise ValueError("not a time zone")
+
+
+def _unpack_datetime(data: bytes) -> datetime:
+    value = unpack_element_datetime(data)
+    return in_installed_zone(value) if type(value.tzinfo) is RecordedZone else value
+
+
+def in_installed_zone(value: datetime) -> datetime:
+    """``value`` with the `ZoneInfo` of its recorded zone, if that gives it the same offset."""
+    recorded = value.tzinfo
+    assert type(recorded) is RecordedZone
+    try:
+        installed = value.replace(tzinfo=ZoneInfo(recorded.key))
+    except MemoryError, RecursionError:
+        raise
+    except Exception:  # noqa: BLE001 - a missing zone, or whatever a broken database raises
+        return value
+    return installed if installed.utcoffset() == recorded.offset else value
+
+
+def _unpack_date(data: bytes) -> date:
+    text = data.decode("ascii")
+    value = date.fromisoformat(text)
+    if value.isoformat() != text:
+        raise ValueError("not the text of a date")
+    return value
+
+
+def _unpack_decimal(data: bytes) -> Decimal:
+    text = data.decode("ascii")
+    value = Decimal(text)
+    # Where the caller's context does not trap it, bad text gives a NaN instead of an error.
+    if _DECIMAL_TEXT(value) != text:
+        raise ValueError("not the text of a decimal number")
+    return value
+
+
+def pack_big_int(value: int) -> Ext:
+    """An integer outside 64 bits as minimal two's complement."""
+    size = (value if value >= 0 else ~value).bit_length() // 8 + 1
+    return Ext(BIG_INT, value.to_bytes(size, "big", signed=True))
+
+
+PACKERS: dict[type, Callable[[Any], Ext]] = {
+    datetime: _pack_datetime,
+    date: lambda value: Ext(DATE, value.isoformat().encode()),
+    UUID: lambda value: Ext(UUID_, value.bytes),
+    Decimal: lambda value: Ext(DECIMAL, _DECIMAL_TEXT(value).encode()),
+}
+
+UNPACKERS: dict[int, Callable[[bytes], Any]] = {
+    BIG_INT: lambda data: int.from_bytes(data, "big", signed=True),
+    DATETIME: _unpack_datetime,
+    DATE: _unpack_date,
+    UUID_: lambda data: UUID(bytes=data),
+    DECIMAL: _unpack_decimal,
+}

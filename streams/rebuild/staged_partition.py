@@ -1,0 +1,164 @@
+"""Turns a scratch store into the records for Kafka, and proves each state from exactly these."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+
+from msgspec.structs import replace
+
+from headwater.backup.live import Places
+from headwater.backup.restore.relocate import Relocation
+from headwater.backup.verify import agent_at
+from headwater.concurrency.clock import wall_ms
+from headwater.errors import HeadwaterError, UndecodableRecord
+from headwater.kafka.topics.positions import Anchor
+from headwater.log.checkpoints import (
+    POLICY_KEY,
+    decode_checkpoint,
+    decode_state,
+    encode_state,
+    held_id,
+    is_state_key,
+)
+from headwater.log.fold import Agent
+from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
+from headwater.log.lifecycle.entry import LIFE_KEY
+from headwater.log.messages.inboxes import inbox_id, is_inbox
+from headwater.log.skips import Skip, encode_skip
+from headwater.log.snapshots.chunks import is_chunk_key
+from headwater.log.snapshots.index_lists import encode_rows
+from headwater.log.snapshots.proof import (
+    POSITION_KEY,
+    PROOF_ERRORS,
+    IndexEntry,
+    decode_entry,
+    version_in,
+)
+from headwater.recovery.chains import SnapshotReader
+from headwater.upgrade.spool import Spool, SpooledLog
+
+from ..snapshots.index.derivation import rebuilt
+from .scratch import ScratchStore
+
+PORTION = 5_000
+"""Agents, or other records, in one transaction."""
+_PREFIXES = (b"", LIFE_KEY, POLICY_KEY)
+_HOLE_KEY = b"!rebuild"
+_HOLE = 0
+"""The offset of a tombstone, to which references to missing snapshots lead."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StagedPartition:
+    """The new ``snapshots`` and ``index``, and what ``checkpoints`` and dead ``letters`` lack. A
+    record of ``index`` without a key has rows of the lists, and ends a transaction. ``skips`` are
+    the ones that ``checkpoints`` lacks.
+    """
+
+    number: int
+    snapshots: SpooledLog
+    index: SpooledLog
+    checkpoints: SpooledLog
+    letters: SpooledLog
+    skips: list[Skip]
+    position: bytes
+    anchor: Anchor
+
+    def entries(self) -> Iterator[tuple[bytes, bytes]]:
+        """The keys and values of the index."""
+        return ((key, value) for _, _, key, value in self.index if key and value)
+
+    def agent(self, entry: IndexEntry) -> Agent | HeadwaterError:
+        """The agent of an entry, or why its snapshots do not prove it."""
+        return agent_at(SnapshotReader(self.number, self.snapshots.fetch), entry)
+
+    def prove(self) -> Iterator[tuple[str, str | None]]:
+        """Each existing agent and inbox, with the reason if its snapshots do not prove it."""
+        for key, value in self.entries():
+            if key.startswith(b"!"):
+                continue
+            try:
+                entry = decode_entry(value)
+            except UndecodableRecord as error:
+                yield key.decode(errors="replace"), str(error)
+                continue
+            if entry.head.exists:
+                found = self.agent(entry)
+                yield entry.head.agent_id, str(found) if isinstance(found, HeadwaterError) else None
+
+
+def stage(
+    store: ScratchStore, spool: Spool, partitions: int, last_event: tuple[int, int]
+) -> StagedPartition:
+    """Copy the live records into ``spool``, with their final offsets. Leaves out erased ones."""
+    number = store.events.partition
+    logs = {n: spool.new(n, number) for n in ("snapshots", "index", "checkpoints", "letters")}
+    places = Places(base=logs["snapshots"].append(wall_ms(), _HOLE_KEY, None) + 1)
+    relocation = Relocation(lambda offset: places.find(offset) or _HOLE, None, _HOLE)
+    for each in store.snapshots.records:
+        if (value := each.value) and version_in(each.key) >= store.erased_below(each.key):
+            with suppress(*PROOF_ERRORS):  # the proof reports it, if an agent needs it
+                value = value if is_chunk_key(each.key) else relocation.snapshot(value)
+            places.offsets.append(each.offset)
+            logs["snapshots"].append(each.timestamp, each.key, value)
+    for name, records in (
+        ("index", _index(store, relocation, partitions)),
+        ("checkpoints", _checkpoints(store, places)),
+        ("letters", ((None, value) for _, value in store.letters.items(store.letters.added))),
+    ):
+        for record in records:
+            logs[name].append(0, *record)
+    anchor = Anchor(*last_event, logs["snapshots"].end)
+    position = store.index.get(POSITION_KEY)
+    skips = [skip for at, skip in store.skips.items() if at not in store.copied_skips]
+    return StagedPartition(number=number, skips=skips, position=position, anchor=anchor, **logs)
+
+
+def _index(
+    store: ScratchStore, relocation: Relocation, partitions: int
+) -> Iterator[tuple[bytes | None, bytes]]:
+    agents = _agents(store)
+    while portion := list(islice(agents, PORTION)):
+        own = store.values([prefix + key for key in portion for prefix in _PREFIXES])
+        living = (key for key in portion if LIFE_KEY + key in own and not is_inbox(key))
+        inboxes = store.values([inbox_id(key.decode(), partitions).encode() for key in living])
+        rows, records = rebuilt(own | inboxes, partitions)
+        for key, value in (own | records).items():
+            with suppress(*PROOF_ERRORS):
+                value = value if key.startswith(b"!") else relocation.entry(value)
+            yield key, value
+        yield None, encode_rows(dict(sorted(rows.items())))
+    deletions = ((copy_key(k), v) for k, v in store.checkpoints.items() if is_deletion_key(k))
+    while copies := list(islice(deletions, PORTION)):
+        yield from (*copies, (None, encode_rows({})))
+    yield from ((skip.key, encode_skip(skip)) for skip in store.skips.values())
+
+
+def _agents(store: ScratchStore) -> Iterator[bytes]:
+    """Each id once. An id may have labels or a policy before its first change."""
+    for key in (each.key for each in store.index.records if each.value):
+        agent = key.removeprefix(LIFE_KEY).removeprefix(POLICY_KEY)
+        if not agent.startswith(b"!"):
+            keys = (prefix + agent for prefix in _PREFIXES)
+            if next(each for each in keys if each == key or store.index.get(each)) == key:
+                yield agent
+
+
+def _checkpoints(store: ScratchStore, places: Places) -> Iterator[tuple[bytes, bytes | None]]:
+    """The references to checkpoints' own snapshots, then the new records. Where a reference is
+    removed, retention writes the snapshot again.
+    """
+    table = store.checkpoints
+    for key, value in table.items():
+        if is_state_key(key):
+            state = decode_state(value)
+            held = store.snapshots.records.get(held_id(state.agent_id, state.version).encode())
+            offset = places.find(held.offset) if held else None
+            yield key, None if offset is None else encode_state(replace(state, offset=offset))
+    for key, new in ((e.key, e.value) for e in table.records.between(table.added, table.end)):
+        is_mark = new is None or is_deletion_key(key)
+        if is_mark or decode_checkpoint(new or b"").version >= store.erased_below(key):
+            yield key, new

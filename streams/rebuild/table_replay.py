@@ -1,0 +1,97 @@
+"""Folds a partition's events into a scratch store, with the compactor's ledger and commits."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable
+
+from confluent_kafka import Message
+
+from headwater.concurrency.clock import wall_ms
+from headwater.config import Config
+from headwater.kafka.offsets import offset_of
+from headwater.log.large_patches import PART_BYTES
+
+from ..snapshots.accumulator import Ledger, Parked
+from ..snapshots.commit import Commit
+from ..snapshots.offline import offline_settings
+from .scratch import ScratchStore
+
+COMMIT_BYTES = 16 << 20
+KEPT_AGENTS = 10_000
+_CACHE_BYTES = 32 << 20
+_COMMIT_MS = 60_000
+"""The longest span of event time in one commit. A commit may leave the versions within it to the
+events, and retention keeps events only for some minutes longer than versions.
+"""
+
+
+class TableReplay:
+    """Continues from the store's position. ``replayed`` counts the events, of which ``last`` has
+    the newest one's offset and timestamp.
+    """
+
+    def __init__(self, config: Config, partitions: int, store: ScratchStore) -> None:
+        self.replayed = 0
+        self.last = -1, -1
+        self._config, self._partitions, self._store = config, partitions, store
+        self._settings = offline_settings("rebuild", _CACHE_BYTES)
+        self._window = self._agents = 0
+        self._ledger = self._new_ledger()
+        batches = store.events.batches(self._ledger.next_offset, store.events.end)
+        self._batches, self._fetched = filter(None, batches), list[Message]()
+
+    def run(self, until: int, advance: Callable[[int], None]) -> Parked | None:
+        """Replay to offset ``until``, or up to the record that parks the partition. ``advance`` is
+        called with the offset that was reached.
+        """
+        while self._ledger.parked is None and (batch := self._next_batch(until)):
+            while batch and self._ledger.parked is None:
+                batch = batch[self._take(batch) :]
+            advance(self._ledger.next_offset)
+        self._ledger.end_at(until)
+        self._commit()
+        return self._ledger.parked
+
+    def reload(self) -> None:
+        """After a run: read the index entries again, because some were replaced."""
+        self._agents, self._ledger = 0, self._new_ledger()
+
+    def _next_batch(self, until: int) -> list[Message]:
+        """All runs share one scan, since there may be one for each agent."""
+        fetched = self._fetched or next(self._batches, [])
+        count = bisect_left(fetched, until, key=offset_of)
+        self._fetched = fetched[count:]
+        return fetched[:count]
+
+    def _take(self, batch: list[Message]) -> int:
+        """Process the records that belong into the next commit; returns their number."""
+        if not self._ledger.pending_events:
+            self._window = _window_of(batch[0])
+        ledger, count = self._ledger, bisect_right(batch, self._window, key=_window_of)
+        ledger.take(batch[: count if ledger.pending_events else max(count, 1)])
+        if taken := bisect_left(batch, ledger.next_offset, key=offset_of):
+            self.replayed += taken
+            self.last = offset_of(batch[taken - 1]), batch[taken - 1].timestamp()[1]
+        is_full = ledger.pending_bytes >= COMMIT_BYTES or ledger.pending_agents >= KEPT_AGENTS
+        if is_full or taken < len(batch):
+            self._commit()
+        return taken
+
+    def _commit(self) -> None:
+        """Snapshots and dead letters get the time of their events, as if there had been no loss."""
+        now_ms = min(self.last[1], wall_ms()) if self.last[1] > 0 else wall_ms()
+        batch = self._ledger.harvest(now_ms)
+        Commit(self._store.events.partition, self._store, self._settings, batch, now_ms).run()
+        self._agents += len(batch.agents) + len(batch.records)
+        if self._agents >= KEPT_AGENTS and self._ledger.parked is None:
+            self.reload()
+
+    def _new_ledger(self) -> Ledger:
+        store, policies = self._store, self._config.checkpoints
+        place = store.events.partition, self._partitions
+        return Ledger(*place, store.take_over(), PART_BYTES, policies, replays=True)
+
+
+def _window_of(event: Message) -> int:
+    return event.timestamp()[1] // _COMMIT_MS

@@ -1,0 +1,1 @@
+"""The compactor's side of `index`: its cache, pages and repair."""

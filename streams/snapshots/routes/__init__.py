@@ -1,0 +1,1 @@
+"""Completes unfinished acts, and keeps `routes` as the log says."""
