@@ -16,7 +16,8 @@ from headwater.local.brokers import prepare
 from headwater.local.cluster import configured_properties
 from headwater.local.install.class_archive import broker_command, broker_environment
 from headwater.local.layout import write_node
-from headwater.local.settings import LOOPBACK, SYNC, BrokerNode, server_properties
+from headwater.local.settings import SYNC, server_properties
+from headwater.machine.kafka_clusters import LOOPBACK, BrokerNode
 
 DATA = Path("/data")
 PORT, CONTROLLER_PORT = 9092, 9093

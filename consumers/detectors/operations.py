@@ -1,7 +1,8 @@
 """DATA_INCONSISTENCY: no order of what clients did with an agent explains what they got.
 
-Clients record a sample of their operations (:mod:`headwater.producer.consistency.operation_samples`). A thread follows
-these records, and checks them in short windows, agent by agent:
+Clients record a sample of their operations
+(:mod:`headwater.producer.consistency.operation_samples`). A thread follows these records, and
+checks them in short windows, agent by agent:
 
 - acknowledged changes and STRONG reads of all clients are linearizable, by the log's clock, and
   BOUNDED reads lack no more versions than their clients were told;

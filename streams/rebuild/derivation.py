@@ -11,7 +11,7 @@ from headwater.backup.verify import agent_at
 from headwater.kafka.topics.positions import PositionCheck
 from headwater.log.fold import Agent
 from headwater.log.messages.inboxes import is_inbox
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.upgrade.spool import Spool
 
 from .evidence import ReplayEvidence

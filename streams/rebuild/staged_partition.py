@@ -37,7 +37,7 @@ from headwater.log.snapshots.proof import (
     decode_entry,
     version_in,
 )
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.upgrade.spool import Spool, SpooledLog
 
 from ..snapshots.index.derivation import rebuilt

@@ -26,7 +26,8 @@ from headwater.log.snapshots.proof import (
     Snapshot,
     encode_entry,
 )
-from headwater.recovery.chains import SnapshotCache, SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
+from headwater.recovery.chains import SnapshotCache
 from headwater.state.patch import SET
 from headwater.wire import codec
 

@@ -12,7 +12,7 @@ from headwater.log.fold import Agent, fold, new_agent, restored_agent
 from headwater.log.large_patches import decode_large, join, joined
 from headwater.log.records import parse
 from headwater.log.snapshots.proof import PROOF_ERRORS, fold_chain
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 
 from .store import SnapshotStore
 from .tracked import Chain, ChainSegment, ChangedAgent, Reset

@@ -33,7 +33,7 @@ def before_the_next_claim(monkeypatch, rival):
         rival()
         return own(*arguments, **options)
 
-    for module in ("life.deleting", "life.lives", "client.sync"):
+    for module in ("lifecycle.delete", "lifecycle.start_stop", "client.sync"):
         monkeypatch.setattr(f"headwater.{module}.own", own_later)
 
 

@@ -12,7 +12,7 @@ import pytest
 from headwater.errors import LocalKafkaError
 from headwater.local import LocalKafka, cluster, layout, prepare
 from headwater.local.ports import choose_nodes
-from headwater.local.settings import BrokerNode
+from headwater.machine.kafka_clusters import BrokerNode, write_running
 from headwater.machine.process import Identity
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
@@ -70,7 +70,7 @@ def test_a_second_start_on_the_same_data_is_refused(tmp_path: Path) -> None:
 def test_data_locked_by_an_unknown_kafka_is_not_touched(tmp_path: Path) -> None:
     """Kafka's own lock is noticed where our note is missing, before a second broker writes."""
     with LocalKafka(data_dir=tmp_path / "k") as kafka:
-        layout.write_running(tmp_path / "k", {})
+        write_running(tmp_path / "k", {})
         log = layout.log_path(tmp_path / "k", 1)
         began = log.stat().st_ino, log.read_bytes()[:200]
         with pytest.raises(LocalKafkaError, match="another Kafka is running on its data directory"):
@@ -128,7 +128,7 @@ def test_a_reused_process_id_is_not_taken_for_a_broker(tmp_path: Path) -> None:
     directory = tmp_path / "k"
     with LocalKafka(data_dir=directory):
         pass
-    layout.write_running(directory, {1: Identity(pid=os.getpid(), began="long ago")})
+    write_running(directory, {1: Identity(pid=os.getpid(), began="long ago")})
     assert LocalKafka.find(directory) is None
     with LocalKafka(data_dir=directory) as kafka:
         assert kafka.status.running

@@ -89,7 +89,7 @@ def test_an_error_of_one_partition_fails_no_other_in_a_shared_fetch(stage):
 
 def test_calls_renew_the_positions_and_a_loss_is_noticed_as_soon(stage, monkeypatch):
     def call_at(now_s):
-        for module in ("kafka.positions", "recovery.index", "renewing"):
+        for module in ("kafka.topics.positions", "recovery.index", "concurrency.renewal"):
             monkeypatch.setattr(f"headwater.{module}.suspended_clock", lambda: now_s)
         try:
             return [hw.get(name).version for name in NAMES]

@@ -76,7 +76,7 @@ _ALL = (
     Mutation(
         name="cancelled-and-running",
         # A call whose task was cancelled runs on in its thread, beside the next change.
-        module="headwater.threads",
+        module="headwater.concurrency.threads",
         replace={"            stopped = error\n": "            raise error\n"},
         seeds=10,
         only=("async", "cancels"),

@@ -26,7 +26,7 @@ from headwater.log.snapshots.proof import (
     prove_records,
     start_agent,
 )
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import state_hash
 from headwater.state.patch import APPEND, SET, encode_patch
 from headwater.wire import MARKER

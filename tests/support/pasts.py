@@ -14,7 +14,7 @@ from headwater.log.fold import Agent, fold, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.records import parse
 from headwater.log.snapshots.proof import POSITION_KEY, decode_entry
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.recovery.history.past import Missing, Past, Point
 from headwater.state.model import state_hash
 from headwater.state.values.codec import copy_value

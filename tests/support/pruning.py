@@ -29,7 +29,7 @@ from headwater.log.fold import Admission, Agent, fold, new_agent
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.log.snapshots.proof import Pointer, extend_agent, extend_partly, start_agent
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import new_document, state_hash
 from headwater.state.patch import whole_patch
 from streams.snapshots.strategy import Outweigh, SnapshotStrategy

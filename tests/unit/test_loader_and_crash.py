@@ -30,7 +30,10 @@ def test_an_app_that_is_in_neither_place_is_reported() -> None:
 )
 def test_a_process_ends_at_the_named_place_and_nowhere_else(where: str, code: int) -> None:
     """The n-th time it comes there, it is gone as if by SIGKILL."""
-    program = "from headwater.diagnostics.crash_points import crash_point as c; [c('here') for _ in range(3)]"
+    program = (
+        "from headwater.diagnostics.crash_points import crash_point\n"
+        "for _ in range(3): crash_point('here')"
+    )
     environ = {**os.environ, "HEADWATER_CRASH_AT": where, "PYTHONPATH": os.pathsep.join(sys.path)}
     done = subprocess.run([sys.executable, "-c", program], env=environ, check=False)
     assert done.returncode == code

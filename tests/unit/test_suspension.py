@@ -25,7 +25,7 @@ from tests.unit.node.test_fencing import Stage
 
 @pytest.fixture
 def clocks(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """The clocks of ``headwater.clock``, which stand still until they are set."""
+    """The clocks of ``headwater.concurrency.clock``, which stand still until they are set."""
     now = SimpleNamespace(steady_s=100.0, wall_s=1e9)
     fake = SimpleNamespace(
         monotonic=lambda: now.steady_s,

@@ -17,7 +17,7 @@ from headwater.backup.view import BackupView
 from headwater.errors import CorruptData, HeadwaterError, RetryableError, UndecodableRecord
 from headwater.log.fold import Agent
 from headwater.log.snapshots.proof import IndexEntry, check_head, decode_entry, prove_chain
-from headwater.recovery.chains import SnapshotReader
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import new_document, state_hash
 
 Advance = Callable[[str], None]

@@ -23,16 +23,18 @@ if TYPE_CHECKING:
     snapshots_strategy = streams.snapshots.strategy
     strategies_notifiers = consumers.strategies.alerts.notifiers
 else:
-    _FOLDERS = {
-        "backup": "consumers",
-        "retention": "consumers",
-        "strategies": "consumers",
-        "rebuild": "streams",
-        "snapshots": "streams",
+    _MODULES = {
+        "backup": "consumers.backup",
+        "rebuild": "streams.rebuild",
+        "retention": "consumers.retention",
+        "retention_app": "consumers.retention.app",
+        "snapshots_reindex": "streams.snapshots.index.reindex",
+        "snapshots_skip": "streams.snapshots.skip",
+        "snapshots_strategy": "streams.snapshots.strategy",
+        "strategies_notifiers": "consumers.strategies.alerts.notifiers",
     }
 
     def __getattr__(name):
-        folder = _FOLDERS.get(name.partition("_")[0])
-        if folder is None:
+        if name not in _MODULES:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return load_app(f"{folder}.{name.replace('_', '.', 1)}")
+        return load_app(_MODULES[name])

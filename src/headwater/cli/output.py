@@ -1,7 +1,7 @@
 """Output of commands: JSON, tables, lines, progress, and questions.
 
-Stored text is safe to print through these functions: :func:`~headwater.diagnostics.text.printable`, or
-JSON's own escapes, neutralise what could control a terminal.
+Stored text is safe to print through these functions: :func:`~headwater.diagnostics.text.printable`,
+or JSON's own escapes, neutralise what could control a terminal.
 """
 
 from __future__ import annotations

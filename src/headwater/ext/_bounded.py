@@ -22,13 +22,6 @@ def bounded_result[T](value: T) -> T:
     return value
 
 
-def dump(serde: Any, value: Any) -> tuple[str, bytes]:
-    """A value as LangGraph stores it. An application's own serializer may store a repeat once."""
-    is_upstream = getattr(serde.dumps_typed, "__module__", "").startswith("langgraph.")
-    type_, data = serde.dumps_typed(bounded(value) if is_upstream else value)
-    return type_, bytes(data)
-
-
 def _opened(value: Any) -> Any:
     names = _written_fields(value.__class__)
     return [getattr(value, name, None) for name in names] if names else value

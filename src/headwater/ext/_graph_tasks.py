@@ -21,8 +21,8 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.runtime import ExecutionInfo
 from langgraph.types import Command
 
-from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible
+from headwater.ext._serialized import dump, load
 
 SERIALIZED = "langchain.serialized"
 """In the result of an effect of the middleware: what the model or tool has returned."""
@@ -66,7 +66,7 @@ class TaskOutput:
             if value is None:
                 self._pass_answer()
             else:
-                self._send([(channel, self._serde.loads_typed(value))])
+                self._send([(channel, load(self._serde, value))])
 
     def _pass_answer(self) -> None:
         """As ``interrupt()`` did, or the task's next question would get this one's answer."""

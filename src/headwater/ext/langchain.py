@@ -13,8 +13,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from headwater import AsyncSession, ConfigError, Session, current_agent
-from headwater.ext._bounded import dump
 from headwater.ext._common import needs_extra
+from headwater.ext._serialized import dump, load
 from headwater.recovery.history.thread_marks import MARK
 
 with needs_extra("langchain"):
@@ -320,7 +320,7 @@ class _LedgerCall:
             return self.returned
         if isinstance(recorded, dict) and SERIALIZED in recorded:
             self.task.output.replay(recorded.get(_OUTPUT, ()))
-            result = self.task.saver.serde.loads_typed(recorded[SERIALIZED])
+            result = load(self.task.saver.serde, recorded[SERIALIZED])
             for message in messages_in(result, ToolMessage) if self.is_inherited else ():
                 if self.key.startswith(f"{message.tool_call_id}@"):
                     message.tool_call_id = self.tool_call_id or ""

@@ -15,8 +15,8 @@ from headwater.local.diagnose import diagnose, read_tail
 from headwater.local.install.class_archive import broker_command, broker_environment, ensure_archive
 from headwater.local.install.jars import Distribution, ensure_kafka
 from headwater.local.install.java import Java, find_java
-from headwater.local.layout import Cluster
 from headwater.local.probe import live_brokers, warm_up
+from headwater.machine.kafka_clusters import Cluster, write_running
 from headwater.machine.kafka_releases import VERSION, choose_version
 from headwater.machine.process import Child, Identity, spawn
 
@@ -89,7 +89,7 @@ class Brokers:
             raise LocalKafkaError(f"{runtime.java.path} cannot be run: {error}") from error
         self._children[node] = child
         self.processes[node] = child.identity
-        layout.write_running(self.directory, self.processes)
+        write_running(self.directory, self.processes)
 
     def await_ready(
         self, nodes: Iterable[int], everyone: frozenset[int], timeout_s: float, most_timeouts: int
@@ -176,7 +176,7 @@ class Brokers:
         self.processes = {
             node: identity for node, identity in self.processes.items() if identity.alive
         }
-        layout.write_running(self.directory, self.processes)
+        write_running(self.directory, self.processes)
 
     def disown(self) -> None:
         """Lets the brokers go on when this process ends."""

@@ -22,9 +22,16 @@ from headwater.local.brokers import Brokers, PortTaken, Runtime, prepare
 from headwater.local.diagnose import LOCKED
 from headwater.local.lock import file_lock, is_locked
 from headwater.local.ports import choose_nodes, require_free
-from headwater.local.settings import LOOPBACK, NO_SYNC, SIZES
-from headwater.machine import paths
-from headwater.machine.kafka_releases import VERSIONS, choose_version
+from headwater.local.settings import NO_SYNC
+from headwater.machine.kafka_clusters import (
+    LOOPBACK,
+    SIZES,
+    Cluster,
+    default_directories,
+    live_processes,
+    read_cluster,
+)
+from headwater.machine.kafka_releases import choose_version
 from headwater.machine.process import Identity, Watchdog
 
 logger = logging.getLogger(__name__)
@@ -125,14 +132,10 @@ class LocalKafka:
     def find(cls, data_dir: Path | str) -> LocalKafka | None:
         """The cluster whose brokers run on this data directory; None when none does."""
         directory = Path(data_dir)
-        cluster = layout.read_cluster(directory)
+        cluster = read_cluster(directory)
         if cluster is None:
             return None
-        processes = {
-            node: identity
-            for node, identity in layout.read_running(directory).items()
-            if identity.alive
-        }
+        processes = live_processes(directory)
         if not processes:
             return None
         kafka = cls(len(cluster.nodes), data_dir=directory, detached=True)
@@ -151,7 +154,7 @@ class LocalKafka:
                 "a local Kafka runs on Linux and macOS; set HEADWATER_BOOTSTRAP_SERVERS to use "
                 "one that runs elsewhere"
             )
-        known = layout.read_cluster(self._data_dir) if self._data_dir else None
+        known = read_cluster(self._data_dir) if self._data_dir else None
         version = choose_version(self._version, stored=known.kafka if known else None)
         self._runtime = prepare(version)
         directory = self._directory()
@@ -314,7 +317,7 @@ class LocalKafka:
                 "kafka_ports_changed",
                 extra={"before": known.nodes[0].port, "now": nodes[0].port},
             )
-        cluster = layout.Cluster(
+        cluster = Cluster(
             cluster_id=known.cluster_id if known else layout.new_id(), nodes=nodes, kafka=version
         )
         try:
@@ -375,7 +378,7 @@ def _refuse_second(directory: Path) -> None:
 
 def configured_properties() -> dict[str, str]:
     """The overrides that the variable ``HEADWATER_DISK_SYNC`` asks for."""
-    # Not above: the image's build has only this package, without the configuration.
+    # Not above: the image's build fetches Kafka without the configuration.
     from headwater.config.convert import as_switch
 
     text = os.environ.get("HEADWATER_DISK_SYNC", "").strip("\"' ") or "true"
@@ -391,15 +394,5 @@ def _configured_heap_mb() -> int:
 
 def running_clusters(sizes: Iterable[int] = SIZES) -> list[LocalKafka]:
     """The clusters with so many brokers that run on default data directories, wholly or partly."""
-    found = (LocalKafka.find(paths.data_dir(size, each)) for size in sizes for each in VERSIONS)
+    found = map(LocalKafka.find, default_directories(sizes))
     return [cluster for cluster in found if cluster is not None]
-
-
-def running_bootstrap_servers(sizes: Iterable[int] = SIZES) -> str | None:
-    """The address of the user's own local Kafka, if one with so many brokers runs on its default
-    data directory. A majority of its brokers is enough.
-    """
-    for found in running_clusters(sizes):
-        if 2 * sum(node.pid is not None for node in found.status.nodes) > len(found.nodes):
-            return found.bootstrap_servers
-    return None

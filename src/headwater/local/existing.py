@@ -37,7 +37,7 @@ def kafka_or_existing(
     It is not checked whether the existing one can be reached. The arguments are passed to
     :class:`LocalKafka`, if one is started.
     """
-    # Not above: the image's build has only this package, without the configuration.
+    # Not above: the image's build fetches Kafka without the configuration.
     from headwater.config import named_servers
 
     if address := named_servers():

@@ -18,37 +18,30 @@ the newest metadata version of its release.
 from __future__ import annotations
 
 import base64
-import json
 import os
 import shutil
 import uuid
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
 
 from headwater.errors import LocalKafkaError
-from headwater.local.settings import BrokerNode, render, server_properties
+from headwater.local.settings import render, server_properties
+from headwater.machine.kafka_clusters import (
+    CLUSTER_FILE,
+    RUNNING_FILE,
+    BrokerNode,
+    Cluster,
+    read_cluster,
+    write_cluster_file,
+    write_synced,
+)
 from headwater.machine.kafka_releases import VERSION
-from headwater.machine.process import Identity
 
-_FORMAT = 1
 _OWNER_ONLY = 0o700
-_CLUSTER = "cluster.json"
-_RUNNING = "running.json"
 #: Kafka reserves index files and segments; below this it would fail midway, with its data open.
 _NEEDED_BYTES = 64 * 1024 * 1024
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cluster:
-    """What a data directory is, which no start changes, except for ports."""
-
-    cluster_id: str
-    nodes: tuple[BrokerNode, ...]
-    kafka: str = VERSION
 
 
 def make_directory(path: Path) -> None:
@@ -102,7 +95,7 @@ def _check_writable(path: Path) -> None:
 
 
 def _is_foreign(child: Path) -> bool:
-    return not child.name.startswith(("node-", ".", _CLUSTER, _RUNNING))
+    return not child.name.startswith(("node-", ".", CLUSTER_FILE, RUNNING_FILE))
 
 
 def _count(brokers: int) -> str:
@@ -113,29 +106,12 @@ def _numbers(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split(".") if part.isdigit())
 
 
-def read_cluster(path: Path) -> Cluster | None:
-    """The cluster that this directory belongs to; None when it belongs to none."""
-    data = _read_json(path / _CLUSTER)
-    if data is None:
-        return None
-    try:
-        if data["format"] != _FORMAT:
-            raise LocalKafkaError(
-                f"{path} is laid out as another version of Headwater does it (format "
-                f"{data['format']}, here {_FORMAT}); use another --data-dir"
-            )
-        nodes = tuple(BrokerNode(**node) for node in data["nodes"])
-        return Cluster(kafka=data["kafka"], cluster_id=data["cluster_id"], nodes=nodes)
-    except (KeyError, TypeError) as error:
-        raise LocalKafkaError(f"{path / _CLUSTER} is damaged; use another --data-dir") from error
-
-
 def write_cluster(path: Path, cluster: Cluster, extra: Mapping[str, str]) -> list[Path]:
     """Writes down the cluster and lays out what its nodes lack; the paths of their settings."""
     # Also one that was there before. Another user's, as a mounted volume, keeps its mode.
     with suppress(PermissionError):
         path.chmod(_OWNER_ONLY)
-    _write_json(path / _CLUSTER, {"format": _FORMAT, **asdict(cluster)})
+    write_cluster_file(path, cluster)
     return [
         write_node(
             path,
@@ -166,16 +142,17 @@ def write_node(
     if not (home / "meta.properties").exists():
         if version == VERSION:
             checkpoint = files("headwater.local").joinpath("bootstrap.checkpoint").read_bytes()
-            _write_bytes(home / "bootstrap.checkpoint", checkpoint)
+            write_synced(home / "bootstrap.checkpoint", checkpoint)
         meta = {
             "version": "1",
             "cluster.id": cluster_id,
             "node.id": str(node.id),
             "directory.id": new_id(),
         }
-        _write_text(home / "meta.properties", render(meta))  # last: it says that all is there
+        # Last: this file says that the directory is complete.
+        write_synced(home / "meta.properties", render(meta).encode())
     settings = path / f"node-{node.id}.properties"
-    _write_text(settings, render(server_properties(node, nodes, str(home), extra)))
+    write_synced(settings, render(server_properties(node, nodes, str(home), extra)).encode())
     return settings
 
 
@@ -190,52 +167,3 @@ def new_id() -> str:
 def log_path(path: Path, node: int) -> Path:
     """Where a node's output goes."""
     return path / f"node-{node}.log"
-
-
-def read_running(path: Path) -> dict[int, Identity]:
-    """The processes noted down for this directory, by node; they need not be alive any more."""
-    data = _read_json(path / _RUNNING) or {}
-    return {
-        int(node): Identity(pid=entry["pid"], began=entry["began"])
-        for node, entry in data.get("processes", {}).items()
-    }
-
-
-def write_running(path: Path, processes: Mapping[int, Identity]) -> None:
-    """Notes down the processes; none removes the note."""
-    if not processes:
-        (path / _RUNNING).unlink(missing_ok=True)
-        return
-    entries = {str(node): asdict(identity) for node, identity in processes.items()}
-    _write_json(path / _RUNNING, {"processes": entries})
-
-
-def _read_json(path: Path) -> dict[str, Any] | None:
-    try:
-        data = json.loads(path.read_text(encoding="utf-8"))
-    except FileNotFoundError, NotADirectoryError:
-        return None
-    except (OSError, ValueError) as error:
-        raise LocalKafkaError(f"{path} cannot be read: {error}") from error
-    if not isinstance(data, dict):
-        raise LocalKafkaError(f"{path} is damaged")
-    return data
-
-
-def _write_json(path: Path, data: Mapping[str, Any]) -> None:
-    _write_text(path, json.dumps(data, indent=2) + "\n")
-
-
-def _write_text(path: Path, text: str) -> None:
-    _write_bytes(path, text.encode())
-
-
-def _write_bytes(path: Path, content: bytes) -> None:
-    """Synced before the rename: a power cut must not leave an empty file, which no start reads."""
-    partial = path.with_name(f".{path.name}-{os.getpid()}")
-    partial.touch(mode=0o600)  # settings may hold passwords
-    with partial.open("wb") as file:
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())
-    partial.replace(path)

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterator, Sequence
 
 from headwater.errors import LocalKafkaError
-from headwater.local.settings import LOOPBACK, BrokerNode
+from headwater.machine.kafka_clusters import LOOPBACK, BrokerNode
 
 #: Tried first, so that a person can guess it.
 FAVOURITE = 9092

@@ -6,32 +6,8 @@ The figures behind them are in ``docs/decisions/development.md``.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
-LOOPBACK = "127.0.0.1"
-
-SIZES = (1, 3)
-"""Cluster sizes on offer. Two brokers could not lose one, so there is no such cluster."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BrokerNode:
-    """One broker, which is a controller too; ids run from 1.
-
-    It listens on ``host``; clients connect to ``advertised``, if that differs.
-    """
-
-    id: int
-    port: int
-    controller_port: int
-    host: str = LOOPBACK
-    advertised: str = ""
-
-    @property
-    def address(self) -> str:
-        """Where clients find it, as host:port."""
-        return self.advertised or f"{self.host}:{self.port}"
-
+from headwater.machine.kafka_clusters import BrokerNode
 
 #: What keeps a broker at about 150 MB and its start under a second.
 _LEAN = {

@@ -203,8 +203,8 @@ def fold(agent: Agent, change: StateChange) -> Admission:
     """Apply one record to ``agent`` in place. A record that is not admitted changes nothing.
 
     The result depends only on the arguments, so all readers of the same records have the same
-    agent. Large patches must be joined before (:func:`~headwater.log.large_patches.joined`), or this raises
-    :class:`Unprovable`.
+    agent. Large patches must be joined before (:func:`~headwater.log.large_patches.joined`), or
+    this raises :class:`Unprovable`.
     """
     admission = admit(agent.head, change)
     if admission is Admission.ADMITTED:

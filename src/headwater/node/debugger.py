@@ -93,7 +93,7 @@ def _step_debugger() -> type:
 
         def interaction(self, frame: FrameType | None, traceback: Any) -> None:
             # `next` has left the step. Further on, the node holds locks that its watchdog needs.
-            if frame is not None and frame.f_globals.get("__package__") == __package__:
+            if frame is not None and _is_in_node(frame):
                 self.set_continue()
                 return
             _prompt.take()
@@ -131,3 +131,7 @@ def skip_breakpoints() -> None:
 
     if not os.environ.get("PYTHONBREAKPOINT"):
         sys.breakpointhook = skip
+
+
+def _is_in_node(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("headwater.node.")

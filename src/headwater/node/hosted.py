@@ -93,8 +93,8 @@ class HostedAgent:
       accepted, and a detector reports it. The report stays in ``headwater failures`` until you run
       ``headwater acknowledge``.
     - For more, pass one of these names to ``help()``: "headwater.lifecycle.family.children",
-      "headwater.producer.steps.waits" (waiting within a step), or "headwater.node.limits.kind_queue"
-      (``max_running``).
+      "headwater.producer.steps.waits" (waiting within a step), or
+      "headwater.node.limits.kind_queue" (``max_running``).
     """
 
     kind: ClassVar[str] = ""

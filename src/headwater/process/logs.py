@@ -1,8 +1,9 @@
 """Logs without agents' content, for the services and nodes of an encrypted installation.
 
 Any exception may quote a task, a message or a result. So Headwater's log records keep only its type
-and its frames, and leave out the arguments that are marked as :class:`~headwater.diagnostics.text.Content`. The
-same goes for what Python reports by itself: errors of tasks, threads and finalizers, and warnings.
+and its frames, and leave out the arguments that are marked as
+:class:`~headwater.diagnostics.text.Content`. The same goes for what Python reports by itself:
+errors of tasks, threads and finalizers, and warnings.
 
 The text of those reports is not stored anywhere, so catch the errors that you need to read.
 

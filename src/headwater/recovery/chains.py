@@ -1,27 +1,22 @@
-"""Reads snapshots: single ones, an agent's current chain, and the chains that it replaced."""
+"""An agent's chains of snapshots, from the current one back, and the cache of snapshots."""
 
 from __future__ import annotations
 
 import re
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from headwater.errors import InvalidState
-from headwater.log.snapshots.chunks import Fetch, decode_snapshot
 from headwater.log.snapshots.proof import (
     INCREMENTAL,
     PROOF_ERRORS,
     IndexEntry,
     Pointer,
     Snapshot,
-    check_pointer,
 )
-
-MISSING = "missing"
-"""The check of the :class:`InvalidState` for a snapshot that does not exist, or no longer."""
+from headwater.log.snapshots.reader import MISSING, SnapshotReader
 
 _KEY = re.compile(rb".*\0(\d+)-(\d+)(?:\0c)?", re.DOTALL)
 # Memory of a snapshot besides its payload.
@@ -79,77 +74,6 @@ class SnapshotCache:
         snapshot = self._snapshots.pop(key, None)
         if snapshot is not None:
             self._size_bytes -= len(snapshot.payload) + _OVERHEAD_BYTES
-
-
-class SnapshotReader:
-    """Reads snapshots of one partition, each once until :meth:`forget`.
-
-    ``values`` are records that were read before, by offset. ``records`` and ``size_bytes`` count
-    what was fetched.
-    """
-
-    def __init__(
-        self,
-        partition: int,
-        fetch: Fetch,
-        cache: SnapshotCache | None = None,
-        values: Mapping[int, bytes] | None = None,
-    ) -> None:
-        self._partition = partition
-        self._fetch = fetch
-        self._cache = cache
-        self._values = dict(values or {})
-        self._snapshots: dict[int, Snapshot] = {}
-        self.records = 0
-        self.size_bytes = 0
-
-    def read(self, agent_id: str, pointer: Pointer) -> Snapshot:
-        """The snapshot at ``pointer``. Does not verify its checksum.
-
-        Raises one of ``PROOF_ERRORS``; the check is :data:`MISSING` if there is no record.
-        """
-        offset = pointer.offset
-        snapshot = self._find(offset)
-        if snapshot is None:
-            value = self._values.pop(offset, None) or self._read((offset,)).get(offset)
-            if not (value or pointer.size):
-                raise InvalidState("a rebuild found the changes of this version missing", MISSING)
-            if value is None:
-                raise InvalidState(f"no snapshot at offset {offset}", MISSING)
-            snapshot = self._snapshots[offset] = decode_snapshot(value, self._read)
-            if self._cache is not None:
-                self._cache.put(self._partition, offset, snapshot)
-        check_pointer(snapshot, agent_id, pointer)
-        return snapshot
-
-    def read_chain(self, entry: IndexEntry) -> list[Snapshot]:
-        """The snapshots that an index entry lists. Raises one of ``PROOF_ERRORS``."""
-        return [self.read(entry.head.agent_id, pointer) for pointer in entry.snapshots]
-
-    def read_ahead(self, pointers: Iterable[Pointer]) -> None:
-        """Fetch what will be read next, neighbouring records in one request."""
-        missing = [p.offset for p in pointers if self._find(p.offset) is None]
-        if len(missing) > 1:
-            self._values |= self._read(missing)
-
-    def forget(self) -> None:
-        """Release what was read: an agent's whole past may exceed memory."""
-        self._snapshots.clear()
-        self._values.clear()
-
-    def _find(self, offset: int) -> Snapshot | None:
-        snapshot = self._snapshots.get(offset)
-        if snapshot is None and self._cache is not None:
-            snapshot = self._cache.get(self._partition, offset)
-            if snapshot is not None:
-                self._snapshots[offset] = snapshot
-        return snapshot
-
-    def _read(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
-        found = self._fetch(offsets)
-        self.records += len(found)
-        self.size_bytes += sum(map(len, found.values()))
-        return found
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,8 +34,9 @@ from headwater.log.snapshots.proof import (
     fold_chain,
     fold_to_version,
 )
+from headwater.log.snapshots.reader import SnapshotReader
 from headwater.recovery.bulk import read_chains
-from headwater.recovery.chains import SnapshotChain, SnapshotReader, walk_back
+from headwater.recovery.chains import SnapshotChain, walk_back
 from headwater.recovery.fallbacks import head_before
 from headwater.recovery.history.past import Missing
 from headwater.recovery.recover import OnProgress, Recovery

@@ -18,8 +18,8 @@ from headwater.cli.setup import doctor
 from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole
 from headwater.local import data_dir
-from headwater.local.layout import Cluster, make_directory, new_id, write_cluster, write_running
-from headwater.local.settings import BrokerNode
+from headwater.local.layout import make_directory, new_id, write_cluster
+from headwater.machine.kafka_clusters import BrokerNode, Cluster, write_running
 from headwater.machine.process import Identity, began_at
 from headwater.process.services import missing_services
 

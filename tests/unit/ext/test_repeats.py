@@ -11,7 +11,8 @@ from langgraph.types import Command, Send, interrupt
 
 import headwater
 from headwater import TooLarge
-from headwater.ext._bounded import bounded, dump
+from headwater.ext._bounded import bounded
+from headwater.ext._serialized import dump
 from headwater.ext.langgraph import HeadwaterSaver
 from headwater.testing import Harness
 from tests.support.hosting import ID, THREAD, hosting, line

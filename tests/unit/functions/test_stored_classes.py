@@ -1,15 +1,18 @@
 """Stored data names Headwater's own classes, so those names must survive a move or a renaming."""
 
 import json
+from importlib import import_module
 
 import pytest
 
 from headwater.functions.calls.identity import digests_of
 from headwater.producer.effects.call_errors import load_error
+from headwater.state.values.stored_names import STORED_MODULES
 from tests.support.stored_classes import ERRORS, INSTANCES, describe_instance, stored_lineage
 from tools.write_fixture import FIXTURES
 
 STORED = json.loads((FIXTURES / "classes-0.12.0.json").read_text())
+PRIVATE_ERRORS = json.loads((FIXTURES / "modules-0.12.0.json").read_text())["private_errors"]
 
 WITH_NEW_FIELDS = {"CheckpointPolicies", "CheckpointPolicy", "Config", "RecordedEffect"}
 """These, or a part of them, have gained a field with a default since 0.12.0. That changes the exact
@@ -32,3 +35,13 @@ def test_an_error_keeps_its_lineage_and_is_rebuilt_from_it(name):
     assert stored_lineage(ERRORS[name]) == lineage
     record = json.dumps({"classes": lineage, "attributes": {}, "args": []})
     assert type(load_error(record)) is ERRORS[name]
+
+
+@pytest.mark.parametrize("lineage", PRIVATE_ERRORS, ids=lambda lineage: lineage[0])
+def test_a_private_subclass_of_a_public_error_is_rebuilt_too(lineage):
+    """A call records the class that was raised, and its program catches the public base."""
+    module, _, name = lineage[0].partition(":")
+    present = {stored: now for now, stored in STORED_MODULES.items()}.get(module, module)
+    cls = getattr(import_module(present), name)
+    record = json.dumps({"classes": lineage, "attributes": {}, "args": []})
+    assert type(load_error(record)) is cls

@@ -8,8 +8,7 @@ import pytest
 
 from headwater.errors import LocalKafkaError
 from headwater.local import brokers
-from headwater.local.layout import Cluster
-from headwater.local.settings import BrokerNode
+from headwater.machine.kafka_clusters import BrokerNode, Cluster
 from headwater.machine.process import spawn
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's process states")

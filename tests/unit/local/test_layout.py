@@ -10,8 +10,14 @@ import pytest
 from headwater.errors import LocalKafkaError
 from headwater.local import layout
 from headwater.local.install.jars import VERSION
-from headwater.local.layout import Cluster, open_directory, read_cluster, write_cluster
-from headwater.local.settings import BrokerNode
+from headwater.local.layout import open_directory, write_cluster
+from headwater.machine.kafka_clusters import (
+    BrokerNode,
+    Cluster,
+    read_cluster,
+    read_running,
+    write_running,
+)
 from headwater.machine.process import Identity, began_at
 
 NODE = BrokerNode(id=1, port=9092, controller_port=9093)
@@ -128,10 +134,10 @@ def test_ids_never_begin_with_a_hyphen() -> None:
 def test_running_processes_are_noted_and_forgotten(tmp_path: Path) -> None:
     """The note goes with the last process."""
     ours = Identity(pid=os.getpid(), began=began_at(os.getpid()) or "")
-    layout.write_running(tmp_path, {1: ours})
-    assert layout.read_running(tmp_path) == {1: ours}
-    layout.write_running(tmp_path, {})
-    assert layout.read_running(tmp_path) == {}
+    write_running(tmp_path, {1: ours})
+    assert read_running(tmp_path) == {1: ours}
+    write_running(tmp_path, {})
+    assert read_running(tmp_path) == {}
 
 
 def test_only_the_owner_can_read_the_data(tmp_path: Path) -> None:

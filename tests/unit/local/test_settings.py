@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from headwater.local.settings import BrokerNode, render, running_properties, server_properties
+from headwater.local.settings import render, running_properties, server_properties
+from headwater.machine.kafka_clusters import BrokerNode
 
 
 def nodes(count: int) -> list[BrokerNode]:

@@ -10,7 +10,7 @@ from uuid import UUID
 
 
 def encode(value: Any) -> bytes:
-    """The canonical MessagePack form of a value, as documented in `headwater.state.values.codec`."""
+    """The canonical MessagePack form of a value, as `state/values/codec.py` documents it."""
     kind: Any = type(value)
     if value is None or kind is bool:
         return {None: b"\xc0", False: b"\xc2", True: b"\xc3"}[value]

@@ -13,8 +13,8 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from msgspec import DecodeError, msgpack, structs
 
 from headwater import ConfigError, PointNotFound
-from headwater.ext._bounded import dump
 from headwater.ext._common import incompatible, is_missing, require, upstream
+from headwater.ext._serialized import dump, load
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
     CheckpointInfo,
@@ -79,17 +79,17 @@ def load_tuple(
     serde: SerializerProtocol, thread_id: str, whole: WholeCheckpoint
 ) -> CheckpointTuple:
     """A stored checkpoint as LangGraph reads it."""
-    info, load = whole.info, serde.loads_typed
-    metadata = load(info.metadata)
+    info = whole.info
+    metadata = load(serde, info.metadata)
     _check_readable(thread_id, whole, metadata)
-    values = {name: load(value) for name, value in whole.values.items()}
+    values = {name: load(serde, value) for name, value in whole.values.items()}
     values |= {name: TranscriptRef(*pointer) for name, pointer in info.pointers.items()}
     return CheckpointTuple(
         config_of(thread_id, info.ns, info.id),
-        load(info.body) | {"channel_values": values},
+        load(serde, info.body) | {"channel_values": values},
         metadata,
         config_of(thread_id, info.ns, info.parent) if info.parent else None,
-        [(task, name, load(value)) for _, task, _, name, value in whole.writes],
+        [(task, name, load(serde, value)) for _, task, _, name, value in whole.writes],
     )
 
 
@@ -122,15 +122,15 @@ def load_past(serde: SerializerProtocol, thread_id: str, whole: WholeCheckpoint)
     """What a checkpoint has inherited, as one parent. That is where LangGraph looks for it if a
     wrapper, such as the Agent Server's, does not forward ``get_delta_channel_history``.
     """
-    info, load, pasts = whole.info, serde.loads_typed, (whole.inherited or {}).items()
-    seeds = {name: load(seed) for name, (seed, _) in pasts if seed}
+    info, pasts = whole.info, (whole.inherited or {}).items()
+    seeds = {name: load(serde, seed) for name, (seed, _) in pasts if seed}
     content = {"channel_values": seeds, "channel_versions": {}, "versions_seen": {}}
     return CheckpointTuple(
         config_of(thread_id, info.ns, info.id + PAST),
-        load(info.body) | content | {"updated_channels": None},
-        {"source": "loop", "step": load(info.metadata).get("step", 0) - 1, "parents": {}},
+        load(serde, info.body) | content | {"updated_channels": None},
+        {"source": "loop", "step": load(serde, info.metadata).get("step", 0) - 1, "parents": {}},
         None,
-        [(task, name, load(value)) for name, (_, writes) in pasts for task, value in writes],
+        [(task, name, load(serde, value)) for name, (_, writes) in pasts for task, value in writes],
     )
 
 

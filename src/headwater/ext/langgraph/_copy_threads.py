@@ -11,7 +11,7 @@ from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import WRITES_IDX_MAP, BaseCheckpointSaver, CheckpointTuple
 
 from headwater import ConfigError, Conflict
-from headwater.ext._bounded import dump
+from headwater.ext._serialized import dump
 from headwater.ext.graph_threads.segment import WholeCheckpoint
 from headwater.ext.langgraph._checkpoints import (
     NO_TASK,

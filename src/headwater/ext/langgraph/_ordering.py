@@ -21,6 +21,7 @@ from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.types import INTERRUPT, RESUME
 
 from headwater import ConfigError, Conflict
+from headwater.ext._serialized import load
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import CheckpointInfo, Serialized, TaskWrite
 from headwater.ext.langgraph._checkpoints import NO_TASK, is_generated_id, is_in_run, place_of
@@ -161,7 +162,7 @@ def check_no_rival_answer(
 
 def _replaces(answers: Serialized, stored: Serialized, serde: SerializerProtocol) -> bool:
     """Whether a task's list of answers has neither grown nor stayed the same."""
-    new, old = serde.loads_typed(answers), serde.loads_typed(stored)
+    new, old = load(serde, answers), load(serde, stored)
     return answers != stored and len(new) <= len(old) and new != old
 
 

@@ -40,6 +40,7 @@ from headwater.concurrency.threads import WakeUp
 from headwater.errors import describe
 from headwater.ext._common import client_of
 from headwater.ext._owned import attach_to_owner, attach_to_owner_async
+from headwater.ext._serialized import load
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
     BlockCodec,
@@ -252,7 +253,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         def matches(info: CheckpointInfo) -> bool:
             if (id_ and info.id != id_) or (bound and info.id >= bound):
                 return False
-            metadata = self._serde.loads_typed(info.metadata) if filter else {}
+            metadata = load(self._serde, info.metadata) if filter else {}
             return all(metadata.get(key) == value for key, value in (filter or {}).items())
 
         def of(thread_id: str) -> Iterator[tuple[str, str, str]]:
@@ -292,9 +293,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         )
         if not 0 <= ref.head <= len(rows):
             raise ValueError(f"transcript {ref.transcript_id} ends at {len(rows)}, not {ref.head}")
-        load = self._serde.loads_typed
         entries = [
-            TranscriptEntry(seq, id_, load(value))
+            TranscriptEntry(seq, id_, load(self._serde, value))
             for seq, (id_, value) in enumerate(rows[: ref.head], 1)
         ]
         found: _Transcript = Transcript(ref.transcript_id, entries, len(rows) > ref.head)
@@ -310,11 +310,12 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
             fresh=not is_in_run(config),
         )
         found: dict[str, DeltaChannelHistory] = {}
-        load = self._serde.loads_typed
         for name, (seed, writes) in pasts.items():
-            found[name] = {"writes": [(task, name, load(value)) for task, value in writes]}
+            found[name] = {
+                "writes": [(task, name, load(self._serde, value)) for task, value in writes]
+            }
             if seed is not None:
-                found[name]["seed"] = load(seed)
+                found[name]["seed"] = load(self._serde, seed)
         return found
 
     # Writing.
@@ -457,7 +458,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
         runs = set(as_names(run_ids))
 
         def matches(info: CheckpointInfo) -> bool:
-            run_id = self._serde.loads_typed(info.metadata).get("run_id")
+            run_id = load(self._serde, info.metadata).get("run_id")
             return run_id is not None and str(run_id) in runs
 
         for thread in map(self._store.thread, self._search(matches) if runs else ()):

@@ -31,6 +31,7 @@ from langgraph.types import Command, StateSnapshot
 
 from headwater import AsyncSession
 from headwater.ext._graph_tasks import SERIALIZED, messages_in
+from headwater.ext._serialized import load
 from headwater.ext.langgraph._failed_turns import (
     close_turn,
     continue_from,
@@ -132,7 +133,7 @@ async def close_stopped_turn(
         written += returned.get(last.checkpoint["id"], ())
         for effect in _effects_since(agent, last):
             if isinstance(effect.result, dict) and SERIALIZED in effect.result:
-                written.append(saver.serde.loads_typed(effect.result[SERIALIZED]))
+                written.append(load(saver.serde, effect.result[SERIALIZED]))
             else:
                 effects.append(effect)
 

@@ -1,9 +1,9 @@
 """Which node gets an agent that has to move. Pure.
 
 An agent goes to the standby with its warm replica, or else to the node that its partition is
-assigned to (:mod:`headwater.fleet.routes.assignment`). If that node has no room to spare, the agent gets
-the one with the lowest cost, in units of an even share of all agents: how many agents it has, how
-much of its memory is in use, and how often it failed lately.
+assigned to (:mod:`headwater.fleet.routes.assignment`). If that node has no room to spare, the agent
+gets the one with the lowest cost, in units of an even share of all agents: how many agents it has,
+how much of its memory is in use, and how often it failed lately.
 """
 
 from __future__ import annotations

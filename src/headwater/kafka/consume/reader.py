@@ -300,9 +300,9 @@ class ReaderPool:
 @dataclass(frozen=True, slots=True)
 class Topic:
     """The reads of :class:`Reader` for one topic. Thread-safe: each call borrows a reader, and a
-    scan keeps it until it ends or is closed. Within a :class:`~headwater.kafka.consume.overlap.Lockstep`,
-    or while they queue for a distant Kafka, short reads share requests. One that gets no answer
-    from them is made alone.
+    scan keeps it until it ends or is closed. Within a
+    :class:`~headwater.kafka.consume.overlap.Lockstep`, or while they queue for a distant Kafka,
+    short reads share requests. One that gets no answer from them is made alone.
     """
 
     name: str

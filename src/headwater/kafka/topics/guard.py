@@ -70,9 +70,9 @@ class TopicGuard:
         self.was_rebuilt = False
         """Whether the layout names a rebuild, which may have accepted a loss of records."""
         self.restored_at = 0
-        """What :func:`~headwater.kafka.topics.restore_mark.mark_in` has found at the last connection."""
+        """What `restore_mark.mark_in` has found at the last connection."""
         self.positions_checked_s: dict[int, float] = {}
-        """When each partition last passed :class:`~headwater.kafka.topics.positions.PositionCheck`."""
+        """When each partition last passed its `PositionCheck`."""
         self._config = config
         self._lock = threading.RLock()
         self._users: WeakSet[object] = WeakSet()

@@ -5,8 +5,8 @@ second root coordinate made the resolver pick an old kafka-clients), plus one ja
 slf4j-simple, without which a broker that cannot start dies in silence. Downloading goes by the
 lock, jar by jar, so the dependency tree is resolved when the lock is made and never again.
 
-Older releases have ``kafka-VERSION.lock``. ``python -m headwater.local.install.jars [VERSION]`` prints a
-new lock.
+Older releases have ``kafka-VERSION.lock``. ``python -m headwater.local.install.jars [VERSION]``
+prints a new lock.
 """
 
 from __future__ import annotations

@@ -91,8 +91,8 @@ class Reaction(StrEnum):
 
 
 class Awaited(StrEnum):
-    """What an agent needs before it can do work that is due. `fleet/failures/overdue.py` watches all but
-    the last two. ``docs/statuses.md`` has the alerts of each.
+    """What an agent needs before it can do work that is due. `fleet/failures/overdue.py` watches
+    all but the last two. ``docs/statuses.md`` has the alerts of each.
     """
 
     CLAIM = auto()

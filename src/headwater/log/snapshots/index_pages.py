@@ -73,7 +73,8 @@ class PageRun(msgspec.Struct, frozen=True, array_like=True):
 
 class PageRoot(msgspec.Struct, frozen=True):
     """``skips`` are operators' encoded decisions to skip events. ``lists`` are the runs of
-    :mod:`headwater.log.snapshots.index_lists`, newest first; ``counts`` the numbers of their agents by stage.
+    :mod:`headwater.log.snapshots.index_lists`, newest first; ``counts`` the numbers of their agents
+    by stage.
     """
 
     runs: tuple[PageRun, ...] = ()

@@ -1,6 +1,7 @@
 """Warm replicas of other nodes' agents, kept up to date so that a takeover reads only a short tail.
 
-Each agent has one replica, on the standby of its partition (:mod:`headwater.fleet.routes.assignment`).
+Each agent has one replica, on the standby of its partition
+(:mod:`headwater.fleet.routes.assignment`).
 
 Notes:
 - A *warm replica* is an in-memory copy of another node's agent and its inbox, which a node keeps up

@@ -107,7 +107,8 @@ class Source:
     - If a class's ``sources`` contains no ``Source``, Headwater assumes that the attribute is your
       own, and ignores it.
     - For more, pass one of these names to ``help()``: "headwater.node.sources.intake" (offsets and
-      backlogs), "headwater.node.sources.outages", or "headwater.node.sources.redelivery" (dead letters).
+      backlogs), "headwater.node.sources.outages", or "headwater.node.sources.redelivery" (dead
+      letters).
     """
 
     topic: str

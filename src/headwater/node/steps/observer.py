@@ -77,10 +77,14 @@ class FailureNotes:
 
 def step_frames(frames: TracebackType | None) -> TracebackType | None:
     """A traceback without the node's own frames at its beginning."""
-    own = __package__, "headwater.functions"
-    while frames and frames.tb_next and frames.tb_frame.f_globals.get("__package__") in own:
+    while frames and frames.tb_next and _calls_steps(frames.tb_frame):
         frames = frames.tb_next
     return frames
+
+
+def _calls_steps(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    return module.startswith(("headwater.node.", "headwater.functions."))
 
 
 def _format(cause: object) -> Iterable[str]:

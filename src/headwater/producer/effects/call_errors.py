@@ -16,6 +16,7 @@ from headwater.diagnostics.text import clean_text
 from headwater.errors import TooLarge
 from headwater.state.values.conversion import NO_TYPES
 from headwater.state.values.objects import subclasses_of
+from headwater.state.values.stored_names import stored_module
 
 _LARGEST_VALUE, _LARGEST_ERROR = 4 << 10, 32 << 10
 _BRIEF_ERROR, _BRIEF_TEXT = 512, 200
@@ -116,7 +117,7 @@ def _response_fields(response: Any) -> list[Any]:
 
 def _lineage(cls: type) -> list[str]:
     """With the bases, since an SDK may make several classes of one name."""
-    return [f"{each.__module__}:{each.__qualname__}" for each in (cls, *cls.__bases__)]
+    return [f"{stored_module(each)}:{each.__qualname__}" for each in (cls, *cls.__bases__)]
 
 
 def load_error(

@@ -4,7 +4,8 @@
 intent, which is acknowledged before the call, and then the outcome. A recorded outcome is returned
 instead of making the call again. An intent without outcome is *unknown*, unless this process runs
 the call: it may have been made, or not, and is never repeated before that is decided. The same
-holds for a new call of a repeated step that has diverged; see :mod:`headwater.producer.effects.attempt`.
+holds for a new call of a repeated step that has diverged; see
+:mod:`headwater.producer.effects.attempt`.
 
 Notes:
 - The ledger is ``state.tool_contexts["headwater.effects"]``. Changes, ``replace()``, restores and
@@ -112,8 +113,8 @@ class EffectLedger:
           same session, or once a hosted ``step()`` has returned. After a restore to before that
           return, the step counts as not having returned.
         - After a restart or restore, an effect without a key returns its result if the inputs are
-          the same (see :mod:`headwater.producer.effects.call_inputs`). With other inputs, an idempotent call
-          is made again, and any other raises ``ChangeRejected``.
+          the same (see :mod:`headwater.producer.effects.call_inputs`). With other inputs, an
+          idempotent call is made again, and any other raises ``ChangeRejected``.
         - Lowering ``state.step`` makes effects without a key new. After a restore to a step whose
           results were removed, an idempotent call is made again, and any other is unknown.
         - If a later hosted step reuses a non-idempotent effect with a key, the effect is kept until

@@ -1,4 +1,4 @@
-"""The reads and waits that the calls of a wave share; see :mod:`headwater.waves`."""
+"""The reads and waits that the calls of a wave share; see :mod:`headwater.concurrency.waves`."""
 
 from __future__ import annotations
 

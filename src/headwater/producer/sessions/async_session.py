@@ -22,7 +22,7 @@ from headwater.state.model import AgentState
 
 
 class AsyncSession:
-    """An agent inside an ``async with``; see :class:`~headwater.producer.sessions.session.Session`."""
+    """An agent inside an ``async with``; see :class:`~headwater.Session`."""
 
     def __init__(self, session: Session | UnclaimedSession) -> None:
         self._session = session

@@ -32,7 +32,8 @@ class AgentLog:
 
     Reading raises :class:`Unprovable` once the next record was deleted, as events are when their
     changes are in snapshots: then a new recovery of the agent says where to follow it from.
-    ``notify`` and ``relaxed`` are those of :meth:`~headwater.kafka.consume.follower.Follower.subscribe`.
+    ``notify`` and ``relaxed`` are those of
+    :meth:`~headwater.kafka.consume.follower.Follower.subscribe`.
     """
 
     def __init__(

@@ -23,13 +23,8 @@ from headwater.log.snapshots.proof import (
     extend_partly,
     start_agent,
 )
-from headwater.recovery.chains import (
-    MISSING,
-    SnapshotChain,
-    SnapshotReader,
-    chains_from_keys,
-    walk_back,
-)
+from headwater.log.snapshots.reader import MISSING, SnapshotReader
+from headwater.recovery.chains import SnapshotChain, chains_from_keys, walk_back
 from headwater.state.model import new_document
 
 Accept = Callable[[Snapshot], bool]

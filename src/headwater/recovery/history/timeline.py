@@ -1,7 +1,7 @@
 """Reads an agent's timeline from its partition of events.
 
-Each entry is a ``headwater.log.lifecycle.timeline.Activity``. Entries are in log order, and their times come
-from the clocks of different machines.
+Each entry is a ``headwater.log.lifecycle.timeline.Activity``. Entries are in log order, and their
+times come from the clocks of different machines.
 
 Notes:
 - A "step" lasts until it returned or failed. Its duration is stored with the session's next record.

@@ -1,4 +1,4 @@
-"""The refusal of a change that may drop unknown fields; see `headwater.state.values.unknown_fields`.
+"""The refusal of a change that may drop unknown fields; see `values/unknown_fields.py`.
 
 Nothing shows whether a new object was built from another, as by ``dataclasses.replace``. So one
 change cannot both remove an object that has unknown fields, and add one of its class without them.

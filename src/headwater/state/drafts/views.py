@@ -2,9 +2,9 @@
 
 A view behaves like the dict, list or set that it shows. It reads the document itself, and hands out
 further views for containers; a change goes into the document at once, and into the recorder as one
-operation. A value that the program has inserted is shown as itself; see `headwater.state.drafts.loans`.
-Views convert between the stored forms in the document and the application's values; see
-`headwater.state.values.conversion`.
+operation. A value that the program has inserted is shown as itself; see
+`headwater.state.drafts.loans`. Views convert between the stored forms in the document and the
+application's values; see `headwater.state.values.conversion`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import (
     Callable,
     ItemsView,
+    Iterable,
     Iterator,
     KeysView,
     MutableMapping,
@@ -22,20 +23,19 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import Any, NoReturn, Protocol, TypeVar
 from uuid import UUID
 
 from headwater.errors import ChangeRejected, PathItem, UnsupportedValue, format_path
-from headwater.state.drafts.loans import Loan, Place, at, pairs_of
-from headwater.state.patch import MISSING, REFILL, REMOVE, SET
+from headwater.state.drafts.dropped_fields import DraftObjects
+from headwater.state.drafts.loans import Loan, Loans, Place, at, pairs_of
+from headwater.state.model import Document
+from headwater.state.patch import MISSING, REFILL, REMOVE, SET, Undo
 from headwater.state.values.codec import MAX_DEPTH, SCALARS, TOO_DEEP, copy_stored
-from headwater.state.values.conversion import Proxy, shown_path
+from headwater.state.values.conversion import Proxy, Types, shown_path
 from headwater.state.values.equivalents import as_builtin
 from headwater.state.values.scalars import Refused
 from headwater.state.values.tags import has_tags, is_tagged
-
-if TYPE_CHECKING:
-    from headwater.state.drafts.draft import Recorder
 
 READ_ONLY = "this state is read-only; use agent.change() to change it"
 ENDED = "this state was used after its change ended; start a new one with agent.change()"
@@ -47,13 +47,70 @@ T = TypeVar("T")
 _PLAIN = SCALARS | {datetime, date, UUID, Decimal}
 
 
+class _Recorder(Protocol):
+    """What views may use of the change that they belong to.
+
+    `headwater.state.drafts.draft.Recorder` implements and documents these members. It creates the
+    views, so they cannot import it.
+    """
+
+    document: Document
+    ops: list[Any]
+    popped: dict[int, View]
+    refusal: str | None
+    types: Types
+    undo: Undo
+    views: dict[int, View]
+
+    @property
+    def loans(self) -> Loans: ...
+    @property
+    def objects(self) -> DraftObjects: ...
+
+    def shown(self, container: Any) -> Any: ...
+    def whole(self, container: Any) -> Any: ...
+    def show(self, stored: Any, place: Place, parent: View | None) -> Any: ...
+    def watched(self, value: T, place: Place) -> T: ...
+    def keep(self, loan: Loan) -> None: ...
+    def keep_items(
+        self, parent: View, first: Place, items: list[Any], copies: list[Any]
+    ) -> None: ...
+    def take_out(self, stored: Any) -> Any: ...
+    def stands_for(self, value: Any, stored: Any) -> bool: ...
+    def successor(self, container: Any) -> Any: ...
+    def note_removed_edit(self) -> None: ...
+    def ended(self) -> _Recorder: ...
+    def note_export(self, view: View) -> None: ...
+    def value(self, stored: Any) -> Any: ...
+    def current(self, stored: Any) -> Any: ...
+    def load(self, stored: Any) -> Any: ...
+    def note_removal(self, target: dict[str, Any], key: str) -> None: ...
+    def take(self, value: Any, place: Place) -> tuple[Any, bytes]: ...
+    def take_entries(
+        self, entries: dict[str, Any], path: Place
+    ) -> dict[str, tuple[Any, bytes]]: ...
+    def listed(self, values: Iterable[Any], path: Place) -> list[Any]: ...
+    def take_items(self, items: list[Any], path: Place, index: int) -> tuple[list[Any], bytes]: ...
+    def put(
+        self, parent: View | None, container: Any, place: Place, old: Any, value: Any
+    ) -> None: ...
+    def put_taken(
+        self, container: Any, place: Place, old: Any, copied: Any, packed: bytes
+    ) -> None: ...
+    def put_patched(
+        self, container: Any, place: Place, old: Any, new: Any, ops: list[Any]
+    ) -> None: ...
+    def record_set(self, path: Place, target: set[Any]) -> None: ...
+    def refill_set(self, path: Place, target: set[Any], own: set[Any], packed: bytes) -> None: ...
+
+
 class View(Proxy):
     """Base class of the views: their path, and whether they may still be used."""
 
     __slots__ = ("_parent", "_path", "_recorder", "_target")
     __hash__ = None  # type: ignore[assignment]
 
-    def __init__(self, recorder: Recorder, target: Any, path: Place, parent: View | None) -> None:
+    def __init__(self, recorder: _Recorder, target: Any, path: Place, parent: View | None) -> None:
         self._recorder = recorder
         self._target = target
         self._path = path

@@ -1,8 +1,8 @@
 """Headwater's own data about an agent, such as which messages it took: a map in ``tool_contexts``.
 
 It belongs to the agent, not to a version of its state. A restore, a replacement and a repair keep
-it; a copy of the state under another id does not get it. `headwater.state.runtime.kept_calls` then adjusts the
-entries about calls.
+it; a copy of the state under another id does not get it. `headwater.state.runtime.kept_calls` then
+adjusts the entries about calls.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Messages as an agent sees them: ``state.inbox``, and the cursor that says which it has taken.
 
-The messages are stored apart from the agent (`headwater.log.messages.inboxes`). The cursor is in the agent's
-own state, so taking a message and reacting to it are one change.
+The messages are stored apart from the agent (`headwater.log.messages.inboxes`). The cursor is in
+the agent's own state, so taking a message and reacting to it are one change.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The notes that the effect ledger keeps beside its effects; `headwater.state.runtime.ledger` stores them.
+"""The notes that the effect ledger keeps beside its effects; `ledger.py` stores them.
 
 Add fields only at the end, with defaults. Earlier releases reject more fields in `StepCall`,
 `Rounds` and `FailedCall`.

@@ -36,7 +36,7 @@ def spawns_of(document: Document) -> dict[str, Spawn]:
 
 
 def report_key(agent_id: str, round_: int = 0) -> str:
-    """The key of a child's message to its parent; see `headwater.state.runtime.child_reports` for rounds."""
+    """The key of a child's message to its parent; see `child_reports.py` for rounds."""
     key = f"child:{sha256(agent_id.encode()).hexdigest()[:32]}"
     return f"{key}:{round_}" if round_ else key
 

@@ -18,6 +18,7 @@ from typing import Any, Literal, NamedTuple, get_args, get_origin, get_type_hint
 import msgspec
 
 from headwater.state.values.scalars import Refused
+from headwater.state.values.stored_names import stored_module
 
 Fields = dict[str, Any]
 
@@ -62,7 +63,7 @@ class StoredObject:
 
 def name_of(cls: type) -> str:
     """The name under which a class's objects are stored: ``module:Class``."""
-    module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
+    module = "__main__" if cls.__module__ == "__mp_main__" else stored_module(cls)
     return f"{module}:{cls.__qualname__}"
 
 

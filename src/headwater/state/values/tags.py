@@ -1,7 +1,8 @@
 """The stored forms of format 3: tuples and keys that begin with `MARK`.
 
-Each is a valid value of format 2 (`headwater.state.values.codec`), so every release folds, hashes and
-copies it alike. Only `headwater.state.values.conversion` gives it a meaning, for the application.
+Each is a valid value of format 2 (`headwater.state.values.codec`), so every release folds, hashes
+and copies it alike. Only `headwater.state.values.conversion` gives it a meaning, for the
+application.
 
 ================================================ ===============================================
 ``(OBJECT, class, (name, value, ...), unset,     a model, dataclass, struct or named tuple; an
@@ -15,7 +16,8 @@ key ``PACKED_KEY + hexadecimal``                 any other key, packed; also tex
                                                  surrogates or begins with `MARK`
 ================================================ ===============================================
 
-``unset`` and ``as_json`` are tuples of field names; see `headwater.state.values.objects.StoredObject`.
+``unset`` and ``as_json`` are tuples of field names; see
+`headwater.state.values.objects.StoredObject`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Stored fields that an object's class does not declare, because another version of it does.
 
 An object that was read keeps its unknown fields wherever it goes. A newly built object has none, so
-`headwater.state.drafts.dropped_fields` refuses a change in which it might replace an object that has some.
+`headwater.state.drafts.dropped_fields` refuses a change in which it might replace an object that
+has some.
 """
 
 from __future__ import annotations
