@@ -28,13 +28,19 @@ from tests.support.sessions import append
 
 HOME = Path(headwater.__file__).parent
 # What a session runs by itself; a recovery that is interrupted has no state to show.
-CODE = tuple(
-    f"{HOME}/{name}"
-    for name in (
-        *("agent/", "threads", "client/reads", "state/draft", "state/views", "state/seq"),
-        *("recovery/agent_log", "recovery/followed", "kafka/follower"),
-    )
+CODE = (
+    "producer/",
+    "concurrency/threads.py",
+    "client/reads.py",
+    "state/drafts/draft.py",
+    "state/drafts/views.py",
+    "state/drafts/sequence_views.py",
+    "recovery/followers/agent_log.py",
+    "recovery/followers/followed_agent.py",
+    "recovery/followers/followed_life.py",
+    "kafka/consume/follower.py",
 )
+PREFIXES = tuple(f"{HOME}/{name}" for name in CODE)
 
 
 class SoftTimeLimit(Exception):
@@ -50,7 +56,7 @@ class InterruptAt:
         self._entered: set[tuple[int, int]] = set()
 
     def __call__(self, frame: FrameType, event: str, _: Any) -> InterruptAt | None:
-        if not frame.f_code.co_filename.startswith(CODE) or frame.f_code.co_name == "__del__":
+        if not frame.f_code.co_filename.startswith(PREFIXES) or frame.f_code.co_name == "__del__":
             return None
         if event == "call":
             self._entered = {place for place in self._entered if place[0] != id(frame)}
@@ -322,3 +328,7 @@ def test_after_an_interrupted_read_the_next_one_is_strong(process: MemoryProcess
         assert reads.get(AGENT, strong).version == session.version, where
     assert number > 50
     reads.close()
+
+
+def test_the_interrupted_code_exists():
+    assert [name for name in CODE if not (HOME / name).exists()] == []

@@ -32,5 +32,5 @@ def test_no_module_decides_by_bytecode_or_asks_the_collector():
         for name in re.findall(r"^\s*(?:import|from) (\w+)", path.read_text(), re.MULTILINE):
             importers[name].add(path.name)
     assert importers["dis"] == {"fingerprints.py"}  # for a lambda's numbers
-    assert importers["ast"] == {"sites.py"}
+    assert importers["ast"] == {"call_sites.py"}
     assert not importers["gc"]

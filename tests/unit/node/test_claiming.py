@@ -42,7 +42,7 @@ def test_only_commands_and_handovers_claim_without_a_route():
     source = Path(headwater.__file__).parent
     claiming = {
         f"{path.stem}.{function.name}"
-        for path in (*source.glob("node/*.py"), *source.glob("testing/*.py"))
+        for path in (*source.glob("node/**/*.py"), *source.glob("testing/*.py"))
         for function in ast.walk(ast.parse(path.read_text()))
         if isinstance(function, ast.FunctionDef) and "host.claim(" in ast.unparse(function)
     }

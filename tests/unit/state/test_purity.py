@@ -10,7 +10,7 @@ import pytest
 
 import headwater.state
 
-FILES = sorted(Path(headwater.state.__path__[0]).glob("*.py"))
+FILES = sorted(Path(headwater.state.__path__[0]).rglob("*.py"))
 IMPURE = {"asyncio", "io", "os", "pathlib", "random", "secrets", "socket", "threading", "time"}
 
 
