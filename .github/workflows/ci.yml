@@ -111,6 +111,6 @@ jobs:
         run: >-
           ./dev run python -m pip install --upgrade anthropic click deepagents langchain langchain-core langgraph
           langgraph-checkpoint langgraph-checkpoint-conformance langgraph-prebuilt openai openai-agents pydantic-ai-slim
-      - run: .ci/run --all tests/unit/cli tests/unit/ext tests/unit/test_testing_graphs.py tests/integration/ext
+      - run: .ci/run --all tests/unit/cli tests/unit/ext tests/unit/testing/test_graphs.py tests/integration/ext
         env:
           HEADWATER_TEST_STRICT_SKIPS: 1

@@ -6,7 +6,7 @@ import pytest
 
 import headwater
 from headwater.testing import Harness, crash_at_every_point
-from tests.unit.functions.test_stopping import chat_of
+from tests.unit.functions.chat.test_turn_stop import chat_of
 from tests.unit.functions.test_uuids import Bank
 
 

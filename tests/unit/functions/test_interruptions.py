@@ -11,9 +11,9 @@ from headwater.functions.tasks.branches import Branches
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.delays import held_up
 from tests.support.suppliers import SoldOut
-from tests.unit.functions.test_saga_accounts import decide
-from tests.unit.functions.test_sagas import UNDONE, in_group, parent_of, trip_of
-from tests.unit.test_on_failure import booker, raises
+from tests.unit.functions.sagas.test_saga_accounts import decide
+from tests.unit.functions.sagas.test_sagas import UNDONE, in_group, parent_of, trip_of
+from tests.unit.node.test_on_failure import booker, raises
 
 
 async def take(ticks):

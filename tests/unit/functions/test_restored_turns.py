@@ -7,7 +7,7 @@ import pytest
 import headwater
 from headwater.testing import Harness
 from tests.support.suppliers import SoldOut
-from tests.unit.functions.test_saga_accounts import decide
+from tests.unit.functions.sagas.test_saga_accounts import decide
 
 
 async def in_finally(ctx, shop, **options):
