@@ -29,7 +29,7 @@ from headwater.machine.paths import retention_dir
 from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 FILE = yaml.safe_load((ROOT / "compose/compose.yaml").read_text())
 SERVICES: dict[str, dict[str, Any]] = FILE["services"]
 

@@ -13,7 +13,7 @@ from headwater.tiers import open_tier
 
 SECRET = "the-secret-value"
 SERVERS = {"HEADWATER_BOOTSTRAP_SERVERS": "none:1"}
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 KEY_NAMES = [
     *("ENCRYPTION_KEYS", "ENCRYPTON_KEY", "ENCYRPTION_KEY", "ENCRYPTIONKEY", "ENCRYPT_KEY"),
     *("ENCRYPTION", "ENCRYPTION_KEY_FILE", "ENCRYPTION_MASTER_KEY", "KEY_ENCRYPTION", "ENC_KEY"),

@@ -75,7 +75,7 @@ def test_all_roles_read_the_data_keys_and_only_operators_write_them():
 
 def test_what_format_4_has_encrypted_opens():
     """Never write this fixture again: add one for a new format."""
-    stored = json.loads((Path(__file__).parents[1] / "fixtures/encrypted-4.json").read_text())
+    stored = json.loads((Path(__file__).parents[2] / "fixtures/encrypted-4.json").read_text())
     keyring = Keyring(stored["master_key"])
     key = codec("DataKey").decode(bytes.fromhex(stored["data_key"]))
     wrapped = WrappedKey(id=key["key_id"], master=key["master"], wrapped=key["wrapped"])

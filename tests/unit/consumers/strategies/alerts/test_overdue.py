@@ -194,7 +194,7 @@ def test_one_look_reports_only_an_old_wait_for_a_missing_kind(fleet):
 
 
 def test_the_manual_has_what_each_situation_awaits():
-    page = (Path(__file__).parents[3] / "docs/statuses.md").read_text()
+    page = (Path(__file__).parents[5] / "docs/statuses.md").read_text()
     section = page.split("## What an agent waits for")[1].split("\n## ")[0]
     rows = re.findall(r"^\| (\w+) \| (.*?) \|", section, re.MULTILINE)[1:]
     listed = {name.replace(" ", "_"): needs for needs, names in rows for name in names.split(", ")}
