@@ -38,8 +38,7 @@ from headwater.local import kafka_or_existing
 from headwater.local.settings import NO_SYNC
 from headwater.process.supervise import ChildProcesses, child_environment
 from headwater.wire import codec
-from streams.insights import batches as batching
-from streams.insights import worker
+from streams.insights import batches, worker
 
 VARIANTS = ("no-fetch-wait", "no-batch-events", "no-holding", "no-direct-send")
 _ROUNDS, _WARM_S, _MEASURED_S = 3, 20, 15  # one period of commits, and three panes
@@ -53,7 +52,7 @@ def _take_out(variant: str) -> None:
     if "no-fetch-wait" in variant:
         del app.BatchConsumer._new_consumer_thread
     if "no-holding" in variant:
-        batching._MOST_HELD = 1
+        batches._MOST_HELD = 1
     if "no-direct-send" in variant:
         topics: dict[str, Any] = {}
 

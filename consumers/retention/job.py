@@ -49,7 +49,7 @@ from headwater.errors import (
 from headwater.kafka.health.broker_clock import check_clock
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.produce.writer import TransactionalWriter
-from headwater.kafka.topics import setup as topics
+from headwater.kafka.topics import setup
 from headwater.log.checkpoints import is_state_key
 from headwater.log.snapshots.proof import PROOF_ERRORS
 from headwater.recovery import Recovery
@@ -509,8 +509,8 @@ class Retention:
 
 def _tombstones_ms(config: Config) -> int:
     """How long the brokers keep the tombstones of the followed topics."""
-    specs = topics.INDEX, topics.SNAPSHOTS, topics.CHECKPOINTS
-    settings = (each for spec in specs for each in topics.settings_of(config, spec, 1))
+    specs = setup.INDEX, setup.SNAPSHOTS, setup.CHECKPOINTS
+    settings = (each for spec in specs for each in setup.settings_of(config, spec, 1))
     values = [each.value for each in settings if each.key == "delete.retention.ms"]
     return min((int(value) for value in values if value.isdecimal()), default=_KAFKAS_TOMBSTONES_MS)
 

@@ -32,8 +32,7 @@ from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.groups.source_lag import GroupOffsets, group_offsets
 from headwater.kafka.headers import first_data_key
 from headwater.kafka.offsets import delete_before, offset_of
-from headwater.kafka.topics import binding
-from headwater.kafka.topics import setup as topics
+from headwater.kafka.topics import binding, setup
 from headwater.kafka.topics.guard import RECOVER, TABLES, guard_topics
 from headwater.kafka.topics.layout import (
     encode_layout,
@@ -89,7 +88,7 @@ class Installation:
             )
         counts = {config.topic(name): count for name, count in self.existing.items()}
         self.partitions = recorded_partitions(config, counts, self._layout)
-        here = topics.present_binding(config)
+        here = setup.present_binding(config)
         bound = binding.check_rebuildable(self._layout, here)
         self.cluster, self.was_interrupted = here.cluster, bound.is_rebuilding
         created_at = codec("Layout").decode(self._layout[0].value() or b"")["created_at"]
@@ -232,9 +231,9 @@ class Installation:
         # A trial, for brokers that do not report rights.
         delete_before(clients.admin(config), config.topic("layout"), {0: first}, timeout_s)
         self.close()
-        others = (s for s in topics.ALL if s.name not in (*TABLES, *self.existing))
+        others = (s for s in setup.ALL if s.name not in (*TABLES, *self.existing))
         replication = config.replication or there.shape("events").replication
-        topics.create(config.with_(partitions=self.partitions, replication=replication), [*others])
+        setup.create(config.with_(partitions=self.partitions, replication=replication), [*others])
         for table in (each for each in self._tables if not each.is_kept):
             if table.exists:
                 check_rights(config, self._tables, {})  # also for a table that was missing
@@ -247,7 +246,7 @@ class Installation:
         there.await_empty(dict.fromkeys(TABLES, self.partitions))
 
     def _set_layout(self, lock: UpgradeLock, *, is_rebuilding: bool) -> None:
-        here = topics.present_binding(self.config, must_exist=not is_rebuilding)
+        here = setup.present_binding(self.config, must_exist=not is_rebuilding)
         here = replace(
             here, identities=tuple(sorted(self.identities)), forks=tuple(sorted(self.forks))
         )

@@ -10,7 +10,7 @@ from confluent_kafka.admin import NewTopic
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, ConfigError
 from headwater.kafka import clients
-from headwater.kafka.topics import setup as topics
+from headwater.kafka.topics import setup
 from headwater.kafka.topics.acls import topic_operations
 from headwater.kafka.topics.settings import TopicSetting, need_of, negotiate
 from headwater.kafka.topics.specs import TopicSpec
@@ -42,7 +42,7 @@ class NewTable:
         def ask(settings: list[TopicSetting]) -> str | None:
             name, values = config.topic(self.name + suffix), {e.key: e.value for e in settings}
             topic = NewTopic(name, self.partitions, self.replication, config=values)
-            return topics.refusal_of(config, topic)
+            return setup.refusal_of(config, topic)
 
         talk = negotiate(self.settings, ask(self.settings))
         try:
@@ -59,14 +59,14 @@ class NewTable:
 
 def new_tables(there: TopicSet, partitions: int) -> list[NewTable]:
     """In the order of their creation: a missing one first, and the one with the states last."""
-    tables = (_new_table(there, spec, partitions) for spec in (topics.INDEX, topics.SNAPSHOTS))
+    tables = (_new_table(there, spec, partitions) for spec in (setup.INDEX, setup.SNAPSHOTS))
     return sorted(tables, key=lambda each: each.exists)
 
 
 def _new_table(there: TopicSet, spec: TopicSpec, partitions: int) -> NewTable:
     config, name = there.config, spec.name
     replication = config.replication or there.shape("events").replication
-    usual = topics.settings_of(config, spec, replication)
+    usual = setup.settings_of(config, spec, replication)
     shape = there.shape(name) if name in there.existing() else None
     table = NewTable(
         name=name,
@@ -159,9 +159,9 @@ def _tried(config: Config, table: NewTable, warn: Callable[[str], None]) -> dict
 def _effective(config: Config, name: str, *, only_defaults: bool = False) -> dict[str, str]:
     """A topic's settings, or what they would be if it had none of its own."""
     found: dict[str, str] = {}
-    for key, entry in topics.described_settings(config, name).items():
+    for key, entry in setup.described_settings(config, name).items():
         values = [entry, *entry.synonyms.values()]
-        usable = (each for each in values if not (only_defaults and topics.is_own(each)))
+        usable = (each for each in values if not (only_defaults and setup.is_own(each)))
         if (value := next((each.value for each in usable), None)) is not None:
             found[key] = value
     return found

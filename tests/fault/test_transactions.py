@@ -11,7 +11,7 @@ import pytest
 
 import headwater
 from headwater import Client, InDoubt, RetryableError, Session, Unavailable
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.local import LocalKafka
 from headwater.producer.transactions.transaction import Transaction
 from tests.support.clusters import fresh_config
@@ -85,12 +85,12 @@ def test_the_coordinator_is_killed_during_a_commit(
                 if place == "transaction.before_commit" and killer.ident is None:
                     killer.start()
 
-            monkeypatch.setattr(crash, "hook", strike)
+            monkeypatch.setattr(crash_points, "hook", strike)
             committed = False
             while killer.ident is None:  # refused before its commit
                 committed = attempt(hw, agent, delay_s)
             expected += [delay_s] * committed
-            monkeypatch.setattr(crash, "hook", None)
+            monkeypatch.setattr(crash_points, "hook", None)
             killer.join()
             transact_soon(hw, agent, f"after {delay_s}")
             expected.append(f"after {delay_s}")

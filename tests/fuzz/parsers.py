@@ -19,15 +19,12 @@ from headwater.backup.names import Offsets
 from headwater.encryption import keyring, records
 from headwater.encryption.keys import DataKey
 from headwater.errors import HeadwaterError
-from headwater.log import checkpoint_markers as notes
-from headwater.log import checkpoints
-from headwater.log import large_patches as large
+from headwater.log import checkpoint_markers, checkpoints, large_patches
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Agent, apply_stored, fold, new_agent
-from headwater.log.lifecycle import entry as lives
+from headwater.log.lifecycle import entry as life_entry
 from headwater.log.records import Encoder, parse
-from headwater.log.snapshots import exports
-from headwater.log.snapshots import proof as snapshots
+from headwater.log.snapshots import exports, proof
 from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.state.model import new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, decode_patch, encode_patch
@@ -45,7 +42,10 @@ PATCHES = [
     encode_patch([(SET, ("data",), VALUES), (SET, ("step",), 1)]),
     encode_patch([(APPEND, ("data", "list"), [4]), (SPLICE, ("data", "list"), 0, 1, [5])]),
     encode_patch([(TEXT, ("data", "text"), "b"), (REMOVE, ("data", "set"))]),
-    *(encode_patch([(SET, ("tool_contexts", lives.RUNTIME), {k: v})]) for k, v in RUNTIME.items()),
+    *(
+        encode_patch([(SET, ("tool_contexts", life_entry.RUNTIME), {k: v})])
+        for k, v in RUNTIME.items()
+    ),
 ]
 ENCODER = Encoder(
     agent_id="a", epoch=0, nonce=None, session_id="s", request_id=None, node_id="n",
@@ -76,19 +76,19 @@ def record(data):
         assert quick is None, "the fast path admits what the parser refuses"
         return
     assert quick in (None, change.patch)
-    typed(notes.read_note, change)
-    typed(notes.read_policy, change)
-    typed(large.joined, HEAD, change, 9, lambda *_: {})
+    typed(checkpoint_markers.read_note, change)
+    typed(checkpoint_markers.read_policy, change)
+    typed(large_patches.joined, HEAD, change, 9, lambda *_: {})
     typed(fold, Agent(HEAD, unpack(STATE)), change)
 
 
 def records_to_begin():
     made = [ENCODER.record("CHANGE", HEAD.hash, 2, each, 2) for each in PATCHES]
-    note = notes.encode_note(notes.Forget(forget="x"))
+    note = checkpoint_markers.encode_note(checkpoint_markers.Forget(forget="x"))
     return [
         *made,
         ENCODER.record("BARRIER", HEAD.hash, 2, note, 2),
-        ENCODER.record("RESTORE", HEAD.hash, 2, large.encode_large(PATCHES[0], [1, 2]), 2),
+        ENCODER.record("RESTORE", HEAD.hash, 2, large_patches.encode_large(PATCHES[0], [1, 2]), 2),
     ]
 
 
@@ -99,39 +99,41 @@ def patch(data):
     typed(pack, agent.document)
     typed(decode_patch, data)
     typed(unpack, data)
-    lives.after_patch(lives.LifeEntry(), lives.ops_in(data))
+    life_entry.after_patch(life_entry.LifeEntry(), life_entry.ops_in(data))
 
 
 def snapshot(data):
     for decode in (
-        snapshots.decode_entry, checkpoints.decode_checkpoint, checkpoints.decode_state,
-        lives.decode_life,
+        proof.decode_entry, checkpoints.decode_checkpoint, checkpoints.decode_state,
+        life_entry.decode_life,
     ):  # fmt: skip
         typed(decode, data)
     if (found := typed(decode_snapshot, data)) is not None:
         found = msgspec.structs.replace(found, checksum=sha256(found.payload).digest())
-        typed(snapshots.start_agent, found)
-        typed(snapshots.extend_agent, Agent(HEAD, unpack(STATE)), found)
-        typed(snapshots.extend_partly, Agent(HEAD, unpack(STATE)), found, 2)
+        typed(proof.start_agent, found)
+        typed(proof.extend_agent, Agent(HEAD, unpack(STATE)), found)
+        typed(proof.extend_partly, Agent(HEAD, unpack(STATE)), found, 2)
 
 
 def snapshots_to_begin():
     where = {"events_offset": 7, "node_id": "n", "created_at": 1}
-    full = snapshots.full_snapshot(an_agent(), **where)
-    more = snapshots.increment(
+    full = proof.full_snapshot(an_agent(), **where)
+    more = proof.increment(
         msgspec.structs.replace(HEAD, version=3), from_version=1, from_hash=HEAD.hash,
-        change_count=2, payload=snapshots.pack_patches(PATCHES[1:3]), **where,
+        change_count=2, payload=proof.pack_patches(PATCHES[1:3]), **where,
     )  # fmt: skip
-    entry = snapshots.IndexEntry(HEAD, HEAD.hash, (snapshots.Pointer(1, 1, 1, 9),))
+    entry = proof.IndexEntry(HEAD, HEAD.hash, (proof.Pointer(1, 1, 1, 9),))
     return [
         *(seal(full, compress_bytes=0, compression=c).value() for c in ("gzip", "lz4", "snappy")),
         seal(full).value(),
         seal(more).value(),
-        snapshots.encode_entry(entry),
+        proof.encode_entry(entry),
         checkpoints.encode_checkpoint(
-            checkpoints.mark(HEAD, "c", notes.CheckpointType.MANUAL.value)
+            checkpoints.mark(HEAD, "c", checkpoint_markers.CheckpointType.MANUAL.value)
         ),
-        lives.encode_life(lives.after_patch(lives.LifeEntry(), decode_patch(PATCHES[3]))),
+        life_entry.encode_life(
+            life_entry.after_patch(life_entry.LifeEntry(), decode_patch(PATCHES[3]))
+        ),
     ]
 
 
@@ -160,7 +162,7 @@ def export(data):
 
 
 def exports_to_begin():
-    mark = checkpoints.mark(HEAD, "c", notes.CheckpointType.MANUAL.value)
+    mark = checkpoints.mark(HEAD, "c", checkpoint_markers.CheckpointType.MANUAL.value)
     return [
         exports.encode_export(mark, document, codec)[:-32]
         for document in (an_agent().document, new_document())

@@ -30,9 +30,9 @@ from headwater.fleet.failures.alerts import escalation_of, resolved
 from headwater.fleet.records import ProcessRole
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.node.ownership import sleepers as sleeping
+from headwater.node.ownership import sleepers
 from headwater.process.program import heartbeats_of
-from streams.snapshots.index import page_writer as paging
+from streams.snapshots.index import page_writer
 from streams.snapshots.routes import reconciler
 from tests.integration import test_console
 from tests.integration.test_console import PATIENCE_S, say, sees, shows
@@ -87,7 +87,7 @@ def fleet(headwater_kafka):
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         for name in ("_NO_WAKER_S", "_LOOK_S", "_SHORTEST_S"):
-            patch.setattr(sleeping, name, 0.2)
+            patch.setattr(sleepers, name, 0.2)
         patch.setattr(reconciler, "_ROUTES_S", 0.2)
         patch.setattr(reconciler, "GRACE_S", 0.2)
         patch.setattr(sources, "_FRESH_S", 0)
@@ -253,7 +253,7 @@ def test_counts_and_lists_follow_the_log_and_read_no_resting_agent(headwater_kaf
             expected = sorted(each for each in statuses.items() if status in ("", each[1]))
             assert sorted((each.entry.head.agent_id, each.status) for each in found) == expected
 
-    monkeypatch.setattr(paging, "TAIL", 10)
+    monkeypatch.setattr(page_writer, "TAIL", 10)
     monkeypatch.setattr(partition_copy, "_RESTING_KEPT", 6)
     config, rng, statuses = (
         fresh_config(headwater_kafka, partitions=2, lease=30),

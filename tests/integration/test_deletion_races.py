@@ -7,13 +7,13 @@ import pytest
 import headwater
 from headwater import AgentNotFound, PointNotFound, Unavailable
 from headwater.concurrency.waves import alone
-from headwater.diagnostics import crash_points as crash
-from headwater.lifecycle import delete as deleting
+from headwater.diagnostics import crash_points
+from headwater.lifecycle import delete
 from headwater.producer.ownership.claim import Takeover, same_session
 from headwater.producer.ownership.lease import Lease
-from headwater.producer.publish import in_doubt as doubt
+from headwater.producer.publish import in_doubt
 from headwater.producer.publish.pending import Flight
-from headwater.producer.sessions import lifetime as owning
+from headwater.producer.sessions import lifetime
 from headwater.producer.sessions.lifetime import own
 from tests.support.clusters import fresh_config
 
@@ -75,12 +75,12 @@ def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
         state.task = "any"
         if "note" in what:
             state.spawn("kept-child", kind="Any")
-    start, attempts = Lease.start, doubt.attempts_within_lease
+    start, attempts = Lease.start, in_doubt.attempts_within_lease
     with monkeypatch.context() as patch:
         patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
-        for module in (doubt, deleting):
+        for module in (in_doubt, delete):
             patch.setattr(module, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
-        patch.setattr(doubt, "has_deleted", lambda *_: False)  # as if each were lost
+        patch.setattr(in_doubt, "has_deleted", lambda *_: False)  # as if each were lost
         with pytest.raises(Unavailable, match=f"each attempt to write {what}"):
             hw.delete(name, erase=True)
     hw.delete(name, erase=True)
@@ -88,12 +88,12 @@ def test_a_deletion_gives_up_if_the_lease_never_holds(hw, monkeypatch, what):
 
 
 def test_a_release_gives_up_if_the_lease_never_holds(hw, monkeypatch):
-    start, attempts = Lease.start, doubt.attempts_within_lease
+    start, attempts = Lease.start, in_doubt.attempts_within_lease
     with hw.agent("unreleased") as agent, agent.change() as state:
         state.task = "kept"
     with monkeypatch.context() as patch:
         patch.setattr(Lease, "start", lambda lease: start(lease) - 1)
-        patch.setattr(doubt, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
+        patch.setattr(in_doubt, "attempts_within_lease", lambda *given: attempts(*given[:2], 0))
         with pytest.raises(Unavailable, match="to write its RELEASE"), hw.agent("unreleased"):
             pass
     with hw.agent("unreleased") as agent:
@@ -120,14 +120,14 @@ def test_a_restore_that_loses_to_an_erasure_leaves_no_agent(hw, monkeypatch):
 def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
     hw, monkeypatch, is_undone
 ):
-    name, send, undo = f"revived-{is_undone}", Takeover._send, owning.undo_claim
+    name, send, undo = f"revived-{is_undone}", Takeover._send, lifetime.undo_claim
     owner = hw.open(name)
     with owner.change() as state:
         state.task = "any"
     found = hw.recover(name)
 
     def send_after_deletion(*arguments):
-        owner._in_turn(lambda: alone(owning.writing_deletion(owner, erase=False)))
+        owner._in_turn(lambda: alone(lifetime.writing_deletion(owner, erase=False)))
         return send(*arguments)
 
     async def send_in_wave():
@@ -140,12 +140,12 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
 
     monkeypatch.setattr(hw._context.claimer, "is_owned", lambda _: False)  # as after its lease
     monkeypatch.setattr(Takeover, "_send", send_after_deletion)
-    monkeypatch.setattr(owning, "undo_claim", undo_after_sends)
+    monkeypatch.setattr(lifetime, "undo_claim", undo_after_sends)
     if is_undone:
         with pytest.raises(AgentNotFound):
             own(hw._context, same_session(found), "wait", 30, found.version)
     else:
-        with owning.releasing(own(hw._context, same_session(found), "wait", 30)):
+        with lifetime.releasing(own(hw._context, same_session(found), "wait", 30)):
             hw.send(name, "kept")
         assert [each.payload for each in hw.inbox(name)] == ["kept"]
 
@@ -154,7 +154,7 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
 def test_a_release_that_is_acknowledged_late_succeeds_though_another_has_claimed(
     hw, monkeypatch, deletes
 ):
-    name, delivered, claim_again = f"handed-over-{deletes}", Flight.delivered, doubt.claim_again
+    name, delivered, claim_again = f"handed-over-{deletes}", Flight.delivered, in_doubt.claim_again
 
     def after_a_lapse(flight, *report):
         flight._generation -= 1
@@ -173,7 +173,7 @@ def test_a_release_that_is_acknowledged_late_succeeds_though_another_has_claimed
         with agent.change() as state:
             state.task = "first"
         monkeypatch.setattr(Flight, "delivered", after_a_lapse)
-        monkeypatch.setattr(doubt, "claim_again", after_a_rival)
+        monkeypatch.setattr(in_doubt, "claim_again", after_a_rival)
     if deletes:
         assert name not in hw.agents()
     else:
@@ -193,11 +193,11 @@ def test_a_start_that_outlasts_its_agent_does_not_run_the_next_one_of_that_id(hw
             with rival.agent("reused") as successor, successor.change() as changed:
                 changed.step = 7
 
-    monkeypatch.setattr(crash, "hook", fail_to_spawn)
+    monkeypatch.setattr(crash_points, "hook", fail_to_spawn)
     with hw.agent("reused", claim=None) as agent, agent.change() as state:
         state.spawn("owed", kind="Any")
     with headwater.connect(hw.config.with_(node_id="rival")) as rival:
-        monkeypatch.setattr(crash, "hook", use_the_id_again)
+        monkeypatch.setattr(crash_points, "hook", use_the_id_again)
         hw.start("reused", kind="Late")
         assert rival.recover("reused").state.step == 7
         assert "reused" not in list(rival.agents(kind="Late"))

@@ -21,7 +21,6 @@ from headwater.kafka import clients
 from headwater.kafka.consume.assigned import AssignedConsumer
 from headwater.kafka.consume.reader import Reader
 from headwater.kafka.encryption import data_keys as module
-from headwater.kafka.encryption.clients import DAMAGED
 from headwater.kafka.encryption.data_keys import (
     check_keys,
     data_keys,
@@ -29,6 +28,7 @@ from headwater.kafka.encryption.data_keys import (
     read_keys,
     rotate_keys,
 )
+from headwater.kafka.encryption.encrypted_clients import DAMAGED
 from headwater.kafka.produce.writer import Writer
 from headwater.kafka.topics.setup import connect_fleet, connect_topics
 from streams.snapshots import Compactor, Timing

@@ -10,8 +10,7 @@ from datetime import timedelta
 import pytest
 
 import headwater
-from consumers.retention import Retention, app, job
-from consumers.retention import agent_expiry as finished
+from consumers.retention import Retention, agent_expiry, app, job
 from consumers.retention.expiry_share import ExpiryShare
 from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.waves import Waves
@@ -88,15 +87,15 @@ def test_idle_agents_expire_unless_they_are_in_use_or_attached(hw, config):
 @pytest.mark.long
 def test_an_agent_that_is_owned_or_changes_at_that_moment_stays(hw, config, monkeypatch):
     write(hw, "racing")
-    erase = finished.Expirer._erasing
+    erase = agent_expiry.Expirer._erasing
 
     def after_a_change(self, life, family, keep):
         if family[0].found.agent_id == "racing":
             write(hw, "racing")
         return erase(self, life, family, keep)
 
-    monkeypatch.setattr(finished.Expirer, "_erasing", after_a_change)
-    monkeypatch.setattr(finished, "_CLAIM_TIMEOUT", timedelta(0))
+    monkeypatch.setattr(agent_expiry.Expirer, "_erasing", after_a_change)
+    monkeypatch.setattr(agent_expiry, "_CLAIM_TIMEOUT", timedelta(0))
     with headwater.connect(config.with_(lease="3s")) as other, other.agent("owned") as agent:
         compact(config)
         with closing(Retention(config, 1)) as retention:
@@ -132,7 +131,7 @@ def test_instances_with_the_same_keep_times_divide_the_partitions(config, monkey
 
 @pytest.mark.long
 def test_a_damaged_agent_holds_up_no_other_and_stays_overdue(hw, config, monkeypatch):
-    def damaged(context, root, *arguments, check=finished.expired_family, **options):
+    def damaged(context, root, *arguments, check=agent_expiry.expired_family, **options):
         if root.agent_id == "damaged":
             raise Unprovable("its inbox is damaged")
         return check(context, root, *arguments, **options)
@@ -143,7 +142,7 @@ def test_a_damaged_agent_holds_up_no_other_and_stays_overdue(hw, config, monkeyp
     monkeypatch.setattr("consumers.retention.expiry_share.wall_ms", lambda: due_at + 1)
     with closing(Retention(config, 1, share=share)) as retention:
         with monkeypatch.context() as patch:
-            patch.setattr(finished, "expired_family", damaged)
+            patch.setattr(agent_expiry, "expired_family", damaged)
             assert (retention.expire(due_at + HOUR_MS), share.overdue_s()) == (2, 0.001)
         assert (retention.expire(due_at + HOUR_MS), share.overdue_s()) == (0, 0.001)
         assert (retention.expire(due_at + 2 * HOUR_MS), share.overdue_s()) == (1, 0)
@@ -183,7 +182,7 @@ def test_unknown_attachments_hold_up_only_idle_agents(hw, config, damaged):
 def test_an_agent_is_not_overdue_before_a_round_could_check_it(config, monkeypatch):
     """Shared states never expire, which the cache does not know."""
 
-    def checked(found, check=finished.is_shared):
+    def checked(found, check=agent_expiry.is_shared):
         overdue.append(share.overdue_s())
         return check(found)
 
@@ -194,8 +193,8 @@ def test_an_agent_is_not_overdue_before_a_round_could_check_it(config, monkeypat
         await_compacted(config, 2)
     now_ms = wall_ms() + HOUR_MS
     monkeypatch.setattr("consumers.retention.expiry_share.wall_ms", lambda: now_ms)
-    monkeypatch.setattr(finished, "is_shared", checked)
-    monkeypatch.setattr(finished, "WAVE_SIZE", 1)
+    monkeypatch.setattr(agent_expiry, "is_shared", checked)
+    monkeypatch.setattr(agent_expiry, "WAVE_SIZE", 1)
     share, shares = ExpiryShare(config), iter([range(1)])
     share.partitions = lambda *_: next(shares, range(2))  # another instance stops
     with closing(Retention(config, 2, share=share)) as retention:
@@ -229,7 +228,7 @@ def test_long_passes_of_two_instances_complete(hw, config, monkeypatch):
 @pytest.mark.long
 def test_large_states_make_smaller_waves(hw, config, monkeypatch):
     sizes, submit = [], Waves.submit_all
-    monkeypatch.setattr(finished, "WAVE_SIZE", 6)
+    monkeypatch.setattr(agent_expiry, "WAVE_SIZE", 6)
     monkeypatch.setattr(Waves, "submit_all", lambda w, c: sizes.append(len(c)) or submit(w, c))
     config = config.with_(max_state_bytes=4 << 20)
     with headwater.connect(config) as large:

@@ -11,8 +11,8 @@ from headwater.backup import Archive
 from headwater.backup.merge import merge
 from headwater.concurrency.clock import wall_ms
 from headwater.config.checkpoint_policy import CheckpointPolicy
-from headwater.diagnostics import crash_points as crash
-from headwater.producer.publish import markers as notes
+from headwater.diagnostics import crash_points
+from headwater.producer.publish import markers
 from headwater.tiers import open_tier
 from tests.support.clusters import fresh_config
 from tests.support.fleet import await_compacted
@@ -105,7 +105,7 @@ def test_a_policy_and_late_labels_return_with_their_agent(headwater_kafka, tmp_p
             if place == "delete.before_record":
                 hw.set_labels("a", {"set": "late"})
 
-        monkeypatch.setattr(crash, "hook", relabel)
+        monkeypatch.setattr(crash_points, "hook", relabel)
         hw.delete("a")
     compact(config)
     retain(config, 0)
@@ -129,7 +129,7 @@ def test_the_compactor_merges_concurrent_policies(headwater_kafka, monkeypatch):
     config = fresh_config(headwater_kafka, partitions=1)
     with headwater.connect(config) as hw:
         write(hw, "a", "text")
-        monkeypatch.setattr(notes, "own_policy_of", lambda *_, **__: b"")  # both read first
+        monkeypatch.setattr(markers, "own_policy_of", lambda *_, **__: b"")  # both read first
         hw.set_checkpoint_policy("a", keep="90d")
         hw.set_checkpoint_policy("a", enabled=False)
         with compacting(config):

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import headwater
 from headwater.cli import cli, options
 from headwater.cli.fleet.metrics import _stored_states
-from headwater.console import agent_list as listing
+from headwater.console import agent_list
 from headwater.console.partition_copy import PartitionCopy
 from headwater.drill import sandbox
 from headwater.drill.sampling import sample_agents
@@ -21,13 +21,12 @@ from headwater.fleet.routes.derivation import labels_record, route_without_node
 from headwater.fleet.routes.table import LABELS
 from headwater.lifecycle.queries import status
 from headwater.log.snapshots.index_lists import LifeStage
-from headwater.node.ownership import sleepers as sleeping
+from headwater.node.ownership import sleepers
 from headwater.process.program import heartbeats_of
 from headwater.recovery import bulk
 from headwater.recovery.log_reader import LogReader
-from streams.snapshots.index import page_writer as paging
-from streams.snapshots.routes import reconciler
-from streams.snapshots.routes import spare_routes as retiring
+from streams.snapshots.index import page_writer
+from streams.snapshots.routes import reconciler, spare_routes
 from tests.support.clusters import fresh_config
 from tests.support.console import fetch, serving
 from tests.support.living import Echo, Search, node_in_process
@@ -55,16 +54,16 @@ def fleet(headwater_kafka):
     config = fresh_config(headwater_kafka, partitions=2, lease=30)
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(paging, "TAIL", 20)
-        patch.setattr(retiring, "MOST_KEPT", 0)
-        patch.setattr(retiring, "_LOOK_S", 0)
+        patch.setattr(page_writer, "TAIL", 20)
+        patch.setattr(spare_routes, "MOST_KEPT", 0)
+        patch.setattr(spare_routes, "_LOOK_S", 0)
         patch.setattr(reconciler, "GRACE_S", 0.2)
         patch.setattr(reconciler, "_ROUTES_S", 0.2)
-        patch.setattr(sleeping, "_NO_WAKER_S", 0.1)
-        patch.setattr(sleeping, "_LOOK_S", 0.2)
-        patch.setattr(sleeping, "_SHORTEST_S", 0.1)
-        patch.setattr(listing, "EXAMINED", 55)
-        patch.setattr(listing, "REST_FACTOR", 0)
+        patch.setattr(sleepers, "_NO_WAKER_S", 0.1)
+        patch.setattr(sleepers, "_LOOK_S", 0.2)
+        patch.setattr(sleepers, "_SHORTEST_S", 0.1)
+        patch.setattr(agent_list, "EXAMINED", 55)
+        patch.setattr(agent_list, "REST_FACTOR", 0)
         stack.enter_context(heartbeats_of(config.with_(node_id="c"), ProcessRole.COMPACTOR))
         stack.enter_context(compacting(config))
         stack.enter_context(node_in_process(config, "n1", sleep_after_s=0.1))
@@ -136,7 +135,7 @@ def test_a_page_reads_its_rows_and_a_search_no_more_than_the_bound(fleet, read):
 
 
 def test_a_page_that_polls_rests_after_a_read(fleet, read, monkeypatch):
-    monkeypatch.setattr(listing, "REST_FACTOR", 1e9)
+    monkeypatch.setattr(agent_list, "REST_FACTOR", 1e9)
     assert pages(fleet, "prefix=found") == pages(fleet, "prefix=found") == [["found"]]
     assert read == [b"found"]
 

@@ -15,7 +15,7 @@ from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.log.large_patches import decode_large
 from headwater.log.records import parse
-from headwater.producer.publish import large_patches as large
+from headwater.producer.publish import large_patches
 from headwater.producer.publish.large_patches import LONGEST_S
 from headwater.recovery.rehearse import Rehearsed
 from headwater.recovery.replay import history
@@ -165,7 +165,7 @@ def test_a_writer_that_was_suspended_writes_the_parts_again(
 ) -> None:
     """Retention may have deleted the first ones by then."""
     times = iter([0.0, LONGEST_S, 0.0, 1.0])
-    monkeypatch.setattr(large, "suspended_clock", lambda: next(times))
+    monkeypatch.setattr(large_patches, "suspended_clock", lambda: next(times))
     stage = Stage(config)
     with headwater.connect(config) as hw, hw.agent("slept", session="s") as agent:
         with agent.change() as state:

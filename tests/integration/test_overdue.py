@@ -9,15 +9,15 @@ import pytest
 from confluent_kafka.admin import NewTopic
 
 import headwater
-from consumers.strategies.alerts import conditions as alerting
+from consumers.strategies.alerts import conditions
 from headwater.concurrency.clock import wall_ms
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.fleet.failures.alerts import firing
 from headwater.fleet.failures.overdue import due_agents
 from headwater.fleet.records import ProcessRole
 from headwater.fleet.routes.table import read_routes
 from headwater.kafka import clients
-from headwater.lifecycle.queries import awaiting_compactor as unwoken
+from headwater.lifecycle.queries import awaiting_compactor
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of
@@ -54,7 +54,7 @@ def hw(headwater_kafka):
 
 
 def test_the_alert_follows_the_cause_until_the_agent_runs(hw, monkeypatch):
-    monkeypatch.setattr(alerting, "_LASTS_S", 0)
+    monkeypatch.setattr(conditions, "_LASTS_S", 0)
     config = hw.config
     with ExitStack() as stack:
         stack.enter_context(heartbeats_of(config.with_(node_id="s"), ProcessRole.STRATEGIES))
@@ -87,13 +87,13 @@ def test_the_log_shows_each_kind_of_work_that_waits_for_the_compactor(hw, monkey
         return sorted(each.agent_id for each in due_agents(read_routes(hw.config), [], found))
 
     def new_finder():
-        return unwoken.UnwokenAgents(hw._recovery, lambda _: False)
+        return awaiting_compactor.UnwokenAgents(hw._recovery, lambda _: False)
 
     def die(name):
         if name == "start.before_route":
             raise InterruptedError
 
-    monkeypatch.setattr(unwoken, "_MOST_EVENTS", 2)
+    monkeypatch.setattr(awaiting_compactor, "_MOST_EVENTS", 2)
     assert waiting(finder := new_finder()) == []
     assert waiting(finder, 2 * HOUR_MS) == ["timer"]
     producer = clients.producer(hw.config)
@@ -101,7 +101,7 @@ def test_the_log_shows_each_kind_of_work_that_waits_for_the_compactor(hw, monkey
     producer.flush(30)
     hw.send("asked", "hello")
     with monkeypatch.context() as patch, pytest.raises(InterruptedError):
-        patch.setattr(crash, "hook", die)
+        patch.setattr(crash_points, "hook", die)
         hw.start("unrouted", kind=Echo)
     assert hw._directory.route("unrouted") is None
     assert waiting(finder) == ["asked", "unrouted"]
@@ -136,7 +136,7 @@ def test_doctor_needs_no_service_to_name_them(hw, monkeypatch):
 
 
 def test_records_of_a_source_without_a_node_raise_an_alert(headwater_kafka, monkeypatch):
-    monkeypatch.setattr(alerting, "_LASTS_S", 0)
+    monkeypatch.setattr(conditions, "_LASTS_S", 0)
     config = fleet_topics(headwater_kafka, partitions=1, lease="30s", max_overdue="1s")
     topic, admin, producer = (
         config.topic("tickets"),
@@ -176,7 +176,7 @@ def test_records_of_a_source_without_a_node_raise_an_alert(headwater_kafka, monk
 
 
 def test_waits_on_a_healthy_node_raise_alerts(headwater_kafka, monkeypatch):
-    monkeypatch.setattr(alerting, "_LASTS_S", 0)
+    monkeypatch.setattr(conditions, "_LASTS_S", 0)
     waits = {"max_overdue": "1s", "max_queue_stall": "2s"}
     config, freed = (
         fleet_topics(headwater_kafka, partitions=1, lease="30s", **waits),

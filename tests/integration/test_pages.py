@@ -11,11 +11,10 @@ from headwater.kafka.consume import reader
 from headwater.kafka.topics.setup import connect_topics
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, encode_life
 from headwater.log.skips import Skip, encode_skip
-from headwater.log.snapshots import index_lists as lists
-from headwater.log.snapshots import index_pages as pages
+from headwater.log.snapshots import index_lists, index_pages
 from headwater.log.snapshots.proof import POSITION_KEY
 from headwater.recovery import Recovery, index
-from streams.snapshots.index import page_writer as paging
+from streams.snapshots.index import page_writer
 from streams.snapshots.store import KafkaStore, Readers, encode_position
 from streams.snapshots.tracked import Position
 from tests.support.clusters import fresh_config
@@ -63,11 +62,11 @@ class Index:
 @pytest.fixture
 def written(headwater_kafka, monkeypatch, either_distance):
     monkeypatch.setattr(index, "_SMALL", 30)
-    monkeypatch.setattr(paging, "TAIL", 30)
-    monkeypatch.setattr(paging, "MOST_ROWS", (40, 100, 200))
-    monkeypatch.setattr(paging, "MOST_LISTED", (20, 100, 200))
-    monkeypatch.setattr(paging, "LIST_PAGE_BYTES", 100)
-    monkeypatch.setattr(pages, "ROWS_A_PAGE", 16)
+    monkeypatch.setattr(page_writer, "TAIL", 30)
+    monkeypatch.setattr(page_writer, "MOST_ROWS", (40, 100, 200))
+    monkeypatch.setattr(page_writer, "MOST_LISTED", (20, 100, 200))
+    monkeypatch.setattr(page_writer, "LIST_PAGE_BYTES", 100)
+    monkeypatch.setattr(index_pages, "ROWS_A_PAGE", 16)
     monkeypatch.setattr(index, "FOLLOWED_ENTRIES", 10)
     connect_topics(config := fresh_config(headwater_kafka, partitions=1))
     with ExitStack() as stack:
@@ -146,13 +145,13 @@ def test_after_a_pause_a_tail_continues_only_from_its_own_position(written, monk
 
 def test_lists_agree_with_a_model_through_merges_and_takeovers(written):
     chance, model = random.Random(2), set()
-    prefixes = [lists.stage_prefix(stage, "Chat") for stage in lists.LifeStage]
+    prefixes = [index_lists.stage_prefix(stage, "Chat") for stage in index_lists.LifeStage]
     rows = [prefix + key for prefix in prefixes for key in KEYS[:150]]
     with closing(Recovery(written.config, 1)) as recovery:
         for number in range(40):
             after = model ^ set(chance.sample(rows, chance.choice([0, 3, 60])))
             records = dict.fromkeys(chance.sample(KEYS, chance.choice([1, 30])), b"entry")
-            written.commit(records, rows=lists.changes_between(model, after))
+            written.commit(records, rows=index_lists.changes_between(model, after))
             model = after
             if number % 13 == 12:
                 assert written.take_over().older.rows(b"") == sorted(model)

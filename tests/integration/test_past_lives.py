@@ -12,7 +12,7 @@ from headwater.client.internals import lifecycle_of
 from headwater.fleet.records import RouteStatus
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
-from headwater.lifecycle.messages import start_on_message as delivering
+from headwater.lifecycle.messages import start_on_message
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.partition_states import partition_states
 from tests.support.clusters import fresh_config
@@ -51,7 +51,7 @@ def test_a_reopened_agent_is_pending_and_a_restored_one_stopped(headwater_kafka,
                 hw.send(name, "bye", start=Echo)
                 hw.result(name, timeout=30)
         assert directory.route("reopened").status is RouteStatus.DONE
-        monkeypatch.setattr(delivering, "crash_point", die)
+        monkeypatch.setattr(start_on_message, "crash_point", die)
         with pytest.raises(SystemExit):
             hw.send("reopened", "again", start=Echo)
         hw.restore("restored", 1)
@@ -77,7 +77,7 @@ def test_a_stop_holds_for_an_agent_whose_route_is_not_written_yet(
             with node_in_process(config, "home"):
                 hw.send("a", "bye", start=Echo)
                 hw.result("a", timeout=30)
-            monkeypatch.setattr(delivering, "crash_point", die)
+            monkeypatch.setattr(start_on_message, "crash_point", die)
             with pytest.raises(SystemExit):
                 hw.send("a", "again", start=Echo)
         else:

@@ -25,7 +25,7 @@ from headwater.kafka.produce.writer import Writer
 from headwater.kafka.topics.setup import accept_topics, connect_topics
 from headwater.local import LocalKafka
 from headwater.log.checkpoints import decode_state, is_held_key, state_key
-from headwater.node.ownership import sleepers as sleeping
+from headwater.node.ownership import sleepers
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
 from headwater.recovery.partition_states import partition_states, truncated_tables
@@ -34,10 +34,8 @@ from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
 from headwater.upgrade.topic_set import TopicSet
 from headwater.wire import FORMAT, MARKER, OLDEST_FORMAT
-from streams.rebuild import job, rebuild
-from streams.rebuild import staged_partition as staging
-from streams.rebuild import table_replay as replaying
-from streams.snapshots.index import page_writer as paging
+from streams.rebuild import job, rebuild, staged_partition, table_replay
+from streams.snapshots.index import page_writer
 from streams.snapshots.skip import skip_records, unreadable_records
 from tests.support.clusters import fresh_config
 from tests.support.company import company_with
@@ -73,9 +71,9 @@ DAY_MS = 86_400_000
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
     monkeypatch.setattr(job, "LEASE_S", 0.5)
-    monkeypatch.setattr(replaying, "KEPT_AGENTS", 3)
-    monkeypatch.setattr(staging, "PORTION", 3)
-    monkeypatch.setattr(paging, "TAIL", 10)
+    monkeypatch.setattr(table_replay, "KEPT_AGENTS", 3)
+    monkeypatch.setattr(staged_partition, "PORTION", 3)
+    monkeypatch.setattr(page_writer, "TAIL", 10)
 
 
 @pytest.fixture
@@ -413,7 +411,7 @@ def test_the_tables_of_each_format_are_derived_again(headwater_kafka, number):
 @pytest.mark.long
 def test_sleeping_agents_wake_by_their_messages_and_timers(config, tmp_path, monkeypatch):
     names = "before", "after", "timer"
-    monkeypatch.setattr(sleeping, "_SHORTEST_S", 2.0)
+    monkeypatch.setattr(sleepers, "_SHORTEST_S", 2.0)
     with headwater.connect(config) as hw:
         with (
             heartbeats_of(config.with_(node_id="c"), ProcessRole.COMPACTOR),

@@ -7,8 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 import headwater
-from consumers.retention import Retention, RetentionPolicy, hold, job
-from consumers.retention import erasure_traces as traces
+from consumers.retention import Retention, RetentionPolicy, erasure_traces, hold, job
 from consumers.retention.kafka import Broker
 from headwater import Conflict, Unavailable
 from headwater.concurrency.clock import wall_ms
@@ -18,7 +17,7 @@ from headwater.fleet.records import Escalation, FailureType
 from headwater.kafka import clients
 from headwater.kafka.produce.writer import Writer
 from headwater.kafka.topics.setup import connect_fleet
-from headwater.lifecycle import delete as deleting
+from headwater.lifecycle import delete
 from headwater.recovery.history.checkpoints import find_checkpoint
 from streams.snapshots.strategy import ChainLength
 from tests.integration.test_no_harm import compact, write
@@ -123,9 +122,9 @@ def test_a_partition_that_a_checkpoint_has_overtaken_keeps_its_events(hw, config
 def test_an_agent_that_changes_between_its_expiry_and_the_claim_stays(hw, config, monkeypatch):
     write(hw, "a")
     compact(config)
-    own = deleting._FamilyDeletion._own
+    own = delete._FamilyDeletion._own
     monkeypatch.setattr(
-        deleting._FamilyDeletion, "_own", lambda *a, **k: write(hw, "a") or own(*a, **k)
+        delete._FamilyDeletion, "_own", lambda *a, **k: write(hw, "a") or own(*a, **k)
     )
     with closing(Retention(config.with_(idle_keep="1h"), 1)) as retention:
         assert retention.expire(wall_ms() + TWO_DAYS_MS) == 0
@@ -135,9 +134,9 @@ def test_an_agent_that_changes_between_its_expiry_and_the_claim_stays(hw, config
 def test_erasing_a_deleted_agent_spares_a_successor_that_comes_between(hw, monkeypatch):
     write(hw, "a")
     hw.delete("a")
-    finish = deleting._FamilyDeletion.finish
+    finish = delete._FamilyDeletion.finish
     monkeypatch.setattr(
-        deleting._FamilyDeletion, "finish", lambda *a: write(hw, "a", text="new") or finish(*a)
+        delete._FamilyDeletion, "finish", lambda *a: write(hw, "a", text="new") or finish(*a)
     )
     with pytest.raises(Conflict, match="has a successor"):
         hw.delete("a", erase=True)
@@ -156,7 +155,7 @@ def test_erasing_a_parent_spares_a_stranger_with_its_childs_id(hw):
 
 def remove_traces(config, erased):
     with closing(Broker(config)) as broker:
-        return traces.TraceRemover(config, broker).run(erased, [], wall_ms())
+        return erasure_traces.TraceRemover(config, broker).run(erased, [], wall_ms())
 
 
 def test_the_audit_is_not_deleted_until_its_copy_is_acknowledged(hw, config, monkeypatch):
@@ -174,10 +173,10 @@ def test_the_audit_is_not_deleted_until_its_copy_is_acknowledged(hw, config, mon
         for name in ("gone", "stays"):
             sender.settle(audit(sender, "test", "agent.restarted", f"agent:{name}", message=name))
     later_ms = wall_ms() + TWO_DAYS_MS
-    monkeypatch.setattr(traces, "wall_ms", lambda: later_ms)
+    monkeypatch.setattr(erasure_traces, "wall_ms", lambda: later_ms)
     with monkeypatch.context() as patch:
         patch.setattr(
-            traces, "open_writer", lambda c, *_, **__: LosingWriter(clients.producer(c), 1)
+            erasure_traces, "open_writer", lambda c, *_, **__: LosingWriter(clients.producer(c), 1)
         )
         assert not remove_traces(config, {"gone": later_ms})
     assert texts() == ["gone", "stays"]

@@ -10,7 +10,7 @@ import pytest
 
 import headwater
 from headwater.concurrency.clock import wall_ms
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.errors import Conflict, CorruptData, Fenced, Unprovable, UnsupportedFormat
 from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.records import RecoveryResult
@@ -206,7 +206,7 @@ def test_a_write_at_the_last_moment_stops_the_upgrade_and_is_kept(old, monkeypat
         if place == "upgrade.closed":
             produce(old, "events", b"late")
 
-    monkeypatch.setattr(crash, "hook", write)
+    monkeypatch.setattr(crash_points, "hook", write)
     with pytest.raises(Conflict, match="events changed"):
         upgrade_cluster(old)
     assert b"late" in values_of(old, "events")

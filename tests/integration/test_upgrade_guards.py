@@ -5,7 +5,7 @@ from click.testing import CliRunner
 
 from headwater import Conflict, CorruptData, Unavailable
 from headwater.cli import cli
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.recovery import Failed
 from headwater.upgrade import cluster
 from headwater.upgrade.spool import LogRecord
@@ -42,7 +42,7 @@ def test_a_changed_staging_topic_stops_the_upgrade_and_both_copies_stay(old, mon
         if place == "upgrade.committed":
             produce(old, next(name for name in staged(old) if name.endswith(".events")), b"x")
 
-    monkeypatch.setattr(crash, "hook", damage)
+    monkeypatch.setattr(crash_points, "hook", damage)
     with pytest.raises(CorruptData, match="events was changed"):
         cluster.upgrade_cluster(old)
     copies = staged(old)

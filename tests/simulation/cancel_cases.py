@@ -24,7 +24,7 @@ import headwater
 from headwater.errors import AgentOwned, Unavailable
 from headwater.fleet.routes.table import Routes, read_routes
 from headwater.fleet.sizes import pieces
-from headwater.lifecycle import cancel as cancelling
+from headwater.lifecycle import cancel
 from headwater.node import host
 from headwater.node.commands import CommandExecutor
 from headwater.node.hosted import kind_of
@@ -281,7 +281,7 @@ def a_later_life_is_neither_held_nor_cancelled(hw):
 
 def a_hold_outlasts_its_caller_and_the_nodes(hw):
     names = backlog(hw, "orphaned", Placed)
-    with patch.object(cancelling, "pieces", partial(pieces, limit_bytes=40)):
+    with patch.object(cancel, "pieces", partial(pieces, limit_bytes=40)):
         cancel_and_die("cancel.after_hold", names)
     for name in ("node-a", "node-b"):
         kernel.sim.kill(next(each for each in kernel.sim.processes if each.name == name))
@@ -301,7 +301,7 @@ def the_compactor_completes_a_list(hw):
 
 
 def the_compactor_takes_a_large_list_from_a_stalled_caller(hw):
-    with patch.object(cancelling, "_MANY", 3):
+    with patch.object(cancel, "_MANY", 3):
         cancel_and_die("life.after_note", names := backlog(hw, "large", Placed))
         kernel.sim.sleep(5)
         assert read_routes(hw.config).holds
@@ -313,7 +313,7 @@ def no_worker_of_the_compactor_waits_for_a_caller(hw):
     lists = [[f"list-{number}/{each}" for each in range(4)] for number in range(4)]
     for name in ("single", *chain(*lists)):
         hw.start(name, kind="Unhosted")
-    with patch.object(cancelling, "_MANY", 3), patch.object(cancelling, "_STALLED_S", 30):
+    with patch.object(cancel, "_MANY", 3), patch.object(cancel, "_STALLED_S", 30):
         for names in lists:
             cancel_and_die("life.after_note", names)
         kernel.sim.sleep(4)
@@ -324,7 +324,7 @@ def no_worker_of_the_compactor_waits_for_a_caller(hw):
 
 def a_list_without_its_first_part_is_void(hw):
     names = backlog(hw, "void", Placed)
-    with patch.object(cancelling, "pieces", partial(pieces, limit_bytes=40)):
+    with patch.object(cancel, "pieces", partial(pieces, limit_bytes=40)):
         cancel_and_die("life.after_note", names)
     kernel.sim.sleep(5)
     assert not list(hw.agents(labels={"batch": "void"}, status="cancelled"))

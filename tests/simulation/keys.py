@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 
-import headwater.kafka.encryption.clients
+import headwater.kafka.encryption.encrypted_clients
 import headwater.kafka.encryption.key_cache
 from headwater.encryption import DataKey
 from headwater.encryption.keys import LocalMasterKey

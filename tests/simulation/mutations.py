@@ -14,7 +14,7 @@ _ALL = (
     Mutation(
         name="missing-key-is-damage",
         # A record whose key is missing counts as undecodable, and readers pass over it.
-        module="headwater.kafka.encryption.clients",
+        module="headwater.kafka.encryption.encrypted_clients",
         replace={
             "except KeyUnavailable as error:": "except ZeroDivisionError as error:",
             "except CorruptData as error:": "except (CorruptData, KeyUnavailable) as error:",

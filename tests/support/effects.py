@@ -16,7 +16,7 @@ from pathlib import Path
 
 import headwater
 from headwater import DONE, AsyncSession, HostedAgent, Session
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.node.hosted import DoneType
 
 KEY = "invoice-1"
@@ -69,7 +69,7 @@ class Sends(HostedAgent):
 
 def _crash(task: Crash) -> None:
     os.environ["HEADWATER_CRASH_AT"] = task.place
-    crash.hook = crash._from_environment()
+    crash_points.hook = crash_points._from_environment()
     with headwater.connect() as hw, hw.agent(task.agent_id) as agent:
         work(agent, task)
 

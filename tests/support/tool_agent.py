@@ -13,7 +13,7 @@ import sys
 import traceback
 from pathlib import Path
 
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "tool_agent.py"
 
@@ -28,7 +28,7 @@ def run(directory, env, fault):
         if fault and place == fault[1] and next(hits) == fault[2]:
             signal.raise_signal(signal.Signals[fault[0]])
 
-    crash.hook = reached
+    crash_points.hook = reached
     try:
         runpy.run_path(str(EXAMPLE), run_name="__main__")
         os._exit(0)

@@ -24,7 +24,7 @@ from headwater.errors import (
     Unavailable,
     Unprovable,
 )
-from headwater.producer.publish import head_follower as ownlog
+from headwater.producer.publish import head_follower
 from headwater.producer.publish.group_commit import QueuedWrite
 from headwater.recovery.followers.agent_log import AgentLog
 from headwater.shared import (
@@ -376,7 +376,7 @@ def test_a_write_whose_outcome_the_log_no_longer_tells_is_not_made_again(
         return read(follower, offset, own)
 
     monkeypatch.setattr(AgentLog, "read_through", read_late)
-    monkeypatch.setattr(ownlog, "_FAR", 0)
+    monkeypatch.setattr(head_follower, "_FAR", 0)
     with pytest.raises(InDoubt):
         ann.update(lambda data: data.update(n=data["n"] + 1))
     assert ann.read() == {"n": 1, "topic": "t"}

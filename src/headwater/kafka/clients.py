@@ -171,9 +171,9 @@ def producer(config: Config, **properties: Any) -> Producer:
         if config.encryption_key is None:
             client: Any = create(Producer)
         else:
-            from headwater.kafka.encryption import clients as encrypted
+            from headwater.kafka.encryption import encrypted_clients
 
-            client = encrypted.producer(config, create, key_scanner)
+            client = encrypted_clients.producer(config, create, key_scanner)
     return cast("Producer", CheckedProducer(client, merged, ends))
 
 
@@ -306,9 +306,9 @@ def consumer(config: Config, tuning: dict[str, Any], **properties: Any) -> Consu
         merged = _properties(config, "consumer", base, tuning, _dotted(properties))
         if config.encryption_key is None:
             return _create(Consumer, merged)
-        from headwater.kafka.encryption import clients as encrypted
+        from headwater.kafka.encryption import encrypted_clients
 
-        return encrypted.consumer(config, partial(_create, properties=merged), key_scanner)
+        return encrypted_clients.consumer(config, partial(_create, properties=merged), key_scanner)
 
 
 def key_scanner(config: Config) -> Scanner:

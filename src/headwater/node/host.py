@@ -32,7 +32,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.fleet.records import NodeMode, Route, RouteStatus
-from headwater.lifecycle import step_failures as failures
+from headwater.lifecycle import step_failures
 from headwater.lifecycle.step_failures import FailureAction, FailureStreak, FailureVerdict
 from headwater.log.fold import Head
 from headwater.log.lifecycle.causes import NO_ROOM, PERSON, Cause
@@ -370,7 +370,7 @@ class AgentHost:
         if not (blocks := slot.count_blocks(stored)):
             return
         if not slot.paused:
-            verdict = slot.judge(session, failures.BLOCKED, FailureStreak(blocks - 1))
+            verdict = slot.judge(session, step_failures.BLOCKED, FailureStreak(blocks - 1))
             if verdict.action is FailureAction.RETRY:
                 slot.yield_loop()
             else:
@@ -560,7 +560,7 @@ class AgentHost:
 
     def time_out(self, slot: AgentSlot, awaited: str = "") -> None:
         """Abandon a step that exceeded its deadline. ``awaited`` says what it was waiting for."""
-        run, fault = slot.run, failures.timed_out(slot.kind.deadline_s, awaited)
+        run, fault = slot.run, step_failures.timed_out(slot.kind.deadline_s, awaited)
         if run is None or (verdict := slot.fail(run, fault)) is None:
             return
         text = fault.text
@@ -609,7 +609,9 @@ class AgentHost:
         return run.cycle.slow_down()
 
     def _step_failed(self, slot: AgentSlot, run: AgentRun, problem: BaseException) -> None:
-        fault = failures.raised(problem, deferral_s(problem, self.now_ms(), slot.deferred_steps))
+        fault = step_failures.raised(
+            problem, deferral_s(problem, self.now_ms(), slot.deferred_steps)
+        )
         text, error = fault.text, fault.error
         if (verdict := slot.fail(run, fault)) is None:
             log.debug("agent %s: an abandoned step raised %s", slot.agent_id, Content(text))

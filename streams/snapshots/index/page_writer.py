@@ -8,8 +8,7 @@ from typing import Protocol
 
 from headwater.errors import Unavailable
 from headwater.log.skips import SKIP_KEY
-from headwater.log.snapshots import index_lists as lists
-from headwater.log.snapshots import index_pages as pages
+from headwater.log.snapshots import index_lists, index_pages
 from headwater.log.snapshots.index_lists import CHANGES_KEY, GONE, ListRun, Rows
 from headwater.log.snapshots.index_pages import REMOVED, ROOT_KEY, PageRoot, PageRun, page_key
 from headwater.recovery.pages import IndexLists, PagesOutdated
@@ -53,7 +52,7 @@ class PageWriter:
         """As of the last update."""
         self.at, self.commits = at, commits
         self._skips = set(lists.root.skips)
-        self._fresh = {key: offset for key, offset in fresh.items() if pages.is_paged(key)}
+        self._fresh = {key: offset for key, offset in fresh.items() if index_pages.is_paged(key)}
         self._newest = max((each for each in fresh.values() if each != REMOVED), default=at)
         self._changes: Rows = {}
         self._changes_bytes = sum(map(len, lists.changes))
@@ -64,7 +63,7 @@ class PageWriter:
     def note(self, key: bytes, value: bytes | None, offset: int) -> None:
         """A record was written."""
         self._newest, self.unsettled = max(self._newest, offset), self.unsettled - 1
-        if pages.is_paged(key):
+        if index_pages.is_paged(key):
             self._fresh[key] = offset if value else REMOVED
         elif value and key.startswith(SKIP_KEY):
             self._skips.add(value)
@@ -75,7 +74,7 @@ class PageWriter:
 
     def change_rows(self, changes: Rows) -> None:
         """Add changes of the lists to the next update."""
-        lists.apply_changes(self._changes, changes)
+        index_lists.apply_changes(self._changes, changes)
 
     def update(self, output: PageOutput, *, is_due: bool = False) -> bool:
         """After the records of a commit: write its changes of the lists, or a root if one is due;
@@ -83,7 +82,7 @@ class PageWriter:
         """
         changes, self._changes = self._changes, {}
         if changes:
-            lists.apply_changes(since_root := dict(self.lists.changes), changes)
+            index_lists.apply_changes(since_root := dict(self.lists.changes), changes)
             self.lists = IndexLists(self.lists.pages, self.lists.root, since_root)
             self._changes_bytes += sum(map(len, changes))
         is_long = self._newest + self.unsettled - self.at > TAIL
@@ -93,7 +92,7 @@ class PageWriter:
             return True
         if changes:
             key = CHANGES_KEY + b"%d" % self.commits
-            output.put_page(key, lists.encode_rows(changes), lambda _: None)
+            output.put_page(key, index_lists.encode_rows(changes), lambda _: None)
             self.commits += 1
         return False
 
@@ -101,18 +100,20 @@ class PageWriter:
         skips, counts = tuple(sorted(self._skips)), self.lists.counts()
         root = PageRoot(self._merge_pages(output), skips, self._merge_lists(output), counts)
         written: list[int] = []
-        output.put_page(ROOT_KEY, pages.encode_root(root), written.append)
+        output.put_page(ROOT_KEY, index_pages.encode_root(root), written.append)
         output.settle()
         self.lists = IndexLists(self.lists.pages, root)
         self.at, self.commits, self._fresh, self._changes_bytes = written[0], 0, {}, 0
 
     def _merge_pages(self, output: PageOutput) -> tuple[PageRun, ...]:
         runs = [*self.lists.root.runs, *[PageRun()] * (len(MOST_ROWS) + 1)][: len(MOST_ROWS) + 1]
-        rows, level = pages.rows_of(self._fresh), 0
+        rows, level = index_pages.rows_of(self._fresh), 0
         while True:
             known = self._first_run if level == 0 else None
-            rows = pages.merged(rows, _read_run(output, runs[level]) if known is None else known)
-            if level == len(MOST_ROWS) or pages.count_rows(rows) <= MOST_ROWS[level]:
+            rows = index_pages.merged(
+                rows, _read_run(output, runs[level]) if known is None else known
+            )
+            if level == len(MOST_ROWS) or index_pages.count_rows(rows) <= MOST_ROWS[level]:
                 break
             runs[level], level = PageRun(), level + 1
         runs[level] = self._write_run(output, level, rows)
@@ -121,13 +122,15 @@ class PageWriter:
 
     def _write_run(self, output: PageOutput, level: int, rows: bytes) -> PageRun:
         """Again, if a record of another writer has come between the pages."""
-        size = pages.count_rows(rows)
-        bits = (size // pages.ROWS_A_PAGE).bit_length()
+        size = index_pages.count_rows(rows)
+        bits = (size // index_pages.ROWS_A_PAGE).bit_length()
         for _ in range(_ATTEMPTS if size else 0):
-            keyed = ((page_key(level, n), page) for n, page in enumerate(pages.cut(rows, bits)))
+            keyed = (
+                (page_key(level, n), page) for n, page in enumerate(index_pages.cut(rows, bits))
+            )
             offsets = _write_pages(output, keyed)
             if offsets[-1] - offsets[0] == len(offsets) - 1:
-                for number, page in enumerate(pages.cut(rows, bits)):
+                for number, page in enumerate(index_pages.cut(rows, bits)):
                     self.lists.pages.remember((level, number), offsets[number], page)
                 return PageRun(offsets[0], bits, size)
         if size:
@@ -145,13 +148,13 @@ class PageWriter:
                 break
         rows = self.lists.merged(level + 1)
         if not any(run.rows for run in runs[level + 1 :]):
-            rows = ((row, lists.ADDED) for row, change in rows if change != GONE)
+            rows = ((row, index_lists.ADDED) for row, change in rows if change != GONE)
         return (*[ListRun()] * level, _write_tree(output, level, rows), *runs[level + 1 :])
 
 
 def _read_run(output: PageOutput, run: PageRun) -> bytes:
     rows = b"".join(output.read_pages(run.offsets)) if run.rows else b""
-    if pages.count_rows(rows) != run.rows:
+    if index_pages.count_rows(rows) != run.rows:
         raise PagesOutdated
     return rows
 
@@ -167,7 +170,7 @@ def _write_pages(output: PageOutput, keyed: Iterable[tuple[bytes, bytes]]) -> li
 
 
 def _write_tree(output: PageOutput, level: int, rows: Iterable[tuple[bytes, int]]) -> ListRun:
-    keys = (lists.list_key(level, number) for number in count())
+    keys = (index_lists.list_key(level, number) for number in count())
     children, size = _write_layer(output, keys, rows)
     height = 0
     while len(children) > 1:
@@ -186,7 +189,7 @@ def _write_layer(
         for page in _cut(rows):
             firsts.append(next(iter(page)))
             sizes.append(len(page))
-            yield next(keys), lists.encode_rows(page)
+            yield next(keys), index_lists.encode_rows(page)
 
     offsets = _write_pages(output, keyed())
     return list(zip(firsts, offsets, strict=True)), sum(sizes)

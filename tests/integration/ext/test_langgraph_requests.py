@@ -7,7 +7,7 @@ from langgraph.checkpoint.base import empty_checkpoint
 
 import headwater
 from headwater.ext.langgraph import HeadwaterSaver
-from headwater.producer.publish import markers as notes
+from headwater.producer.publish import markers
 from tests.support.clusters import fresh_config
 from tests.support.graphs import on
 from tests.support.processes import eventually
@@ -25,14 +25,14 @@ def begin_thread(hw):
 def test_the_policy_goes_with_the_first_change_and_again_if_it_is_lost(
     hw, monkeypatch, caplog, lost, waits, enabled
 ):
-    def queue(context, sent, original=notes._queue, **options):
+    def queue(context, sent, original=markers._queue, **options):
         if next(losses, None) is not None:
             sent.fail(headwater.Unavailable("lost"))
         return original(context, sent, **options)
 
     publisher, losses, waited = hw._context.publisher, iter(range(lost)), []
     wait = publisher.wait
-    monkeypatch.setattr(notes, "_queue", queue)
+    monkeypatch.setattr(markers, "_queue", queue)
     monkeypatch.setattr(publisher, "wait", lambda *args: waited.append(1) or wait(*args))
     name = begin_thread(hw)
     assert len(waited) == waits

@@ -11,8 +11,7 @@ from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.node.ownership import displaced_agents as returning
-from headwater.node.ownership import pending_starts as starting
+from headwater.node.ownership import displaced_agents, pending_starts
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually
 
@@ -36,7 +35,7 @@ def until(condition, what):
 
 @pytest.fixture
 def hw(headwater_kafka, monkeypatch):
-    monkeypatch.setattr(starting, "FIRST_CHOICE_S", 600.0)
+    monkeypatch.setattr(pending_starts, "FIRST_CHOICE_S", 600.0)
     config = fresh_config(headwater_kafka, partitions=4, heartbeat="200ms", lease="30s")
     with headwater.connect(config) as client:
         yield client
@@ -69,8 +68,8 @@ def waiting(node):
 
 
 def test_agents_start_on_their_assigned_nodes_and_return_after_a_restart(hw, node, monkeypatch):
-    monkeypatch.setattr(returning, "SETTLED_S", 0.0)
-    monkeypatch.setattr(returning, "_CHECK_S", 0.1)
+    monkeypatch.setattr(displaced_agents, "SETTLED_S", 0.0)
+    monkeypatch.setattr(displaced_agents, "_CHECK_S", 0.1)
     one, two = node("one"), node("two")
     of_one, of_two = await_each_other(one, two)
     for name in NAMES:

@@ -21,12 +21,12 @@ from headwater.client.internals import lifecycle_of
 from headwater.errors import AgentOwned, ConfigError, HeadwaterError
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind, RouteStatus
-from headwater.lifecycle import start_stop as lives
+from headwater.lifecycle import start_stop
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.node.ownership import reclaim
-from headwater.producer.sessions import lifetime as owning
+from headwater.producer.sessions import lifetime
 from tests.support.clusters import fresh_config
 from tests.support.processes import eventually, programs
 
@@ -346,7 +346,7 @@ def test_a_failing_agent_obeys_each_command(headwater_kafka, tmp_path):
 def test_a_steal_asks_again_if_the_node_takes_the_agent_back(
     headwater_kafka, tmp_path, monkeypatch
 ):
-    cell, ask = Cell(S.WAITING, "restore"), owning._ask_for_release
+    cell, ask = Cell(S.WAITING, "restore"), lifetime._ask_for_release
 
     def ask_and_stall(context, head):
         def is_back():
@@ -357,12 +357,12 @@ def test_a_steal_asks_again_if_the_node_takes_the_agent_back(
             impatient.setattr(reclaim, "_UNCLAIMED_S", 0.0)
             ask(context, head)
             eventually(is_back, PATIENCE_S, "the node takes it back")
-        monkeypatch.setattr(owning, "_ask_for_release", ask)
+        monkeypatch.setattr(lifetime, "_ask_for_release", ask)
 
     with Rig(headwater_kafka, tmp_path, [cell]) as rig:
         rig.arrange()
-        monkeypatch.setattr(owning, "_ask_for_release", ask_and_stall)
-        monkeypatch.setattr(lives, "patience_s", lambda *_: 0.5)
+        monkeypatch.setattr(lifetime, "_ask_for_release", ask_and_stall)
+        monkeypatch.setattr(start_stop, "patience_s", lambda *_: 0.5)
         rig.hw.open(cell.name, claim="steal").release()
 
 

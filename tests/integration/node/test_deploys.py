@@ -18,7 +18,6 @@ from headwater.fleet.records import CommandKind
 from headwater.fleet.routes.table import read_routes
 from headwater.kafka.consume.follower import Subscription
 from headwater.kafka.consume.reader import ReaderPool
-from headwater.lifecycle.messages import calls as calling
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.supervise import child_environment
@@ -364,7 +363,9 @@ def test_the_audit_does_not_make_a_function_rerun(hw, arguments, runs):
 
 def test_timeouts_with_a_slow_status_do_not_hold_up_other_replies(hw, monkeypatch):
     is_over = threading.Event()
-    monkeypatch.setattr(calling, "trouble_of", lambda *_: is_over.wait(PATIENCE) and "")
+    monkeypatch.setattr(
+        "headwater.lifecycle.messages.calls.trouble_of", lambda *_: is_over.wait(PATIENCE) and ""
+    )
 
     @headwater.function
     async def echo(ctx):

@@ -11,7 +11,7 @@ import pytest
 import headwater
 from headwater import AgentNotFound, Done
 from headwater.concurrency.clock import wall_ms
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.fleet.clients import Sender
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.derivation import (
@@ -23,7 +23,7 @@ from headwater.fleet.routes.derivation import (
 from headwater.fleet.routes.directory import RecentRoute
 from headwater.fleet.routes.table import LABELS
 from headwater.kafka import clients
-from headwater.lifecycle import delete as deleting
+from headwater.lifecycle import delete
 from headwater.lifecycle.reconcile import settle_life
 from headwater.log.lifecycle.entry import DeletionNote
 from headwater.log.messages.inboxes import inbox_id
@@ -69,17 +69,17 @@ def hw(running):
 @contextmanager
 def at(point, then):
     """Call ``then`` the first time that this thread reaches a point."""
-    thread, before, left = threading.current_thread(), crash.hook, [then]
+    thread, before, left = threading.current_thread(), crash_points.hook, [then]
 
     def hook(name):
         if name == point and threading.current_thread() is thread and left:
             left.pop()()
 
-    crash.hook = hook
+    crash_points.hook = hook
     try:
         yield
     finally:
-        crash.hook = before
+        crash_points.hook = before
     assert not left, f"{point} was not reached"
 
 
@@ -424,7 +424,7 @@ def test_a_session_that_is_fenced_before_its_note_deletes_no_child(hw, monkeypat
             state.spawn("fenced/1", kind=Echo)
         waits(hw, "fenced/1")
         fence = partial(agent._invalidate, headwater.SessionClosed("its lease has expired"))
-        monkeypatch.setattr(deleting, "DeletionNote", lambda **f: DeletionNote(**f | {"epoch": 0}))
+        monkeypatch.setattr(delete, "DeletionNote", lambda **f: DeletionNote(**f | {"epoch": 0}))
         with at("life.after_note", fence), pytest.raises(headwater.SessionClosed):
             agent.delete()
     assert hw.recover("fenced/1").head.exists

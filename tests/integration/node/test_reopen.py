@@ -13,7 +13,7 @@ from click.testing import CliRunner
 import headwater
 from headwater import AgentExists, AsyncClient, ConfigError, TooLarge
 from headwater.cli import cli
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.log.messages.inboxes import SourcePosition, inbox_id
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
@@ -81,11 +81,11 @@ def at(point, then):
         if name == point and threading.current_thread() is caller and left:
             left.pop()()
 
-    crash.hook = hook
+    crash_points.hook = hook
     try:
         yield
     finally:
-        crash.hook = None
+        crash_points.hook = None
 
 
 def test_a_send_starts_an_agent_and_reopens_it_once_for_each_key(hw):

@@ -12,11 +12,11 @@ from headwater.fleet.records import ProcessRole, RouteStatus
 from headwater.fleet.routes.table import read_routes
 from headwater.lifecycle.queries.finder import Selection
 from headwater.log.snapshots.index_lists import LifeStage
-from headwater.node.ownership import sleepers as sleeping
+from headwater.node.ownership import sleepers
 from headwater.process.program import heartbeats_of
 from headwater.recovery.bulk import noted_life
-from streams.snapshots.index import page_writer as paging
-from streams.snapshots.routes import spare_routes as retiring
+from streams.snapshots.index import page_writer
+from streams.snapshots.routes import spare_routes
 from tests.support.clusters import fresh_config
 from tests.support.living import Echo, Search, Sleeper, node_in_process
 from tests.support.processes import eventually
@@ -31,11 +31,11 @@ def running(headwater_kafka):
     config = fresh_config(headwater_kafka, partitions=2, lease=timedelta(seconds=30))
     with ExitStack() as stack:
         patch = stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(paging, "TAIL", 20)
-        patch.setattr(paging, "MOST_LISTED", (8, 32))
-        patch.setattr(paging, "LIST_PAGE_BYTES", 100)
-        patch.setattr(retiring, "MOST_KEPT", 0)
-        patch.setattr(sleeping, "_SHORTEST_S", 2.0)
+        patch.setattr(page_writer, "TAIL", 20)
+        patch.setattr(page_writer, "MOST_LISTED", (8, 32))
+        patch.setattr(page_writer, "LIST_PAGE_BYTES", 100)
+        patch.setattr(spare_routes, "MOST_KEPT", 0)
+        patch.setattr(sleepers, "_SHORTEST_S", 2.0)
         stack.enter_context(heartbeats_of(config.with_(node_id="c"), ProcessRole.COMPACTOR))
         stack.enter_context(compacting(config, cache_bytes=20_000))  # one agent a partition
         node = stack.enter_context(node_in_process(config, "n1", max_agents=10, sleep_after_s=0.3))

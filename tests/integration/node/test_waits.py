@@ -17,11 +17,11 @@ from headwater.client.watches import Watch
 from headwater.concurrency.waves import alone
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.derivation import route_without_node
-from headwater.lifecycle.messages import calls as calling
+from headwater.lifecycle.messages import calls
 from headwater.lifecycle.queries.results import ResultWatch
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
-from headwater.node.steps import drivers as step_drivers
+from headwater.node.steps import drivers
 from headwater.node.steps.watchdog import awaited_by
 from headwater.producer.messages.inbox_writer import InboxWriter
 from headwater.producer.ownership.claim import Takeover
@@ -231,7 +231,7 @@ def test_a_send_to_a_full_inbox_does_not_wait(hw, config):
 
 
 def test_the_most_waiting_steps_leave_threads_to_other_kinds(hw, node, monkeypatch):
-    monkeypatch.setattr(step_drivers, "_MOST_WAITING", 2)
+    monkeypatch.setattr(drivers, "_MOST_WAITING", 2)
     names = [started(hw, Waiter, "message") for _ in range(4)]
 
     def stepping():
@@ -339,7 +339,7 @@ def awaiting(hw, method, *args, **options):
 @pytest.mark.parametrize(
     ("owner", "method", "error"),
     [
-        (calling.ReplyReader, "recover", headwater.Unavailable),
+        (calls.ReplyReader, "recover", headwater.Unavailable),
         (InboxWriter, "_is_admitted", headwater.InDoubt),
     ],
 )
@@ -349,7 +349,7 @@ def test_the_timeout_of_a_call_covers_requests_that_hang(
     """Neither error is a ResultTimeout, which says that the message is stored."""
     name, answers, real = started(hw, Silent), threading.Event(), getattr(owner, method)
     monkeypatch.setattr(owner, method, lambda *args: answers.wait(PATIENCE_S) and real(*args))
-    timeout_s = 0.5 if owner is calling.ReplyReader else 5
+    timeout_s = 0.5 if owner is calls.ReplyReader else 5
 
     async def call():
         try:

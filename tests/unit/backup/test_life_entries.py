@@ -1,6 +1,5 @@
 """The life entries of the index in a backup."""
 
-from consumers.backup import eraser as erasing
 from consumers.backup.eraser import BackupEraser
 from headwater.backup import format as segments
 from headwater.backup.format import CHECKPOINTS, INDEX
@@ -58,7 +57,7 @@ def test_an_erasure_removes_the_older_ones():
 
 
 def test_a_restart_reads_only_recent_checkpoints_and_misses_no_erasure(monkeypatch):
-    monkeypatch.setattr(erasing, "RECENT", 2)
+    monkeypatch.setattr("consumers.backup.eraser.RECENT", 2)
     bench, author = Bench(rig := Rig()), Author("a")
     rig.store.checkpoints.update({b"other\0%d" % number: b"" for number in range(10)})
     rig.store.index[LIFE_KEY + b"a"] = labelled("erased")

@@ -17,7 +17,7 @@ import pytest
 from click.testing import CliRunner
 
 from headwater.cli import cli, output
-from headwater.cli.agents import show as agents
+from headwater.cli.agents import show
 from headwater.cli.fleet import failures, nodes
 from headwater.cli.output import age, counted, emit_columns, emit_table, size, table_lines, utc
 from headwater.diagnostics.text import LogFormatter, printable
@@ -40,12 +40,12 @@ def test_tables_in_a_pipe_are_complete(capsys: pytest.CaptureFixture[str]) -> No
 
 
 COLUMNS = {
-    "agents": agents._SHORT,
-    "agents --sort rto": agents._PREDICTED,
+    "agents": show._SHORT,
+    "agents --sort rto": show._PREDICTED,
     "nodes": nodes._SHORT,
     "nodes --agents": nodes._AGENTS,
-    "history": agents._HISTORY,
-    "snapshots": agents._SNAPSHOTS,
+    "history": show._HISTORY,
+    "snapshots": show._SNAPSHOTS,
     "failures": failures._SHORT,
     "start": "ID NODE EPOCH VERSION OUTCOME",
     "incident": "SECONDS BY ACTION MESSAGE",

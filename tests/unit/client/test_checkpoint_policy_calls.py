@@ -6,7 +6,7 @@ import pytest
 
 from headwater import ConfigError
 from headwater.config.checkpoint_policy import CheckpointPolicy
-from headwater.producer.publish import markers as notes
+from headwater.producer.publish import markers
 from headwater.testing import Harness
 
 QUARTER = timedelta(days=90)
@@ -41,13 +41,13 @@ def test_none_resets_one_setting_and_an_empty_call_all(hw):
 
 def test_a_call_that_is_overtaken_undoes_nothing(hw, monkeypatch):
     hw.set_checkpoint_policy("a", keep="1d", max_kept=3)
-    send_note = notes.send_note
+    send_note = markers.send_note
 
     def overtaken(*arguments):
         monkeypatch.undo()
         hw.set_checkpoint_policy("a", keep="90d", max_kept=None)
         return send_note(*arguments)
 
-    monkeypatch.setattr(notes, "send_note", overtaken)
+    monkeypatch.setattr(markers, "send_note", overtaken)
     hw.set_checkpoint_policy("a", compression="gzip")
     assert hw.checkpoint_policy("a") == CheckpointPolicy(keep=QUARTER, compression="gzip")

@@ -18,7 +18,7 @@ from langgraph.types import Command, interrupt
 
 import headwater
 from headwater.ext.langchain import HeadwaterMiddleware
-from headwater.ext.langgraph import _stop_gate as _stopping
+from headwater.ext.langgraph import _stop_gate
 from headwater.state.runtime.turn_stop import STOP_TOPIC
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.hosting import ID, THREAD, data, hosting, outside, shown
@@ -74,7 +74,7 @@ def test_a_command_is_applied_although_its_sibling_asks(host):
 @pytest.mark.long
 @pytest.mark.parametrize("place", ["node", "subgraph", "tool"])
 def test_the_update_that_follows_a_payment_survives_a_crash(place, monkeypatch):
-    monkeypatch.setattr(_stopping, "_GRACE_S", 60)
+    monkeypatch.setattr(_stop_gate, "_GRACE_S", 60)
     graph = graph_of(booking, lambda _: pay(2), state=Account)
     if place == "subgraph":
         graph = graph_of(graph, state=Account)
@@ -99,7 +99,7 @@ def test_the_update_that_follows_a_payment_survives_a_crash(place, monkeypatch):
 
 
 def test_a_parallel_model_does_not_cut_short_a_node_that_has_paid(host, monkeypatch):
-    monkeypatch.setattr(_stopping, "_GRACE_S", 60)
+    monkeypatch.setattr(_stop_gate, "_GRACE_S", 60)
     paid, asked = asyncio.Event(), asyncio.Event()
 
     async def paying(_):

@@ -21,8 +21,7 @@ from langgraph.types import RetryPolicy, interrupt
 
 import headwater
 from headwater.ext.langchain import HeadwaterMiddleware
-from headwater.ext.langgraph import HeadwaterSaver
-from headwater.ext.langgraph import _stop_gate as _stopping
+from headwater.ext.langgraph import HeadwaterSaver, _stop_gate
 from headwater.state.runtime.turn_stop import STOP_TOPIC, TurnPlace, was_stopped
 from headwater.testing import Harness, crash_at_every_point
 from tests.support.answers import answer_open
@@ -85,7 +84,7 @@ world = World()
 
 @pytest.fixture(autouse=True)
 def _no_grace(monkeypatch):
-    monkeypatch.setattr(_stopping, "_GRACE_S", 0)
+    monkeypatch.setattr(_stop_gate, "_GRACE_S", 0)
 
 
 @pytest.fixture
@@ -236,7 +235,7 @@ def test_an_effect_ends_and_the_next_does_not_begin(host, place, idempotent):
 
 
 def test_a_node_that_has_paid_returns_its_update(host, monkeypatch):
-    monkeypatch.setattr(_stopping, "_GRACE_S", 60)
+    monkeypatch.setattr(_stop_gate, "_GRACE_S", 60)
 
     async def nested(n):
         world.stop()

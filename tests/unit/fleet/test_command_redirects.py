@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from headwater import Config, Unavailable
-from headwater.fleet import command_redirects as following
+from headwater.fleet import command_redirects
 from headwater.fleet.command_redirects import CommandPursuit
 from headwater.fleet.records import (
     AgentResult,
@@ -70,8 +70,12 @@ def test_only_absent_agents_are_looked_up_and_again_after_an_outage(monkeypatch)
         send=lambda again: replies.append(reply(again, AgentResult(agent_id="moves", ok=True))),
     )
     routes = Mock(side_effect=[Unavailable("no leader"), [route("moves", "n2", 2)]])
-    monkeypatch.setattr(following, "own_directory", lambda _: nullcontext(Mock(routes=routes)))
-    found = following.follow(Config(bootstrap_servers="localhost:1"), control, [command], table, 60)
+    monkeypatch.setattr(
+        command_redirects, "own_directory", lambda _: nullcontext(Mock(routes=routes))
+    )
+    found = command_redirects.follow(
+        Config(bootstrap_servers="localhost:1"), control, [command], table, 60
+    )
     assert [(each.node_id, each.ok) for each in found] == [("n1", True), ("n2", True)]
     routes.assert_called_with(["moves"])
 

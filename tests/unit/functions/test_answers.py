@@ -9,7 +9,7 @@ from pydantic import BaseModel, field_validator
 
 import headwater
 from headwater import AnswerRefused, CallFailed
-from headwater.state.runtime import asked_questions as asked
+from headwater.state.runtime import asked_questions
 from headwater.testing import Harness
 from tests.support.answers import answer_open, open_question
 
@@ -70,7 +70,7 @@ def test_a_name_stays_used_after_a_restore(invoices):
 
 
 def test_a_name_past_the_limit_answers_nothing(invoices, monkeypatch):
-    monkeypatch.setattr(asked, "MOST_NAMES", 1)
+    monkeypatch.setattr(asked_questions, "MOST_NAMES", 1)
     with Harness(invoices) as h:
         h.start("a", kind=invoices, task=["pay", "ship"])
         h.send("a", True, topic="pay")

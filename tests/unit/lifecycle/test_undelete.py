@@ -8,10 +8,8 @@ import pytest
 import headwater
 from headwater import AgentNotFound, PointNotFound
 from headwater.config.checkpoint_policy import CheckpointPolicy
-from headwater.diagnostics import crash_points as crash
-from headwater.lifecycle import delete as deleting
-from headwater.lifecycle import restore as restoring
-from headwater.lifecycle import undelete as undeleting
+from headwater.diagnostics import crash_points
+from headwater.lifecycle import delete, restore, undelete
 from headwater.log.messages.inboxes import inbox_id
 from headwater.producer.messages import inbox_writer
 from headwater.recovery.history.time_travel import at
@@ -70,7 +68,7 @@ def undo_until(place, hw, agent_id, version, monkeypatch):
             raise Killed
 
     with monkeypatch.context() as patch, pytest.raises(Killed):
-        patch.setattr(crash, "hook", kill)
+        patch.setattr(crash_points, "hook", kill)
         hw.restore(agent_id, version)
 
 
@@ -157,7 +155,9 @@ def test_labels_that_are_set_during_the_deletion_return(
     if earlier:
         hw.set_labels("a", earlier)
     with monkeypatch.context() as patch:
-        patch.setattr(crash, "hook", lambda name: name == place and hw.set_labels("a", labels))
+        patch.setattr(
+            crash_points, "hook", lambda name: name == place and hw.set_labels("a", labels)
+        )
         hw.delete("a")
     hw.restore("a", version)
     assert hw.labels("a") == labels
@@ -172,7 +172,7 @@ def test_a_deletion_that_has_stalled_is_refused_and_loses_no_labels(harness, hw,
 
     version = write(hw, "a")
     with monkeypatch.context() as patch, pytest.raises(headwater.Unavailable, match="stalled"):
-        patch.setattr(crash, "hook", stall)
+        patch.setattr(crash_points, "hook", stall)
         hw.delete("a")
     hw.delete("a")
     hw.restore("a", version)
@@ -266,7 +266,7 @@ def test_nor_does_a_session_that_was_opened_before_the_undoing(hw, monkeypatch):
 @pytest.mark.parametrize("is_older_release", [False, True])
 def test_only_the_last_agent_of_an_id_gets_its_messages_back(hw, is_older_release, monkeypatch):
     if is_older_release:
-        monkeypatch.setattr(deleting, "keep_labels", lambda *_: None)
+        monkeypatch.setattr(delete, "keep_labels", lambda *_: None)
         monkeypatch.setattr(inbox_writer, "deletion_entries", lambda *_: {})
     version = write(hw, "a")
     furnish(hw, "a")
@@ -305,7 +305,7 @@ def test_labels_that_are_gone_refuse_the_undoing_of_the_whole_family(hw, monkeyp
     def gone(*_):
         raise PointNotFound("it is no longer kept")
 
-    monkeypatch.setattr(undeleting, "at", gone)
+    monkeypatch.setattr(undelete, "at", gone)
     with pytest.raises(PointNotFound, match="'labelled' cannot be undone"):
         hw.restore("a", agent.version)
     assert not list(hw.agents())
@@ -317,7 +317,7 @@ def test_a_version_that_lacks_later_effects_is_refused_once_the_last_is_gone(hw,
             with agent.change() as state:
                 state.step = step
     hw.delete("a")
-    monkeypatch.setattr(restoring, "last_state", lambda *_: None)
+    monkeypatch.setattr(restore, "last_state", lambda *_: None)
     with pytest.raises(PointNotFound, match="its last version, which lists its effects"):
         hw.restore("a", 1)
     hw.restore("a", 2)

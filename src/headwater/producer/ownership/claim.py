@@ -32,7 +32,7 @@ from headwater.fleet.commands import new_command
 from headwater.fleet.records import AgentReport, Command, CommandKind
 from headwater.kafka.health.broker_clock import broker_clock
 from headwater.kafka.health.round_trips import round_trips_of
-from headwater.kafka.topics import setup as topics
+from headwater.kafka.topics import setup
 from headwater.log.chain import record_digest
 from headwater.log.fold import Head
 from headwater.log.messages.limits import PermitHolder
@@ -237,7 +237,7 @@ def ask_for_release(config: Config, agent_id: str, node_id: str, epoch: int = 0)
     """Ask the node that owns an agent in ``epoch`` to release it. A process that is not a node
     ignores this: its session has to end, or its lease to expire.
     """
-    topics.connect_fleet(config)
+    setup.connect_fleet(config)
     sender = Sender(config)
     try:
         command = release_command(config, agent_id, node_id, epoch)

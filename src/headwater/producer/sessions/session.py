@@ -35,7 +35,7 @@ from headwater.log.fold import VERSIONED, Head
 from headwater.producer.effects.ledger import EffectLedger
 from headwater.producer.effects.ledger_writer import LedgerWriter, SessionEffects
 from headwater.producer.ownership.claim import Claim, Claimant, ClaimAttempt
-from headwater.producer.publish import in_doubt as doubt
+from headwater.producer.publish import in_doubt
 from headwater.producer.publish.appender import event_time_ms
 from headwater.producer.publish.head_follower import HeadFollower
 from headwater.producer.publish.large_patches import in_one_record
@@ -156,7 +156,7 @@ class Session(WritingSession):
 
     def _renew_claim(self) -> None:
         self._settle_all()
-        for _ in range(doubt.CLAIMS_IN_A_ROW):
+        for _ in range(in_doubt.CLAIMS_IN_A_ROW):
             if not self._context.lease.holds(self._claim.generation):
                 self._resolve()
 
@@ -415,7 +415,7 @@ class Session(WritingSession):
             self._unreported.abandon(pending, Hazard.REPETITION if is_retryable else Hazard.NONE)
             pending.flight.suspect(pending)
         if means_not_sent:
-            raise doubt.in_doubt_error(self.agent_id, pending) from error
+            raise in_doubt.in_doubt_error(self.agent_id, pending) from error
 
     def _confirmed(self, pending: Pending) -> None:
         if self._invalidated is not None:
@@ -429,8 +429,8 @@ class Session(WritingSession):
         if not (pending.settled or pending.dropped):
             self._check_blocked()
             if pending.has_failed or not pending.wait_is_over():
-                raise doubt.in_doubt_error(self.agent_id, pending)
-            if self._is_deleting and doubt.has_deleted(self._context, self._claim, pending):
+                raise in_doubt.in_doubt_error(self.agent_id, pending)
+            if self._is_deleting and in_doubt.has_deleted(self._context, self._claim, pending):
                 return
             # Its report has no offset, the lease lapsed before it (a broker's failover can do
             # that), or the doubt is about another record: the log knows whether this one counts.
@@ -457,7 +457,9 @@ class Session(WritingSession):
 
     def _error_of(self, report: OutcomeReport) -> HeadwaterError | None:
         lost = report.settled.dropped or report.settled.dropped_checkpoints
-        return doubt.dropped_error(self.agent_id, self._version, report.settled) if lost else None
+        return (
+            in_doubt.dropped_error(self.agent_id, self._version, report.settled) if lost else None
+        )
 
     def _resolve(self) -> None:
         """Claim the agent again, at the next epoch, and read which records stand before that.
@@ -470,12 +472,12 @@ class Session(WritingSession):
         self._flight.interrupted = True
         left = self._flight.freeze()
         try:
-            claim = doubt.claim_again(
+            claim = in_doubt.claim_again(
                 self._context.claimer, self._who, self._claim.epoch, self._tried
             )
             if not claim.admitted:
                 raise self._fence(claim.recovered.head)
-            applied = doubt.count_applied(left, self._tried, claim.recovered.head.hash)
+            applied = in_doubt.count_applied(left, self._tried, claim.recovered.head.hash)
             claims.discard(*(nonce for nonce in self._nonces() if nonce != claim.nonce))
             self._adopt(claim)
             self.recovered = claim.recovered
@@ -484,7 +486,7 @@ class Session(WritingSession):
             for pending in self._flight.unknown_to_callers():
                 was_in_state = pending is not self._flight.sending
                 self._unreported.add(pending, Hazard.NONE if was_in_state else Hazard.OVERWRITE)
-            doubt.settled(left, applied)
+            in_doubt.settled(left, applied)
             self._tried, self._flight = [], self._new_flight(claim)
         finally:
             if self._invalidated is not None:  # by another thread, which did not know these claims
@@ -652,7 +654,7 @@ class Session(WritingSession):
         self._is_deleting = kind == "DELETE"
         was_owner = sent is not None or self._context.lease.holds(self._claim.generation)
         try:
-            for _ in doubt.attempts_within_lease(self.agent_id, f"its {kind}", self._patience_s):
+            for _ in in_doubt.attempts_within_lease(self.agent_id, f"its {kind}", self._patience_s):
                 if sent is None and self._is_stopped():
                     break
                 claim, pending, sent = self._claim, sent, None

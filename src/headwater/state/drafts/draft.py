@@ -15,12 +15,12 @@ import msgspec
 
 from headwater.errors import ChangeRejected, TooLarge, UnsupportedValue
 from headwater.state.diff import diff_values
-from headwater.state.drafts import spawn as spawning
 from headwater.state.drafts.assignments import SHARING
 from headwater.state.drafts.dropped_fields import DraftObjects
 from headwater.state.drafts.loans import Loan, Loans, Place, at, entries_of
 from headwater.state.drafts.popped_views import forward_to
 from headwater.state.drafts.sequence_views import ListView, MessagesView, SetView
+from headwater.state.drafts.spawn import spawn
 from headwater.state.drafts.views import (
     ENDED,
     READ_ONLY,
@@ -46,8 +46,7 @@ from headwater.state.patch import (
     packed_op,
     roll_back,
 )
-from headwater.state.runtime import belongings
-from headwater.state.runtime import lifecycle as life
+from headwater.state.runtime import belongings, lifecycle
 from headwater.state.runtime.entries import RUNTIME, is_reserved
 from headwater.state.runtime.inbox import Inbox, MessageSource
 from headwater.state.values.codec import SCALARS, pack
@@ -618,20 +617,20 @@ class StateView(Proxy):
     @property
     def children(self) -> dict[str, str]:
         """The kind of each agent that this one has spawned, by id."""
-        return dict(self._recorder.tool_contexts.get(RUNTIME, {}).get(life.CHILDREN, {}))
+        return dict(self._recorder.tool_contexts.get(RUNTIME, {}).get(lifecycle.CHILDREN, {}))
 
     @property
     def parent(self) -> str | None:
         """The id of the agent that spawned this one."""
-        return life.parent_of(self._recorder.document)
+        return lifecycle.parent_of(self._recorder.document)
 
     def spawn(
         self,
         agent_id: IdLike,
         *,
-        kind: life.KindLike,
+        kind: lifecycle.KindLike,
         task: Any = None,
-        labels: life.LabelsLike | None = None,
+        labels: lifecycle.LabelsLike | None = None,
         topic: str = "children",
         retry: bool = False,
     ) -> str:
@@ -644,7 +643,7 @@ class StateView(Proxy):
         With ``retry``, a child whose error was taken runs again: it continues from its state, with
         ``task`` if that is given. Each retry is answered by one more message.
         """
-        return spawning.spawn(self._recorder, agent_id, kind, task, labels, topic, retry=retry)
+        return spawn(self._recorder, agent_id, kind, task, labels, topic, retry=retry)
 
     @property
     def attached(self) -> dict[str, bool]:
@@ -667,11 +666,11 @@ class StateView(Proxy):
         """Undo :meth:`attach`, if that was called."""
         belongings.detach(self._recorder, agent_id)
 
-    def then(self, following: life.NextStep) -> None:
+    def then(self, following: lifecycle.NextStep) -> None:
         """Store a ``Wait``, ``Done`` or ``Failed`` as part of this change. This works like
         returning it from the step, but a crash cannot separate it from the change.
         """
-        life.set_next(self._recorder, following)
+        lifecycle.set_next(self._recorder, following)
 
     def _stored(self) -> Any:
         recorder = self._recorder

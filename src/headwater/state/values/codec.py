@@ -41,7 +41,7 @@ import msgspec
 from msgspec.msgpack import Ext
 
 from headwater.errors import PathItem, UndecodableRecord, UnsupportedValue, format_path
-from headwater.state.values import scalars as special
+from headwater.state.values import scalars
 from headwater.state.values.scalars import Refused
 
 MAX_DEPTH = 100
@@ -265,7 +265,7 @@ def _is_simple(value: Any, level: int) -> bool:
 def _check(value: Any, level: int) -> None:
     """Raise `Refused` if a decoded value is nested too deeply, or has a key that is not a str."""
     kind = type(value)
-    if kind in SCALARS or kind in special.PACKERS:
+    if kind in SCALARS or kind in scalars.PACKERS:
         return
     if level >= MAX_DEPTH:
         raise Refused(TOO_DEEP)
@@ -288,9 +288,9 @@ def _prepare(value: Any, level: int, encode: _Encode, strict: bool) -> Any:
     kind = type(value)
     if kind in SCALARS:
         if strict and kind is int and not -(2**63) <= value < 2**64:
-            return special.pack_big_int(value)
-        return special.check_text(value) if strict and kind is str else value
-    packer = special.PACKERS.get(kind)
+            return scalars.pack_big_int(value)
+        return scalars.check_text(value) if strict and kind is str else value
+    packer = scalars.PACKERS.get(kind)
     if packer is not None:
         return packer(value)
     container = _CONTAINERS.get(kind)
@@ -310,7 +310,7 @@ def _prepare_dict(value: dict[Any, Any], level: int, encode: _Encode, strict: bo
         if type(key) is not str:
             raise Refused(f"a map with a key of type {type(key).__name__}, not str")
         if strict:
-            special.check_text(key)
+            scalars.check_text(key)
         try:
             prepared[key] = _prepare(item, level, encode, strict)
         except Refused as error:
@@ -333,11 +333,11 @@ def _prepare_list(value: Sequence[Any], level: int, encode: _Encode, strict: boo
 
 
 def _prepare_tuple(value: tuple[Any, ...], level: int, encode: _Encode, strict: bool) -> Any:
-    return Ext(special.TUPLE, encode(_prepare_list(value, level, encode, strict)))
+    return Ext(scalars.TUPLE, encode(_prepare_list(value, level, encode, strict)))
 
 
 def _prepare_set(value: Any, level: int, encode: _Encode, strict: bool) -> Any:
-    code = special.SET if type(value) is set else special.FROZENSET
+    code = scalars.SET if type(value) is set else scalars.FROZENSET
     elements = sorted(encode(_prepare(item, level, encode, strict)) for item in value)
     return Ext(code, _encode([msgspec.Raw(element) for element in elements]))
 
@@ -367,23 +367,23 @@ def _unpack_set(data: memoryview, kind: type[Any]) -> Any:
 
 
 def _unpack_extension(code: int, data: memoryview) -> Any:
-    if code == special.TUPLE:
+    if code == scalars.TUPLE:
         return _unpack_tuple(data, _decode)
-    if code == special.SET:
+    if code == scalars.SET:
         return _unpack_set(data, set)
-    if code == special.FROZENSET:
+    if code == scalars.FROZENSET:
         return _unpack_set(data, frozenset)
-    unpacker = special.UNPACKERS.get(code)
+    unpacker = scalars.UNPACKERS.get(code)
     if unpacker is None:
         raise ValueError(f"unknown extension {code}")
     return unpacker(bytes(data))
 
 
 def _unpack_in_set(code: int, data: memoryview) -> Any:
-    if code == special.TUPLE:
+    if code == scalars.TUPLE:
         return _unpack_tuple(data, _decode_element)
-    if code == special.DATETIME:
-        return special.unpack_element_datetime(bytes(data))
+    if code == scalars.DATETIME:
+        return scalars.unpack_element_datetime(bytes(data))
     return _unpack_extension(code, data)
 
 
@@ -461,7 +461,7 @@ _DEEPEST = 2 * MAX_DEPTH + 56
 _SCANNED_BYTES, _USUAL_LEVELS = 2048, 32
 _OPENS = {*range(0x81, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)}
 _NEVER_OPENS = bytes(set(range(256)) - _OPENS)
-_NESTING = frozenset({special.TUPLE, special.SET, special.FROZENSET, special.DATETIME})
+_NESTING = frozenset({scalars.TUPLE, scalars.SET, scalars.FROZENSET, scalars.DATETIME})
 # By an item's first byte: the bytes of its length, or of its content where that has a fixed size.
 _LENGTH_BYTES = {
     0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4,

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from consumers.retention import expiry_share as sharing
+from consumers.retention import expiry_share
 from consumers.retention.expiry_share import ExpiryShare
 from headwater.config import Config
 from headwater.errors import Fenced
@@ -15,7 +15,7 @@ KEEPS = [None, "1h"]
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now_s=0.0)
-    monkeypatch.setattr(sharing, "suspended_clock", lambda: clock.now_s)
+    monkeypatch.setattr(expiry_share, "suspended_clock", lambda: clock.now_s)
     return clock
 
 

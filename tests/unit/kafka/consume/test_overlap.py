@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from headwater import Unavailable
-from headwater.concurrency import renewal as renewing
+from headwater.concurrency.renewal import Renewal
 from headwater.concurrency.threads import current_caller, together
 from headwater.config import Config
 from headwater.errors import TopicsReplaced
@@ -147,10 +147,10 @@ def test_a_short_distance_is_measured_again_and_a_new_client_does_not_hide_it():
 
 
 def test_one_renewal_at_a_time_begins_at_half_of_the_lifetime(monkeypatch):
-    renewal, answered, begun = renewing.Renewal(10), threading.Event(), []
+    renewal, answered, begun = Renewal(10), threading.Event(), []
 
     def call_at(now_s):
-        monkeypatch.setattr(renewing, "suspended_clock", lambda: now_s)
+        monkeypatch.setattr("headwater.concurrency.renewal.suspended_clock", lambda: now_s)
         renewal.start_if_due(now_s, lambda: (begun.append(now_s), answered.wait(30), fail("down")))
 
     for now_s in (4, 5, 20):

@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, Unavailable
 from headwater.kafka import clients
-from headwater.kafka.groups import coordinator as groups
+from headwater.kafka.groups import coordinator
 from headwater.kafka.topics.acls import _group_operations
 from headwater.upgrade.stopped import check_no_services
 
@@ -34,7 +34,7 @@ class Admin:
 
 def answer_with(monkeypatch, *codes):
     monkeypatch.setattr(clients, "admin", lambda _: Admin(left, alive))
-    monkeypatch.setattr(groups, "_FIRST_ATTEMPT_S", 0.01)
+    monkeypatch.setattr(coordinator, "_FIRST_ATTEMPT_S", 0.01)
     left, alive = list(codes), WeakSet()
 
 
@@ -47,7 +47,7 @@ def test_rights_are_asked_for_again_by_a_new_client_until_the_timeout(monkeypatc
     assert _group_operations(CONFIG, "g") == {"g": set()}
     answer_with(monkeypatch, *codes)
     with pytest.raises(KafkaException, match=code or "_TIMED_OUT"):
-        groups.describe_group(CONFIG, "g", 0.01)
+        coordinator.describe_group(CONFIG, "g", 0.01)
 
 
 def test_an_upgrade_does_not_take_unlisted_groups_for_empty(monkeypatch):

@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from headwater import Config, Unavailable
 from headwater.console import sources
-from headwater.kafka.consume import offset_survey as survey
+from headwater.kafka.consume import offset_survey
 from headwater.kafka.health import stranded
 
 UP, DOWN, SLOW = None, KafkaError._TRANSPORT, KafkaError._TIMED_OUT
@@ -55,8 +55,10 @@ def test_the_client_that_it_is_compared_with_may_be_stranded_too(monkeypatch):
 
 
 def test_a_survey_that_needs_every_answer_has_its_client_checked(monkeypatch):
-    monkeypatch.setattr(survey, "list_offsets", Mock(side_effect=Unavailable("no broker")))
-    offsets = survey.OffsetSurvey(Config(bootstrap_servers="127.0.0.1:1"), Mock(), soon_s=None)
+    monkeypatch.setattr(offset_survey, "list_offsets", Mock(side_effect=Unavailable("no broker")))
+    offsets = offset_survey.OffsetSurvey(
+        Config(bootstrap_servers="127.0.0.1:1"), Mock(), soon_s=None
+    )
     with pytest.raises(Unavailable):
         offsets.ends("events", [0])
     offsets.admin.replace_if_stranded.assert_called_once()

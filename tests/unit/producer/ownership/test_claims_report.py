@@ -9,14 +9,14 @@ import pytest
 from headwater.config import Config
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport
-from headwater.producer.ownership import held_claims as releasing
+from headwater.producer.ownership import held_claims
 from headwater.producer.ownership.held_claims import Claims
 from tests.support.fleetlings import beat
 
 
 def test_heartbeats_list_the_claims_of_a_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many agents take several heartbeats; a claim that was given up is not listed again."""
-    monkeypatch.setattr(releasing, "_REPORTED", 2)
+    monkeypatch.setattr(held_claims, "_REPORTED", 2)
     lease: Any = None
     claims = Claims(Config(bootstrap_servers="127.0.0.1:1"), 1, lease)
     first = beat()

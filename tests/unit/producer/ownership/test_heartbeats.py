@@ -12,7 +12,7 @@ import pytest
 from headwater.config import Config
 from headwater.fleet import nodes
 from headwater.fleet.nodes import ReceivedHeartbeat
-from headwater.node import fleet_follower as fleet
+from headwater.node import fleet_follower
 from headwater.node.fleet_follower import FleetFollower
 from headwater.producer.ownership import heartbeats
 from headwater.producer.ownership.heartbeats import HeartbeatReader, HeartbeatTracker
@@ -154,7 +154,7 @@ def test_a_nodes_clock_starts_after_each_reader_was_positioned(
 ) -> None:
     """Also after an error has ended the reader before."""
     clock = FakeClock()
-    monkeypatch.setattr(fleet, "HeartbeatFeed", lambda *_, **__: SlowFeed(clock))
+    monkeypatch.setattr(fleet_follower, "HeartbeatFeed", lambda *_, **__: SlowFeed(clock))
     made = FleetFollower(Config(bootstrap_servers="none:1", node_id="n"), Y)
     made.heartbeats = HeartbeatTracker(clock)
     stop = threading.Event()

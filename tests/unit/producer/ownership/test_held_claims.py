@@ -12,7 +12,7 @@ from headwater.config import Config
 from headwater.errors import Unavailable
 from headwater.log.chain import partition_of
 from headwater.log.fold import new_agent
-from headwater.producer.ownership import held_claims as releasing
+from headwater.producer.ownership import held_claims
 from headwater.producer.ownership.held_claims import Claims
 from headwater.recovery import Recovered
 from headwater.recovery.recover import HeadsOnly
@@ -53,7 +53,7 @@ class ReleasingLease:
 
 def test_an_agent_that_cannot_be_read_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     """They are in different partitions."""
-    monkeypatch.setattr(releasing, "HeadsOnly", Heads)
+    monkeypatch.setattr(held_claims, "HeadsOnly", Heads)
     lease: Any = ReleasingLease()
     claims = Claims(Config(bootstrap_servers="127.0.0.1:1"), 8, lease)
     claims.add({})

@@ -10,7 +10,7 @@ from headwater.config import Config
 from headwater.kafka.errors import to_headwater
 from headwater.kafka.health import quotas
 from headwater.producer.ownership.lease import Heartbeats
-from headwater.producer.publish import pacer as pacing
+from headwater.producer.publish import pacer as pacer_module
 
 PART = 900_000
 
@@ -18,7 +18,7 @@ PART = 900_000
 @pytest.fixture
 def clock(monkeypatch):
     clock = SimpleNamespace(now_s=1000.0, monotonic=lambda: clock.now_s)
-    for module in (pacing, quotas):
+    for module in (pacer_module, quotas):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(quotas, "_process", quotas._ProcessThrottling())
     return clock
@@ -31,7 +31,7 @@ def heartbeats():
 
 @pytest.fixture
 def pacer(clock, heartbeats):
-    made = pacing.Pacer(heartbeats, lease_s=3.0)
+    made = pacer_module.Pacer(heartbeats, lease_s=3.0)
     made.admit(PART, lambda *_: None)(None, None)
     return made
 

@@ -5,8 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from headwater import Config, Conflict
-from headwater.producer.publish import group_commit
-from headwater.producer.publish import rival_queue as rivals
+from headwater.producer.publish import group_commit, rival_queue
 from headwater.producer.publish.group_commit import Contest, TryAgain, repeat
 from headwater.producer.publish.rival_queue import RivalQueue
 
@@ -16,7 +15,7 @@ ME = b"me"
 @pytest.fixture
 def clock(monkeypatch):
     made = SimpleNamespace(now=0.0, monotonic=lambda: made.now)
-    monkeypatch.setattr(rivals, "time", made)
+    monkeypatch.setattr(rival_queue, "time", made)
     monkeypatch.setattr(group_commit, "time", made)
     return made
 

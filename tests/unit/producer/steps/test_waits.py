@@ -21,7 +21,7 @@ from headwater.log.fold import genesis
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.node.hosted import kind_of
 from headwater.node.limits.queue_places import Places
-from headwater.node.ownership import pending_starts as starting
+from headwater.node.ownership.pending_starts import PendingStarts
 from headwater.recovery import index
 from streams.snapshots.index.wait_review import WaitReview
 from streams.snapshots.routes.reconciler import Reconciler
@@ -124,7 +124,7 @@ def test_an_ageing_read_of_the_index_is_renewed_once_and_holds_up_no_call(monkey
 def pending_starts(monkeypatch, round_trip_s, room):
     """Agents 0 to 9 wait for a node; the even ones are left to this one."""
     clock, kind = ManualClock(), kind_of(Worker)
-    monkeypatch.setattr(starting, "suspended_clock", clock)
+    monkeypatch.setattr("headwater.node.ownership.pending_starts.suspended_clock", clock)
     assignment = SimpleNamespace(node=lambda name, _: "nm"[int(name) % 2])
     routes = [Route(agent_id=str(number), kind=kind.name, node_id="") for number in range(10)]
     client = SimpleNamespace(node_id="n", config=cluster(round_trip_s))
@@ -133,7 +133,7 @@ def pending_starts(monkeypatch, round_trip_s, room):
         Places(None, {}, clock, wiring()),
         SimpleNamespace(assignment=lambda: assignment),
     )
-    starts = starting.PendingStarts(host, fleet, lambda: room, int)
+    starts = PendingStarts(host, fleet, lambda: room, int)
     starts.room_for = lambda _: room
     for route in routes:
         starts.take(route.agent_id, route)

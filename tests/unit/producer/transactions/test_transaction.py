@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 
 from headwater import Conflict
-from headwater.diagnostics import crash_points as crash
+from headwater.diagnostics import crash_points
 from headwater.errors import AgentOwned, ChangeRejected, ChangesDropped, Unavailable
 from headwater.producer.ownership.claim import Claimant
 from headwater.producer.sessions.async_session import AsyncSession
@@ -72,11 +72,11 @@ def test_a_signal_interrupts_a_transaction(
 
     session = process.open()
     append(session, "before")
-    monkeypatch.setattr(crash, "hook", strike)
+    monkeypatch.setattr(crash_points, "hook", strike)
     with pytest.raises(KeyboardInterrupt), process.transaction() as tx:
         tx.change(session).messages.append("both")
         tx.change(FREE).messages.append("both")
-    monkeypatch.setattr(crash, "hook", None)
+    monkeypatch.setattr(crash_points, "hook", None)
     committed = place == "after_commit"
     if asked:
         assert tx.settle() is committed
@@ -189,11 +189,11 @@ def test_write_skew_is_found_before_the_rival_has_committed(process, monkeypatch
 
     def commit_second(place):
         if place == "transaction.before_commit":
-            monkeypatch.setattr(crash, "hook", None)
+            monkeypatch.setattr(crash_points, "hook", None)
             with pytest.raises(Conflict):
                 second.commit()
 
-    monkeypatch.setattr(crash, "hook", commit_second)
+    monkeypatch.setattr(crash_points, "hook", commit_second)
     with process.transaction() as first:
         first.change("left").step = first.change("right").step + 1
     assert (first.committed, second.committed) == (True, False)

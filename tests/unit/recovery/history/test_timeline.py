@@ -9,7 +9,7 @@ import pytest
 
 from headwater import Done, Failed, HostedAgent, Wait
 from headwater.log.lifecycle.step_marks import StepMarks, decode_mark
-from headwater.node.steps import observer as observing
+from headwater.node.steps import observer
 from headwater.testing import Harness
 
 
@@ -70,8 +70,8 @@ def test_a_life_with_an_effect_a_child_a_wait_and_messages():
 
 
 def test_a_step_lasts_beyond_its_last_change_and_idle_steps_leave_nothing(monkeypatch):
-    now = [observing.wall_ms() + 60_000]
-    monkeypatch.setattr(observing, "wall_ms", lambda: now[0])
+    now = [observer.wall_ms() + 60_000]
+    monkeypatch.setattr(observer, "wall_ms", lambda: now[0])
     writes = iter([True, False, False, True])
 
     class Slow(HostedAgent):
@@ -108,12 +108,12 @@ def test_tracebacks_are_bounded_have_no_locals_and_end_with_an_erasure(caplog):
         harness.start("r", kind=Raising, task="\ud83d" + "x" * 100_000)
         harness.advance("10m")
         steps = [each for each in harness.timeline("r") if each.kind == "step"]
-        assert len(steps) == len(harness.errors) > observing.MOST_TRACEBACKS
+        assert len(steps) == len(harness.errors) > observer.MOST_TRACEBACKS
         assert all(each.error.startswith("ValueError") and not each.is_open for each in steps)
         texts = [each.traceback for each in steps if each.traceback]
-        assert len(texts) == observing.MOST_TRACEBACKS
+        assert len(texts) == observer.MOST_TRACEBACKS
         assert texts[0].startswith("KeyError: 10") and "raise ValueError(" in texts[0]
-        assert "LOCALVALUE" not in texts[0] and len(texts[0]) <= observing.LONGEST_TRACEBACK
+        assert "LOCALVALUE" not in texts[0] and len(texts[0]) <= observer.LONGEST_TRACEBACK
         late = SimpleNamespace(session=harness._fleet.node.slots["r"].abandoned)
         harness.call("r", lambda agent: agent.delete(erase=True))
         harness.call("r", lambda agent: None)
@@ -125,8 +125,8 @@ def test_a_long_traceback_keeps_its_first_cause_and_its_error():
     error = KeyError("first")
     for number in range(50):
         error, error.__cause__ = ValueError(f"{number}" * 500), error
-    text = observing._bounded(observing._format(error))
-    assert len(text) == observing.LONGEST_TRACEBACK
+    text = observer._bounded(observer._format(error))
+    assert len(text) == observer.LONGEST_TRACEBACK
     assert text.startswith("KeyError: 'first'") and text.endswith("49" * 500)
 
 
@@ -138,9 +138,9 @@ def test_a_step_that_hangs_shows_where(is_async):
 
         task = asyncio.create_task(hanging())
         await asyncio.sleep(0)
-        return observing._format(task)
+        return observer._format(task)
 
     def hanging():
-        return observing._format(threading.current_thread())
+        return observer._format(threading.current_thread())
 
     assert "in hanging\n" in "".join(asyncio.run(in_a_task()) if is_async else hanging())

@@ -17,7 +17,7 @@ import pytest
 
 from headwater.errors import UndecodableRecord, UnsupportedValue
 from headwater.state.values import codec as state_values
-from headwater.state.values import scalars as special
+from headwater.state.values import scalars
 from headwater.state.values.codec import (
     MAX_DEPTH,
     canonical,
@@ -42,7 +42,7 @@ class Text(str):
     __slots__ = ()
 
 
-class Zone(special.RecordedZone):
+class Zone(scalars.RecordedZone):
     pass
 
 
@@ -114,7 +114,7 @@ def test_depth_limit_is_the_same_for_packing_and_unpacking(name: str) -> None:
         pack(deepest, ("data",))
     packed = b"\x91" * (MAX_DEPTH + 1) + b"\x01"
     if name in ("tuple", "frozenset"):
-        code = special.TUPLE if name == "tuple" else special.FROZENSET
+        code = scalars.TUPLE if name == "tuple" else scalars.FROZENSET
         packed = b"\x01"
         for _ in range(MAX_DEPTH + 1):
             packed = msgspec.msgpack.encode(msgspec.msgpack.Ext(code, b"\x91" + packed))
@@ -169,28 +169,28 @@ MIDNIGHT = "2026-01-01T00:00:00.000000"
                 (0, b""),
                 (9, b""),
                 (-2, b"x"),
-                (special.TUPLE, b"\x01"),
-                (special.TUPLE, b""),
-                (special.SET, b"\x92\x01\x01"),
-                (special.SET, b"\x92\x01\xc3"),
-                (special.SET, b"\x91\x90"),
-                (special.DATE, b"2026-13-01"),
-                (special.DATE, b"\xff"),
-                (special.DATE, b"20260101"),
-                (special.UUID_, b"short"),
-                (special.DECIMAL, b"nonsense"),
-                (special.DECIMAL, b""),
-                (special.DECIMAL, b"1_0"),
-                (special.DATETIME, b"\x90"),
-                (special.DATETIME, pack(["2026-01-01T00:00:00+01:00", 0, None])),
-                (special.DATETIME, pack(["2026-01-01T00:00:00", 0, None])),
-                (special.DATETIME, pack(["2026-01-01T24:00:00.000000", 0, None])),
-                (special.DATETIME, pack([MIDNIGHT, 2, None])),
-                (special.DATETIME, pack([MIDNIGHT, 0, 86_400_000_000])),
-                (special.DATETIME, pack([MIDNIGHT, 0, {}])),
-                (special.DATETIME, pack([MIDNIGHT, 0, [1, 2]])),
-                (special.DATETIME, pack([MIDNIGHT, 0, "Europe/Berlin"])),
-                (special.DATETIME, pack([MIDNIGHT, 0, ["Europe/Berlin", 86_400_000_000]])),
+                (scalars.TUPLE, b"\x01"),
+                (scalars.TUPLE, b""),
+                (scalars.SET, b"\x92\x01\x01"),
+                (scalars.SET, b"\x92\x01\xc3"),
+                (scalars.SET, b"\x91\x90"),
+                (scalars.DATE, b"2026-13-01"),
+                (scalars.DATE, b"\xff"),
+                (scalars.DATE, b"20260101"),
+                (scalars.UUID_, b"short"),
+                (scalars.DECIMAL, b"nonsense"),
+                (scalars.DECIMAL, b""),
+                (scalars.DECIMAL, b"1_0"),
+                (scalars.DATETIME, b"\x90"),
+                (scalars.DATETIME, pack(["2026-01-01T00:00:00+01:00", 0, None])),
+                (scalars.DATETIME, pack(["2026-01-01T00:00:00", 0, None])),
+                (scalars.DATETIME, pack(["2026-01-01T24:00:00.000000", 0, None])),
+                (scalars.DATETIME, pack([MIDNIGHT, 2, None])),
+                (scalars.DATETIME, pack([MIDNIGHT, 0, 86_400_000_000])),
+                (scalars.DATETIME, pack([MIDNIGHT, 0, {}])),
+                (scalars.DATETIME, pack([MIDNIGHT, 0, [1, 2]])),
+                (scalars.DATETIME, pack([MIDNIGHT, 0, "Europe/Berlin"])),
+                (scalars.DATETIME, pack([MIDNIGHT, 0, ["Europe/Berlin", 86_400_000_000]])),
             ]
         ),
     ],
@@ -210,7 +210,7 @@ def test_decimals_do_not_depend_on_the_context() -> None:
         assert pack(Decimal("1E+5")) == expected
         assert repr(unpack(pack(Decimal("1.23456")))) == "Decimal('1.23456')"
         with pytest.raises(UndecodableRecord):
-            unpack(msgspec.msgpack.encode(EXT(special.DECIMAL, b"nonsense")))
+            unpack(msgspec.msgpack.encode(EXT(scalars.DECIMAL, b"nonsense")))
 
 
 def test_integers_of_any_size() -> None:
@@ -235,7 +235,7 @@ def elsewhere(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
             raise ZoneInfoNotFoundError(key)
         return ZoneInfo("Asia/Kathmandu")
 
-    monkeypatch.setattr(special, "ZoneInfo", other)
+    monkeypatch.setattr(scalars, "ZoneInfo", other)
 
 
 @pytest.mark.usefixtures("elsewhere")
@@ -270,7 +270,7 @@ def test_an_installed_zone_comes_back_as_itself() -> None:
     assert unpack(HERE["datetime"]).tzinfo is BERLIN
     assert unpack(HERE["set"]) == SETS["here"]
     zones = {type(each.tzinfo) for each in unpack(HERE["set"]) if type(each) is datetime}
-    assert zones == {special.RecordedZone}
+    assert zones == {scalars.RecordedZone}
 
 
 def test_a_set_with_one_moment_in_two_zones_is_refused() -> None:
@@ -283,7 +283,7 @@ def test_a_set_with_one_moment_in_two_zones_is_refused() -> None:
 
 def test_zone_files_are_not_looked_up_outside_the_database() -> None:
     """A key that is no zone's name reads no file and stays what it is."""
-    zone = special.RecordedZone("../../etc/passwd", timedelta(0))
+    zone = scalars.RecordedZone("../../etc/passwd", timedelta(0))
     assert unpack(pack(datetime(2026, 1, 1, tzinfo=zone))).tzinfo == zone
 
 

@@ -20,8 +20,7 @@ from headwater.recovery.chains import SnapshotCache
 from headwater.state.patch import REMOVE, SET, encode_patch
 from headwater.state.runtime.entries import NEXT, RUNTIME
 from headwater.state.runtime.lifecycle import START, StartRecord
-from streams.snapshots import Bounds, Compactor, Timing, app
-from streams.snapshots import accumulator as ledger
+from streams.snapshots import Bounds, Compactor, Timing, accumulator, app
 from streams.snapshots.caches import CacheShares
 from streams.snapshots.offline import offline_settings
 from streams.snapshots.partition import Partition
@@ -246,7 +245,7 @@ def test_a_life_costs_one_look_up_and_its_checkpoint_a_shared_one(monkeypatch):
 
 @pytest.mark.parametrize("are_deleted", [False, True])
 def test_due_checkpoints_are_made_in_portions_that_do_not_wait(monkeypatch, are_deleted):
-    monkeypatch.setattr(ledger, "_DUE_A_COMMIT", 10)
+    monkeypatch.setattr(accumulator, "_DUE_A_COMMIT", 10)
     run, agents = Compaction(0), [Author(f"a{n}") for n in range(95)]
     run.commit(*(record for agent in agents for record in idle(agent)))
     if are_deleted:

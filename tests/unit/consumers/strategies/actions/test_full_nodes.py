@@ -4,7 +4,7 @@ from itertools import count
 
 import pytest
 
-from consumers.strategies.actions import agent_mover as moving
+from consumers.strategies.actions import agent_mover
 from consumers.strategies.context import HandedOver, RecoveryContext
 from consumers.strategies.node_failure import NodeFailureStrategy
 from consumers.strategies.runs.journal import FOUND, RecoveryJournal, first_result
@@ -29,7 +29,7 @@ FAILURE = FailureEvent(
 
 @pytest.fixture(autouse=True)
 def ticking(monkeypatch):
-    monkeypatch.setattr(moving, "wall_ms", count().__next__)
+    monkeypatch.setattr(agent_mover, "wall_ms", count().__next__)
 
 
 class Fleet:

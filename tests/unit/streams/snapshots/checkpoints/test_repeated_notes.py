@@ -10,11 +10,11 @@ from headwater.backup.format import CHECKPOINTS, INDEX
 from headwater.log.checkpoint_markers import Forget, Note, PolicyNote, encode_note
 from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint
 from headwater.log.fold import genesis
-from headwater.log.lifecycle import entry as lives
+from headwater.log.lifecycle import entry
 from headwater.log.records import Kind, encode_outside
 from headwater.log.snapshots.proof import encode_entry
 from headwater.tiers import open_tier
-from streams.snapshots.checkpoints import known_ids as noted
+from streams.snapshots.checkpoints import known_ids
 from streams.snapshots.offline import _ArchiveStore
 from tests.support.compaction import Author
 from tests.support.rig import Rig
@@ -105,7 +105,7 @@ def test_only_a_note_that_may_be_a_repeat_reads_the_topic_and_only_once(rig, aut
 
 
 def test_ids_that_have_left_memory_are_still_known(rig, author, monkeypatch):
-    monkeypatch.setattr(noted, "_LEAST_ADDED", 1)
+    monkeypatch.setattr(known_ids, "_LEAST_ADDED", 1)
     rig.take(manual("x"), manual("y"))
     batch = rig.ledger.harvest()
     rig.take(manual("during-the-commit"))
@@ -136,14 +136,14 @@ def test_resent_policies_end_with_the_last_one(rig):
 _small = st.integers(1, 2)
 _statuses = st.sampled_from(["RUNNING", "STOPPED", "QUARANTINED"])
 _acts = {
-    "status": st.builds(lives.StatusNote, kind=st.just("Job"), status=_statuses, epoch=_small),
+    "status": st.builds(entry.StatusNote, kind=st.just("Job"), status=_statuses, epoch=_small),
     "labels": st.dictionaries(st.just("user"), st.sampled_from("ab")),
-    "deletion": st.builds(lives.DeletionNote, version=_small, epoch=_small, how=st.just("delete")),
-    "undo": st.builds(lives.UndoNote, version=_small, target=_small),
-    "sleep": st.builds(lives.SleepNote, version=_small, epoch=_small, inbox_version=_small),
-    "cancel": st.builds(lives.CancelNote, id=st.sampled_from("ab"), is_done=st.booleans()),
+    "deletion": st.builds(entry.DeletionNote, version=_small, epoch=_small, how=st.just("delete")),
+    "undo": st.builds(entry.UndoNote, version=_small, target=_small),
+    "sleep": st.builds(entry.SleepNote, version=_small, epoch=_small, inbox_version=_small),
+    "cancel": st.builds(entry.CancelNote, id=st.sampled_from("ab"), is_done=st.booleans()),
 }
-_life_notes = st.one_of(st.builds(lives.LifeNote, at=_small, **{k: v}) for k, v in _acts.items())
+_life_notes = st.one_of(st.builds(entry.LifeNote, at=_small, **{k: v}) for k, v in _acts.items())
 
 
 @given(st.lists(_life_notes, max_size=4), st.lists(_life_notes, max_size=4))
@@ -151,9 +151,9 @@ def test_resent_life_notes_change_nothing(acknowledged, resent):
     head = replace(genesis("a"), version=2, epoch=2, sequence=5)
 
     def after(notes):
-        life = lives.LifeEntry(kind="Job", status="RUNNING", has_start=True)
+        life = entry.LifeEntry(kind="Job", status="RUNNING", has_start=True)
         for note in notes:
-            life = lives.after_note(life, note, head, bytes(16))
+            life = entry.after_note(life, note, head, bytes(16))
         return replace(life, revision=0, owed=tuple(sorted(life.owed)))
 
     assert after(acknowledged + resent + resent) == after(acknowledged + resent)

@@ -19,7 +19,7 @@ from headwater.log.messages.inboxes import inbox_id
 from headwater.log.records import Kind, encode_outside
 from headwater.log.snapshots.index_lists import GONE, LifeStage, stage_prefix
 from streams.snapshots.index.derivation import rebuilt
-from streams.snapshots.routes import spare_routes as retiring
+from streams.snapshots.routes import spare_routes
 from tests.support.compaction import Author
 from tests.support.rig import Rig
 
@@ -125,10 +125,10 @@ def test_a_rebuild_wakes_an_agent_whose_message_an_older_compactor_has_passed_ov
 @pytest.mark.parametrize(("committed", "is_removed"), [(5, True), (4, False)])
 def test_routes_go_after_the_commit(committed, is_removed):
     written = {}
-    spare = retiring.SpareRoutes(SimpleNamespace(derive=written.update))
+    spare = spare_routes.SpareRoutes(SimpleNamespace(derive=written.update))
     ledger = SimpleNamespace(partition=0, next_offset=5, committed_offset=committed)
     spare.add("a", ["a", "!labels/a"], ledger, 0)
-    spare.remove({0: ledger}, retiring.KEEP_S - 1)
+    spare.remove({0: ledger}, spare_routes.KEEP_S - 1)
     assert not written
-    spare.remove({0: ledger}, retiring.KEEP_S)
+    spare.remove({0: ledger}, spare_routes.KEEP_S)
     assert written == ({"a": None, "!labels/a": None} if is_removed else {})
