@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from headwater.backup.restore.mends import unknown_hash, unknown_head
 from headwater.concurrency.clock import wall_ms
 from headwater.errors import UnsupportedFormat
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.log.chain import partition_of
 from headwater.log.checkpoints import checkpoint_key, decode_checkpoint, is_state_key
 from headwater.log.fold import OUTSIDE, Admission, Head, admit, advance
@@ -142,7 +142,7 @@ class ReplayEvidence:
             life = after_missed_deletion(life, deletion.version, deletion.epoch, deletion.at)
             index.put(LIFE_KEY + key, encode_life(life))
 
-    def read_index(self, topic: Topic, *, is_recent: bool) -> None:
+    def read_index(self, topic: TopicReader, *, is_recent: bool) -> None:
         """Compare with the former index, which ``is_recent`` if it includes the deleted events."""
         for key, value in self._newest(topic):
             with suppress(*_UNREADABLE):
@@ -154,7 +154,7 @@ class ReplayEvidence:
                     self._note(key, head.epoch, head.sequence, version, "index")
                     self._confirm(key, head.hash if is_recent else b"")
 
-    def read_snapshots(self, topic: Topic) -> None:
+    def read_snapshots(self, topic: TopicReader) -> None:
         """Compare with the former snapshots."""
         for key, value in self._newest(topic):
             if version_in(key) > self._head(agent := key.partition(b"\0")[0]).version:
@@ -163,7 +163,7 @@ class ReplayEvidence:
                     numbers = found["epoch"], found["sequence"], found["to_version"]
                     self._note(agent, *numbers, "snapshots")
 
-    def _newest(self, topic: Topic) -> Iterator[tuple[bytes, bytes]]:
+    def _newest(self, topic: TopicReader) -> Iterator[tuple[bytes, bytes]]:
         """Each agent's last record in each batch, up to any damage of the log."""
         with suppress(*_UNREADABLE):
             for batch in topic.batches(self._store.events.partition):

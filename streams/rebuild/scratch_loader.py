@@ -12,7 +12,7 @@ from headwater.backup.format import INDEX, SNAPSHOTS, Kept
 from headwater.backup.names import SegmentName
 from headwater.backup.restore.relocate import pointed_to
 from headwater.errors import CorruptData, UndecodableRecord, UnsupportedFormat
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.offsets import offset_of
 from headwater.log.chain import record_digest
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_held_key, is_state_key
@@ -25,7 +25,7 @@ from headwater.log.snapshots.proof import PROOF_ERRORS, version_in
 from .scratch import ScratchStore
 
 
-def load_checkpoints(store: ScratchStore, topic: Topic, end: int) -> None:
+def load_checkpoints(store: ScratchStore, topic: TopicReader, end: int) -> None:
     """Take the partition's checkpoints, deletions and skips, up to offset ``end``."""
 
     def records() -> Iterator[Kept]:
@@ -37,7 +37,7 @@ def load_checkpoints(store: ScratchStore, topic: Topic, end: int) -> None:
     store.checkpoints.load(filter(_is_readable, records()), end)
 
 
-def load_skips(store: ScratchStore, index: Topic) -> None:
+def load_skips(store: ScratchStore, index: TopicReader) -> None:
     """Take the skips in the former index, where alone releases before 0.11.0 wrote them."""
     with suppress(*PROOF_ERRORS):
         for message in index.scan(store.events.partition):
@@ -64,7 +64,7 @@ def _is_readable(record: Kept) -> bool:
     return False
 
 
-def load_letters(store: ScratchStore, topic: Topic, end: int) -> None:
+def load_letters(store: ScratchStore, topic: TopicReader, end: int) -> None:
     """Note which events have a dead letter. These also show the operators' decisions to skip an
     event.
     """

@@ -23,7 +23,7 @@ from headwater.errors import (
     UndecodableRecord,
     UnsupportedFormat,
 )
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.offsets import offset_of
 from headwater.log.records import StateChange, parse
 from headwater.tiers import open_tier
@@ -32,7 +32,7 @@ from headwater.tiers import open_tier
 class PartitionEvents:
     """The committed events of a partition. Kafka has them from ``first`` to before ``end``."""
 
-    def __init__(self, topic: Topic, partition: int) -> None:
+    def __init__(self, topic: TopicReader, partition: int) -> None:
         self.topic, self.partition = topic, partition
         self.first, self.end = topic.range(partition)
         self._older: EventTail | None = None

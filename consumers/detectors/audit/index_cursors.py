@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from headwater.concurrency.clock import wall_ms
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.offsets import offset_of
 from headwater.log.lifecycle.entry import LIFE_KEY, life_in
 from headwater.log.snapshots.index_pages import is_paged
@@ -68,7 +68,7 @@ class IndexPortion:
         return sorted(k.decode(errors="replace") for k in self.offsets if not k.startswith(b"!"))
 
 
-def read_portion(index: Topic, number: int, start: int, end: int) -> IndexPortion:
+def read_portion(index: TopicReader, number: int, start: int, end: int) -> IndexPortion:
     """As much of a range as one round takes."""
     portion, agents = IndexPortion(number, start, end), 0
     with closing(index.scan(number, start, end)) as records:

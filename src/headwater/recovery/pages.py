@@ -17,7 +17,7 @@ from confluent_kafka import Message
 
 from headwater.errors import UndecodableRecord
 from headwater.kafka.consume.overlap import begun, overlap
-from headwater.kafka.consume.reader import ReaderPool, Topic
+from headwater.kafka.consume.reader import ReaderPool, TopicReader
 from headwater.kafka.consume.transaction_outcomes import raw_headers
 from headwater.kafka.topics.positions import index_records
 from headwater.log.snapshots.index_lists import (
@@ -61,7 +61,7 @@ def pointer_in(position: Message) -> RootPointer | None:
     return None
 
 
-def find_tail(index: Topic, partition: int, first: int, end: int) -> int | None:
+def find_tail(index: TopicReader, partition: int, first: int, end: int) -> int | None:
     """The offset of the root, or ``first`` if a small partition has none. None if the last commit
     was made by a compactor that writes no pages.
     """
@@ -176,7 +176,7 @@ class PageReader:
             self._rows[level] = run, dict([*kept.items(), *rows.items()][-self._kept_rows :])
         return rows | {each: kept[each] for each in hashes if each in kept}
 
-    def _topic_for(self, offsets: Collection[int]) -> Topic:
+    def _topic_for(self, offsets: Collection[int]) -> TopicReader:
         close = sum(b - a <= _NEAR_OFFSETS for a, b in pairwise(sorted(offsets)))
         return self._near if close > max(_MOST_AT_ONCE, len(offsets) / 2) else self._index
 

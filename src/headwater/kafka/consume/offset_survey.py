@@ -9,7 +9,7 @@ from confluent_kafka.admin import OffsetSpec
 from headwater.config import Config
 from headwater.errors import RetryableError
 from headwater.kafka.clients import LastingAdmin
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.offsets import EARLIEST, LATEST, list_offsets, told_offsets
 
 
@@ -40,7 +40,7 @@ class OffsetSurvey:
         return self._ask(name, partitions, LATEST)
 
     def since(
-        self, name: str, partitions: Collection[int], at_ms: int, pruned: Topic | None = None
+        self, name: str, partitions: Collection[int], at_ms: int, pruned: TopicReader | None = None
     ) -> dict[int, int]:
         """The offset of the first record since ``at_ms`` (ms since 1970), or else the upper end.
         If the topic's records are deleted by request, pass a reader of it as ``pruned``.

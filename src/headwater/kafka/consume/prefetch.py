@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from confluent_kafka import Message
 
 from headwater.errors import HeadwaterError
-from headwater.kafka.consume.reader import ReaderPool, Topic
+from headwater.kafka.consume.reader import ReaderPool, TopicReader
 from headwater.kafka.offsets import offset_of
 
 log = logging.getLogger("headwater.reader")
@@ -55,7 +55,7 @@ class Prefetch:
         self.ranges: dict[_PartitionView, tuple[int, int]] = {}
         self._left_bytes = MOST_BYTES
 
-    def fetch(self, topic: Topic, spans: Spans) -> None:
+    def fetch(self, topic: TopicReader, spans: Spans) -> None:
         """Read spans side by side, until the block has `MOST_BYTES` or a read has failed. The rest
         is left to each partition's own read, which raises its own errors.
         """
@@ -77,9 +77,9 @@ class Prefetch:
         else:
             self.spans |= {_view(topic, p): span for p, span in found.items()}
 
-    def fix_ranges(self, topic: Topic, ranges: Spans) -> None:
+    def fix_ranges(self, topic: TopicReader, ranges: Spans) -> None:
         """Let partitions begin and end where they did just now, until a read fails or their
-        leaders are doubted. :meth:`Topic.end` still asks, because the check of positions uses it.
+        leaders are doubted. :meth:`TopicReader.end` still asks, because the check of positions uses it.
         """
         self.ranges |= {_view(topic, p): each for p, each in ranges.items()}
 
@@ -108,7 +108,7 @@ def prefetching() -> Iterator[Prefetch]:
 class PrefetchingPool(ReaderPool):
     """Readers whose topics ask the brokers only for what :func:`prefetching` lacks."""
 
-    def topic(self, name: str) -> Topic:
+    def topic(self, name: str) -> TopicReader:
         """See :meth:`ReaderPool.topic`."""
         return _PrefetchedTopic(self._config.topic(name), self)
 
@@ -118,7 +118,7 @@ class PrefetchingPool(ReaderPool):
         super().doubt_leaders()
 
 
-class _PrefetchedTopic(Topic):
+class _PrefetchedTopic(TopicReader):
     def range(self, partition: int) -> tuple[int, int]:
         return _current.get().ranges.get(_view(self, partition)) or super().range(partition)
 
@@ -152,5 +152,5 @@ class _PrefetchedTopic(Topic):
         return _current.get().spans.get(_view(self, partition)) or _FetchedSpan()
 
 
-def _view(topic: Topic, partition: int) -> _PartitionView:
+def _view(topic: TopicReader, partition: int) -> _PartitionView:
     return topic.name, topic._pool._tuning.get("isolation.level"), partition

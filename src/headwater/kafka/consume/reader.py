@@ -165,9 +165,9 @@ class ReaderPool:
         """Override properties of the readers that it makes from now on."""
         self._tuning = {**self._tuning, **tuning}
 
-    def topic(self, name: str) -> Topic:
+    def topic(self, name: str) -> TopicReader:
         """The topic of this name, without the prefix, as these readers see it."""
-        return Topic(self._config.topic(name), self)
+        return TopicReader(self._config.topic(name), self)
 
     @contextmanager
     def lend(self) -> Iterator[Reader]:
@@ -298,7 +298,7 @@ class ReaderPool:
 
 
 @dataclass(frozen=True, slots=True)
-class Topic:
+class TopicReader:
     """The reads of :class:`Reader` for one topic. Thread-safe: each call borrows a reader, and a
     scan keeps it until it ends or is closed. Within a
     :class:`~headwater.kafka.consume.overlap.Lockstep`, or while they queue for a distant Kafka,
@@ -311,13 +311,13 @@ class Topic:
     def range(self, partition: int) -> tuple[int, int]:
         """See :meth:`Reader.range`."""
         if lockstep := current_lockstep():
-            asks = Topic.told_firsts, Topic.told_ends
+            asks = TopicReader.told_firsts, TopicReader.told_ends
             first, end = lockstep.run(
                 [partial(lockstep.share, a, self, partition, 0) for a in asks]
             )
             if first is not None and end is not None:
                 return min(first, end), end
-        elif found := self._if_queued(Topic._read_ranges, partition):
+        elif found := self._if_queued(TopicReader._read_ranges, partition):
             return found
         with self._pool.lend() as reader:
             return reader.range(self.name, partition)
@@ -325,9 +325,9 @@ class Topic:
     def end(self, partition: int) -> int:
         """See :meth:`Reader.end`."""
         if lockstep := current_lockstep():
-            end = lockstep.share(Topic.told_ends, self, partition, 0)
+            end = lockstep.share(TopicReader.told_ends, self, partition, 0)
         else:
-            end = self._if_queued(Topic._read_ends, partition)
+            end = self._if_queued(TopicReader._read_ends, partition)
         if end is not None:
             return end
         with self._pool.lend() as reader:
@@ -385,7 +385,7 @@ class Topic:
         """See :meth:`Reader.scan`."""
         stop = until
         if start is not None and until is None:
-            end = self._if_queued(Topic._read_ends, partition)
+            end = self._if_queued(TopicReader._read_ends, partition)
             stop = end if end is not None and end >= start else None  # a scan reports a short log
         if start is not None and stop is not None:
             if start >= stop:
@@ -425,21 +425,21 @@ class Topic:
         if until - start > _SHARED_OFFSETS:
             return None
         if lockstep := current_lockstep():
-            batch = lockstep.share(Topic._whole_spans, self, partition, (start, until))
+            batch = lockstep.share(TopicReader._whole_spans, self, partition, (start, until))
         else:
-            batch = self._if_queued(Topic._read_short_spans, partition, (start, until))
+            batch = self._if_queued(TopicReader._read_short_spans, partition, (start, until))
         return batch and batch.copy()
 
     def told_firsts(self, partitions: Collection[int]) -> dict[int, int]:
         """See :meth:`Scanner.told_firsts`."""
-        return self._ask(Topic._read_firsts, dict.fromkeys(partitions))
+        return self._ask(TopicReader._read_firsts, dict.fromkeys(partitions))
 
     def told_ends(self, partitions: Collection[int]) -> dict[int, int]:
         """See :meth:`Scanner.told_ends`."""
-        return self._ask(Topic._read_ends, dict.fromkeys(partitions))
+        return self._ask(TopicReader._read_ends, dict.fromkeys(partitions))
 
     def _whole_spans(self, spans: _Spans) -> dict[int, list[Message]]:
-        return self._ask(Topic._read_spans, spans)
+        return self._ask(TopicReader._read_spans, spans)
 
     def _if_queued(self, read: _Read[T], partition: int, asked: object = None) -> T | None:
         """None if the caller has to read alone."""

@@ -29,7 +29,7 @@ from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import TopicMismatch, Unavailable
 from headwater.kafka import clients
-from headwater.kafka.consume.reader import OUT_OF_RANGE, Topic
+from headwater.kafka.consume.reader import OUT_OF_RANGE, TopicReader
 from headwater.kafka.consume.transaction_outcomes import header_pairs
 from headwater.kafka.errors import is_retryable, mapped, to_headwater
 from headwater.kafka.groups.membership import GroupMember
@@ -161,7 +161,7 @@ class SourceConsumer:
     def __init__(
         self,
         config: Config,
-        reader: Topic,
+        reader: TopicReader,
         kinds: Sequence[str],
         since_ms: int,
         store: ProgressStore,

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from confluent_kafka import Message
 
 from headwater.errors import Unavailable, Unprovable
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.offsets import offset_of
 from headwater.log.messages.source_progress import RecordMark, SourceProgress
 
@@ -36,7 +36,7 @@ def mark_of(message: Message) -> RecordMark:
     return RecordMark.of(offset_of(message), message.timestamp()[1], message.key(), message.value())
 
 
-def intact_part(topic: Topic, number: int, marks: Sequence[RecordMark]) -> IntactPart:
+def intact_part(topic: TopicReader, number: int, marks: Sequence[RecordMark]) -> IntactPart:
     """Usually by reading one record. A missing one proves no loss: the topic may be compacted."""
     first, end = topic.range(number)
     same, needed = list[RecordMark](), 1
@@ -53,14 +53,14 @@ def intact_part(topic: Topic, number: int, marks: Sequence[RecordMark]) -> Intac
     return IntactPart(same[0], same[0].offset + 1, end) if same else IntactPart(None, first, end)
 
 
-def last_mark(topic: Topic, number: int, start: int, end: int) -> RecordMark | None:
+def last_mark(topic: TopicReader, number: int, start: int, end: int) -> RecordMark | None:
     """That of the last record in a range of offsets."""
     parts = topic.scan_back(number, start, end, _FIRST_LOOK, _FURTHER)
     return next((mark_of(found[-1]) for found in map(list, parts) if found), None)
 
 
 def skipped_to(
-    topic: Topic, number: int, progress: SourceProgress, offset: int, now_ms: int
+    topic: TopicReader, number: int, progress: SourceProgress, offset: int, now_ms: int
 ) -> SourceProgress:
     """A progress with all below an offset finished, and a mark for what it has not read of that."""
     if offset <= max(0, progress.position):
@@ -71,7 +71,7 @@ def skipped_to(
     return progress.advanced(offset, marks=[mark])
 
 
-def check_unchanged(topic: Topic, read: Mapping[int, Sequence[RecordMark]]) -> None:
+def check_unchanged(topic: TopicReader, read: Mapping[int, Sequence[RecordMark]]) -> None:
     """Read the consecutive records of some partitions again, side by side. Raises
     :class:`Unavailable` if they differ.
     """
@@ -82,7 +82,7 @@ def check_unchanged(topic: Topic, read: Mapping[int, Sequence[RecordMark]]) -> N
         _compare(topic, {n: [m for m in read[n] if m.offset >= firsts[n]] for n in read})
 
 
-def _compare(topic: Topic, read: Mapping[int, Sequence[RecordMark]]) -> None:
+def _compare(topic: TopicReader, read: Mapping[int, Sequence[RecordMark]]) -> None:
     spans = {n: (marks[0].offset, marks[-1].offset + 1) for n, marks in read.items() if marks}
     found: dict[int, list[RecordMark]] = {number: [] for number in spans}
     for number, batch, _ in topic.scan_many(spans) if spans else ():

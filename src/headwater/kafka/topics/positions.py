@@ -28,7 +28,7 @@ from headwater.errors import (
 )
 from headwater.kafka.consume.offset_survey import OffsetSurvey
 from headwater.kafka.consume.overlap import overlap
-from headwater.kafka.consume.reader import ReaderPool, Topic
+from headwater.kafka.consume.reader import ReaderPool, TopicReader
 from headwater.kafka.consume.transaction_outcomes import headers_of, transactional_id
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.topics.guard import advice_for
@@ -69,7 +69,9 @@ def anchor_in(position: Message) -> Anchor:
     return Anchor()
 
 
-def index_records(index: Topic, partition: int, start: int, end: int) -> Iterator[list[Message]]:
+def index_records(
+    index: TopicReader, partition: int, start: int, end: int
+) -> Iterator[list[Message]]:
     """Batches of the index up to its stable ``end``. The compactor's last record is followed by a
     marker, which a reader would see only by a further, empty fetch.
     """
@@ -86,7 +88,7 @@ def _is_in_transaction(record: Message) -> bool:
     return record.key() == OWNER_KEY or ANCHOR_HEADER in headers_of(record)
 
 
-def last_position(index: Topic, partition: int) -> Message | None:
+def last_position(index: TopicReader, partition: int) -> Message | None:
     """The compactor's newest position record."""
     for part in index.scan_back(partition, *index.range(partition), _FIRST_LOOK, _FURTHER):
         if positions := [each for each in part if each.key() == POSITION_KEY]:

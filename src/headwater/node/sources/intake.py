@@ -67,7 +67,7 @@ from headwater.errors import HeadwaterError, InboxFull
 from headwater.fleet.components import source_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.records import NodeMode
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.groups.source_consumer import RawRecord, SourceConsumer, SourcePartition
 from headwater.kafka.produce.writer import OnDemandWriter, open_writer
 from headwater.log.messages.dead_letters import MESSAGE_BYTES, DeadLetter, encode_letter
@@ -203,7 +203,7 @@ class SourceIntake:
 
     def _join(self, stop: threading.Event) -> None:
         context, since = self._host.life.context, since_ms(self.source)
-        topic = Topic(self.source.topic, context.recovery.near)
+        topic = TopicReader(self.source.topic, context.recovery.near)
         with (
             closing(LoggedProgress(context, self.kind.name, topic.name)) as store,
             closing(SourceConsumer(self._config, topic, self._names, since, store)) as consumer,

@@ -40,7 +40,7 @@ from headwater.concurrency.waves import WAVE_SIZE, Staged
 from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.text import error_text
 from headwater.errors import HeadwaterError, RetryableError
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.consume.transaction_outcomes import header_pairs
 from headwater.kafka.groups.source_consumer import RawRecord
 from headwater.kafka.produce.writer import Writer, open_writer
@@ -162,7 +162,7 @@ class LetterRedelivery:
             return kept
         if topic not in self._unreadable:
             try:
-                source = Topic(topic, self._context.recovery.scans)
+                source = TopicReader(topic, self._context.recovery.scans)
                 is_kept = letter.offset in range(*source.range(letter.partition))
                 found = source.get(letter.partition, letter.offset) if is_kept else None
                 if found is not None and sha256(found.value() or b"").digest() == letter.sha256:

@@ -8,13 +8,13 @@ from confluent_kafka import Message
 
 from consumers.detectors.audit import index_cursors
 from consumers.detectors.audit.index_cursors import IndexCursors, SweepPosition
-from headwater.kafka.consume.reader import Topic
+from headwater.kafka.consume.reader import TopicReader
 
 
 class ListedIndex:
     def __init__(self, keys):
         self.keys, self.records = list(keys), 0
-        log = SimpleNamespace(near=SimpleNamespace(topic=lambda name: Topic(name, self)))
+        log = SimpleNamespace(near=SimpleNamespace(topic=lambda name: TopicReader(name, self)))
         self.cursors = IndexCursors(log)
 
     def shares(self):
