@@ -48,7 +48,7 @@ from .checkpoints.isolation import IsolatedNodes
 from .commit import CommitSettings, Counts
 from .idle import QUIET_S, EventWatch
 from .lag import Lag
-from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitTurns, Partition, Timing
+from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitTurns, PartitionTask, Timing
 from .planner import SPAN_MS, Limits
 from .routes.reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
@@ -143,7 +143,7 @@ class Compactor:
             isolated=self._isolated,
         )
         self._topic = config.topic("events")
-        self._live: dict[int, Partition] = {}
+        self._live: dict[int, PartitionTask] = {}
         self._reading: set[int] = set()
         self._seek: set[int] = set()
         self._stopped: dict[int, float] = {}
@@ -315,7 +315,7 @@ class Compactor:
         elif self._read_errors.allow() is not None:
             log.warning("reading events: %s", error)
 
-    def _handle_missing(self, partition: Partition, error: KafkaError) -> None:
+    def _handle_missing(self, partition: PartitionTask, error: KafkaError) -> None:
         """The leader does not have the next event. Either that was deleted, or another leader has
         it: one that was replaced, and does not know that yet, has an old end of the log.
         """
@@ -368,7 +368,7 @@ class Compactor:
         is_behind = any(offset < self._lag.ends.get(n, 0) for n, offset in offsets.items())
         return {} if is_behind else offsets
 
-    def _commits_soon(self, partition: Partition, now: float) -> bool:
+    def _commits_soon(self, partition: PartitionTask, now: float) -> bool:
         """Whether to wait for the partition's commit instead of pausing it, because a pause
         discards all records that were fetched ahead.
         """
@@ -426,7 +426,7 @@ class Compactor:
                     number, self._partitions,
                 )  # fmt: skip
                 continue
-            self._live[number] = Partition(
+            self._live[number] = PartitionTask(
                 number,
                 self._partitions,
                 self._open_store,
@@ -461,7 +461,7 @@ class Compactor:
         consumer.incremental_unassign(lost)
         log.warning("lost: events%s", [tp.partition for tp in lost])
 
-    def _remove(self, places: Iterable[TopicPartition]) -> list[Partition]:
+    def _remove(self, places: Iterable[TopicPartition]) -> list[PartitionTask]:
         gone = []
         for number in (tp.partition for tp in places):
             self._reading.discard(number)
@@ -474,11 +474,11 @@ class Compactor:
                 gone.append(partition)
         return gone
 
-    def _retire(self, gone: Iterable[Partition]) -> None:
+    def _retire(self, gone: Iterable[PartitionTask]) -> None:
         for partition in gone:
             self._closed_counts.add(partition.counts)
 
-    def _release(self, gone: list[Partition]) -> None:
+    def _release(self, gone: list[PartitionTask]) -> None:
         """With a last commit, unless that could have a wrong time."""
         commits = broker_clock(self._config).may_write
         endings = [each.close() if commits else each.drop() for each in gone]

@@ -118,7 +118,7 @@ class CommitTurns:
         return turn
 
 
-class Partition:
+class PartitionTask:
     """One partition. Call methods from the polling thread only; ``pool`` does the waiting."""
 
     def __init__(

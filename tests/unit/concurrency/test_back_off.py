@@ -8,7 +8,7 @@ import pytest
 
 from headwater.concurrency.clock import back_off, back_offs, next_in_phase
 from headwater.errors import Unavailable
-from streams.snapshots.partition import Bounds, Partition, Timing
+from streams.snapshots.partition import Bounds, PartitionTask, Timing
 
 
 def test_waits_double_up_to_the_longest():
@@ -22,7 +22,7 @@ def test_a_compactor_retries_a_partition_for_more_than_a_day(caplog):
 
     caplog.set_level(logging.CRITICAL, "headwater")
     with ThreadPoolExecutor(1) as pool:
-        partition = Partition(0, 1, unavailable, None, pool, Timing(), Bounds.shared_by(1))
+        partition = PartitionTask(0, 1, unavailable, None, pool, Timing(), Bounds.shared_by(1))
         for minute in range(2500):
             partition.tend(60.0 * minute)
             pool.submit(int).result()  # the attempt has ended

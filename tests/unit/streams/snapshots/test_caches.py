@@ -23,7 +23,7 @@ from headwater.state.runtime.lifecycle import START, StartRecord
 from streams.snapshots import Bounds, Compactor, Timing, accumulator, app
 from streams.snapshots.caches import CacheShares
 from streams.snapshots.offline import offline_settings
-from streams.snapshots.partition import Partition
+from streams.snapshots.partition import PartitionTask
 from tests.support.compaction import STARTS, Author, MemoryStore, check_store, messages
 from tests.unit.streams.snapshots.test_partition import Now
 
@@ -79,7 +79,7 @@ class Compaction:
         writing = replace(offline_settings("c", 0), cache=self.cache, policies=CheckpointPolicies())
         bounds = Bounds.shared_by(1, cache_bytes)
         timing = Timing(commit_s=1.0)
-        self.partition = Partition(0, 1, lambda _: self.store, writing, Now(), timing, bounds)
+        self.partition = PartitionTask(0, 1, lambda _: self.store, writing, Now(), timing, bounds)
         self.partition.tend(self.now_s)
 
     def take(self, *records):

@@ -22,7 +22,7 @@ from headwater.recovery.chains import SnapshotCache
 from headwater.wire import MARKER
 from streams.snapshots.accumulator import Parked
 from streams.snapshots.commit import CommitSettings
-from streams.snapshots.partition import Bounds, CommitTurns, Partition, Phase, Timing
+from streams.snapshots.partition import Bounds, CommitTurns, PartitionTask, Phase, Timing
 from streams.snapshots.planner import Limits
 from streams.snapshots.routes.reconciler import Reconciler
 from streams.snapshots.strategy import Outweigh
@@ -75,7 +75,7 @@ class Life:
     ) -> None:
         self.store = store or MemoryStore()
         self.pool = Now()
-        self.partition = Partition(
+        self.partition = PartitionTask(
             *place,
             lambda _: self.store,
             CommitSettings(
