@@ -52,7 +52,7 @@ from headwater.log.messages.dead_letters import MESSAGE_BYTES, decode_letter, en
 from headwater.log.messages.redeliveries import NOTE_TOPIC, LetterStage, LetterTable
 from headwater.log.records import READERS, Kind, encode_outside
 
-from .kafka import Broker
+from .kafka import RetentionClient
 
 log = logging.getLogger("headwater.retention")
 
@@ -114,7 +114,7 @@ def redact_letter(erased: Erased, table: LetterTable, number: int, value: bytes)
 class TraceRemover:
     """Every call does all that is due, so an interrupted one needs no recovery. Not thread-safe."""
 
-    def __init__(self, config: Config, broker: Broker) -> None:
+    def __init__(self, config: Config, broker: RetentionClient) -> None:
         self._config = config
         self._broker = broker
         self._due_ms = 0

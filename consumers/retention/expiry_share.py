@@ -26,7 +26,7 @@ from headwater.fleet.clients import partitions_of
 from headwater.kafka.consume.transaction_outcomes import header_pairs
 from headwater.kafka.health.broker_clock import broker_clock
 
-from .kafka import Broker
+from .kafka import RetentionClient
 
 _HEADER, _PASS_HEADER = "expiry", "pass"
 _STUCK_S = 900.0
@@ -59,7 +59,7 @@ class ExpiryShare:
         is_expiring = self._keep_ms and now_s < self._moved_s + _STUCK_S
         return [(_HEADER, self._member)] if is_expiring else []
 
-    def partitions(self, broker: Broker, count: int) -> range:
+    def partitions(self, broker: RetentionClient, count: int) -> range:
         """Its present share of ``count`` partitions. Asking for more work counts as progress."""
         found = [self._member, *self._others(broker)]
         self._moved_s = suspended_clock()
@@ -67,7 +67,7 @@ class ExpiryShare:
         return range(members.index(self._member), count, len(members))
 
     @contextmanager
-    def making_pass(self, broker: Broker) -> Iterator[None]:
+    def making_pass(self, broker: RetentionClient) -> Iterator[None]:
         """Announce a pass, or raise :class:`Fenced` during that of another instance. Long passes
         would otherwise fence each other for ever.
         """
@@ -79,7 +79,7 @@ class ExpiryShare:
         finally:
             self._announced_until_s = -math.inf
 
-    def _others(self, broker: Broker) -> dict[bytes, bool]:
+    def _others(self, broker: RetentionClient) -> dict[bytes, bool]:
         """The other instances with a heartbeat in the last lease, and whether each is in a pass."""
         topic, found = "heartbeats", {}
         numbers = range(partitions_of(topic))

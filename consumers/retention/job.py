@@ -68,7 +68,7 @@ from .inventory import (
     marked,
     snapshot_update,
 )
-from .kafka import Broker, take_over_retention
+from .kafka import RetentionClient, take_over_retention
 from .model import PartitionRecords
 from .plan import (
     SNAPSHOTS,
@@ -186,7 +186,7 @@ class Retention:
         self.config = config
         self._numbers = range(partitions)
         self._recovery = Recovery(config, partitions)
-        self._broker = Broker(config)
+        self._broker = RetentionClient(config)
         self._traces = TraceRemover(config, self._broker)
         self._cache = RetentionCache(cache, keyring_of(config))
         self._expiry = ExpiryPolicy(finished=config.finished_keep, idle=config.idle_keep)
@@ -528,7 +528,9 @@ class Sweeper:
     write before they read, so at least one of them sees the other.
     """
 
-    def __init__(self, broker: Broker, writer: TransactionalWriter, config: Config) -> None:
+    def __init__(
+        self, broker: RetentionClient, writer: TransactionalWriter, config: Config
+    ) -> None:
         self._broker = broker
         self._writer = writer
         self._config = config

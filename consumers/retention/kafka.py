@@ -29,7 +29,7 @@ _SCANS = clients.SCANS | {
 """Records are processed more slowly than they arrive, so a longer queue would only take memory."""
 
 
-class Broker:
+class RetentionClient:
     """Reads partitions up to fixed offsets, and deletes events. Not thread-safe."""
 
     def __init__(self, config: Config) -> None:

@@ -12,7 +12,7 @@ from confluent_kafka.admin import NewTopic
 
 import headwater
 from consumers.retention import Retention
-from consumers.retention.kafka import Broker
+from consumers.retention.kafka import RetentionClient
 from headwater.concurrency.clock import wall_ms
 from headwater.fleet.clients import Sender
 from headwater.fleet.failures.audit import audit, read_audit
@@ -43,7 +43,7 @@ def hw(config):
 
 @pytest.fixture
 def broker(hw):
-    with closing(Broker(hw.config)) as broker:
+    with closing(RetentionClient(hw.config)) as broker:
         yield broker
 
 

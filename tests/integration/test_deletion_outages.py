@@ -9,7 +9,7 @@ import pytest
 
 import headwater
 from consumers.retention.erasure_traces import TraceRemover
-from consumers.retention.kafka import Broker
+from consumers.retention.kafka import RetentionClient
 from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPolicy
 from headwater.kafka.consume.offset_survey import OffsetSurvey
 from headwater.kafka.consume.reader import Reader
@@ -39,7 +39,7 @@ def stage(headwater_kafka):
     "dependency",
     [
         pytest.param(
-            {Broker: "identity read", OffsetSurvey: "firsts upper_ends since"},
+            {RetentionClient: "identity read", OffsetSurvey: "firsts upper_ends since"},
             marks=pytest.mark.long,
         ),
         pytest.param({Reader: "get scan"}, marks=pytest.mark.long),

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import headwater
 from consumers.retention import Retention
 from consumers.retention.erasure_traces import TraceRemover
-from consumers.retention.kafka import Broker
+from consumers.retention.kafka import RetentionClient
 from headwater.backup import Archive
 from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
@@ -249,7 +249,7 @@ def test_rewritten_topics_keep_all_other_records_once_and_in_order(hw, config, m
         later = wall_ms() + 24 * HOUR_MS
         monkeypatch.setattr("consumers.retention.erasure_traces.wall_ms", lambda: later)
         for interrupted in (True, False):
-            with closing(Broker(config)) as broker:
+            with closing(RetentionClient(config)) as broker:
                 remover = TraceRemover(config, broker)
                 if interrupted:
                     remover._delete = lambda _, below: below[0] and unavailable()

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 import headwater
 from consumers.retention import Retention, RetentionPolicy, erasure_traces, hold, job
-from consumers.retention.kafka import Broker
+from consumers.retention.kafka import RetentionClient
 from headwater import Conflict, Unavailable
 from headwater.concurrency.clock import wall_ms
 from headwater.fleet.clients import Sender, partitions_of
@@ -49,7 +49,7 @@ def prune(config, **options):
 
 
 def first_event(config):
-    with closing(Broker(config)) as broker:
+    with closing(RetentionClient(config)) as broker:
         return broker.offsets.firsts("events", [0])[0]
 
 
@@ -154,7 +154,7 @@ def test_erasing_a_parent_spares_a_stranger_with_its_childs_id(hw):
 
 
 def remove_traces(config, erased):
-    with closing(Broker(config)) as broker:
+    with closing(RetentionClient(config)) as broker:
         return erasure_traces.TraceRemover(config, broker).run(erased, [], wall_ms())
 
 
@@ -195,7 +195,7 @@ def test_an_erasure_keeps_the_failures_of_other_agents_and_of_a_successor(config
             late = Escalation(**same, message="", opened_at=20)
             sender.put("escalations", key, late, by=event.component)
     assert remove_traces(config, {"a": 10})
-    with closing(Broker(config)) as broker:
+    with closing(RetentionClient(config)) as broker:
         for topic in ("recovery", "escalations"):
             ends = broker.offsets.upper_ends(topic, range(partitions_of(topic))).items()
             newest = {

@@ -8,7 +8,7 @@ import pytest
 
 import headwater
 from consumers.retention import Retention
-from consumers.retention.kafka import Broker
+from consumers.retention.kafka import RetentionClient
 from headwater import AgentNotFound, HeadwaterError, PointNotFound
 from headwater.concurrency.clock import wall_ms
 from headwater.ext.graph_threads.store import StoredThread
@@ -220,7 +220,7 @@ def test_an_interrupted_erasure_is_completed_with_the_failures(headwater_kafka, 
         with closing(Retention(config, 1)) as job:
             job.run(wall_ms())
         for topic in ("recovery", "outcomes", "escalations"):
-            with closing(Broker(config)) as broker:
+            with closing(RetentionClient(config)) as broker:
                 ends = broker.offsets.upper_ends(topic, range(partitions_of(topic))).items()
                 read = (m for p, end in ends for m in broker.read(topic, p, None, end))
                 assert set({m.key(): m.value() for m in read}.values()) == {None}

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 import headwater
 from consumers.retention import Retention
 from consumers.retention.erasure_traces import TraceRemover
-from consumers.retention.kafka import Broker
+from consumers.retention.kafka import RetentionClient
 from headwater import AgentNotFound, ConfigError
 from headwater.cli import cli
 from headwater.client.internals import lifecycle_of
@@ -175,7 +175,7 @@ def test_an_erasure_reaches_the_letters_that_its_agent_was_given(hw, desk, monke
     desk.redeliver(payload=lambda record: record.value + "")
     later = wall_ms() + 24 * 3_600_000
     monkeypatch.setattr("consumers.retention.erasure_traces.wall_ms", lambda: later)
-    with closing(Broker(hw.config)) as broker:
+    with closing(RetentionClient(hw.config)) as broker:
         assert TraceRemover(hw.config, broker).run({f"{desk.name}-a": later}, [], later)
     assert not any(b"secret" in m.value() for m in hw._recovery.scans.topic("dead-letters").scan(0))
     assert (desk.redeliver("b"), desk.unread("b"), desk.letters()) == (["delivered"], [2], [])
