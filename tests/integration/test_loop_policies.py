@@ -39,7 +39,7 @@ from headwater.fleet.clients import shared_consumer
 from headwater.fleet.records import Escalation, FailureType, Severity
 from headwater.fleet.tables import TopicTables
 from headwater.kafka import clients
-from headwater.kafka.consume.follower import Follower
+from headwater.kafka.consume.follower import EventFollower
 from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.topics.setup import connect_fleet
 from headwater.node.hosted import kind_of
@@ -167,7 +167,7 @@ def index(t, bug):
 
 @loop("src/headwater/kafka/consume/follower.py", "follower", "Follower._step")
 def follower(t, bug):
-    follower, notified = t.closing(Follower(t.config)), threading.Event()
+    follower, notified = t.closing(EventFollower(t.config)), threading.Event()
     with closing(follower.subscribe(0, b"none", 0, notified.set)):
         assert notified.wait(PATIENCE)
         fails_until_restart(bug, follower.check)

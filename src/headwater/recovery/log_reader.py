@@ -19,7 +19,7 @@ from headwater.errors import (
     Unprovable,
 )
 from headwater.kafka import clients
-from headwater.kafka.consume.follower import Follower
+from headwater.kafka.consume.follower import EventFollower
 from headwater.kafka.consume.overlap import overlap
 from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.consume.transaction_outcomes import TransactionOutcomes
@@ -81,7 +81,7 @@ class LogReader:
         self.guard = self.points.guard
         survey = ReaderSurvey(self.points, self.undecided)
         self.check_position = PositionCheck(self.points, self.undecided, survey)
-        self.follower = Follower(config)
+        self.follower = EventFollower(config)
         self.transactions = TransactionOutcomes(
             config.topic("events"),
             config.read_timeout.total_seconds(),
@@ -344,7 +344,7 @@ class LogReader:
     def recent_tail(
         self, partition: int, keys: Collection[bytes], start: int, until: int = 0
     ) -> tuple[Sequence[Message], int] | None:
-        """:meth:`Follower.recent`, without the events of aborted transactions."""
+        """:meth:`EventFollower.recent`, without the events of aborted transactions."""
         self.guard.check()
         recent = self.follower.recent(partition, keys, start, until)
         return recent and (self.transactions.counted(partition, recent[0]), recent[1])

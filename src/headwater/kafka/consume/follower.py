@@ -148,7 +148,7 @@ class Subscription:
 
     def __init__(
         self,
-        follower: Follower,
+        follower: EventFollower,
         partition: _FollowedPartition,
         key: bytes,
         start: int,
@@ -232,7 +232,7 @@ class Subscription:
 _NOTHING_BUFFERED = _KeyBuffer(1 << 63)
 
 
-class Follower:
+class EventFollower:
     """Has a thread and a consumer while there are subscriptions. Thread-safe.
 
     ``failure`` is why it cannot read at present, unless that is only an outage.

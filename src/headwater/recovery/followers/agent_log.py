@@ -33,7 +33,7 @@ class AgentLog:
     Reading raises :class:`Unprovable` once the next record was deleted, as events are when their
     changes are in snapshots: then a new recovery of the agent says where to follow it from.
     ``notify`` and ``relaxed`` are those of
-    :meth:`~headwater.kafka.consume.follower.Follower.subscribe`.
+    :meth:`~headwater.kafka.consume.follower.EventFollower.subscribe`.
     """
 
     def __init__(

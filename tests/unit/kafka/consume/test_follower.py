@@ -152,7 +152,7 @@ def test_only_a_crowd_of_small_records_without_a_waiter_is_paced(
     process, monkeypatch, keys, size_bytes, is_awaited, pauses
 ):
     monkeypatch.setattr(follower, "_CROWDED_S", 3600)
-    made, waits = follower.Follower(process.log.config), []
+    made, waits = follower.EventFollower(process.log.config), []
     made._awaited.wait = waits.append
     made._partitions[0] = follower._FollowedPartition(0, 0, 0.0, waiting=[(1, None)] * is_awaited)
     made._gauge([Record(b"%d" % (n % keys), bytes(size_bytes), n) for n in range(10)])
