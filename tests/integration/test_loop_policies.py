@@ -46,7 +46,7 @@ from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import _guarded
 from headwater.process.service_threads import hosting
-from headwater.recovery.followers.replicas import Replica
+from headwater.recovery.followers.replicas import StateReplicas
 from headwater.recovery.index import IndexFollower
 from headwater.tiers import open_tier
 from headwater.upgrade.lock import locked
@@ -232,7 +232,7 @@ def pool(t, bug):
 @loop("src/headwater/recovery/followers/replicas.py", "replica", "Replica._advance")
 def replica(t, bug):
     hw = t.connect()
-    replica = t.closing(Replica(hw._recovery))
+    replica = t.closing(StateReplicas(hw._recovery))
     with hw.agent("followed") as agent:
         replica.newest("followed")
         bug.await_strike()

@@ -29,7 +29,7 @@ from headwater.producer.messages.inboxes import delete_inherited_inbox
 from headwater.producer.ownership.claim import Claimant, ClaimPolicy
 from headwater.producer.sessions.session import Session
 from headwater.producer.sessions.unclaimed import UnclaimedSession
-from headwater.recovery.followers.replicas import Replica
+from headwater.recovery.followers.replicas import StateReplicas
 from headwater.state.runtime.lifecycle import kind_name
 from headwater.testing.memory import (
     Crash,
@@ -94,7 +94,7 @@ class MemoryClient(Client):
         self._assemble(
             _MemoryStatuses(fleet, self._directory),
             claimer=MemoryClaimer(fleet.recovery, stand_in, self._claims),
-            replica=Replica(fleet.recovery, limit_bytes=0),
+            replica=StateReplicas(fleet.recovery, limit_bytes=0),
             now_ms=lambda: cluster.now_ms,
             monotonic=process.now_s,
             outcomes=MemoryOutcomes(fleet),

@@ -22,7 +22,7 @@ from headwater.producer.ownership.lease import Lease
 from headwater.producer.publish.publisher import Publisher
 from headwater.producer.sessions.restored import Restored
 from headwater.recovery import Recovered, Recovery
-from headwater.recovery.followers.replicas import Replica
+from headwater.recovery.followers.replicas import StateReplicas
 from headwater.state.model import Document
 from headwater.state.runtime.spawns import Spawn
 
@@ -52,7 +52,7 @@ class Context:
 
     config: Config
     recovery: Recovery
-    replica: Replica
+    replica: StateReplicas
     lease: Lease
     publisher: Publisher
     claimer: Claimer

@@ -71,7 +71,7 @@ class _Held:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
-class Replica:
+class StateReplicas:
     """Keeps the agents that it was given up to date, each apart from the others.
 
     A reader folds what has arrived for its agent, and a thread does so for agents that are not
@@ -304,7 +304,7 @@ class Replica:
                     self._drop(held)
 
 
-class StandbyAgents(Replica):
+class StandbyAgents(StateReplicas):
     """Agents that this process may have to take over, each with its inbox while there is room."""
 
     def __init__(self, recovery: Recovery, limit_bytes: int) -> None:

@@ -10,7 +10,7 @@ from headwater import Conflict, SessionClosed
 from headwater.kafka.consume import follower
 from headwater.kafka.consume.transaction_outcomes import HEADER
 from headwater.recovery.followers.agent_log import AgentLog
-from headwater.recovery.followers.replicas import Replica
+from headwater.recovery.followers.replicas import StateReplicas
 from tests.support.memory_log import AGENT, Record, memory_process
 from tests.support.processes import eventually
 from tests.support.sessions import append
@@ -135,7 +135,7 @@ def test_an_open_transaction_delays_only_its_own_agent(process, monkeypatch):
 
 
 def test_a_full_replica_drops_what_was_not_read_for_longest(process):
-    replica = Replica(process.log, 1000)
+    replica = StateReplicas(process.log, 1000)
     for number in range(30):
         replica.newest("favourite")
         replica.newest(f"agent-{number}")
