@@ -25,7 +25,7 @@ from headwater.errors import HeadwaterError, InDoubt, TooLarge
 from headwater.producer.effects.attempt import StepAttempt
 from headwater.producer.publish.pending import Pending
 from headwater.producer.sessions.change import Change
-from headwater.producer.sessions.mutex import Turn
+from headwater.producer.sessions.mutex import FairMutex
 from headwater.producer.steps.waits import stop_points
 from headwater.state.drafts.draft import StateView
 from headwater.state.drafts.views import unwrap
@@ -195,7 +195,7 @@ class LocalOutcomes:
         reported()  # which may have come before
 
 
-class KeyTurn(Turn):
+class KeyTurn(FairMutex):
     """Lets the blocks of one key run one at a time. ``token`` is that of the one that runs."""
 
     token: Token | None = None

@@ -28,7 +28,7 @@ from headwater.producer.publish.markers import send_policy
 from headwater.producer.sessions.committed_state import Rewind, StateReader, before_draft
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.edit_watch import SessionEditWatch
-from headwater.producer.sessions.mutex import Turn
+from headwater.producer.sessions.mutex import FairMutex
 from headwater.producer.steps.traces import seal_traces
 from headwater.recovery import Recovered
 from headwater.state.drafts.draft import Recorder, StateView
@@ -114,7 +114,7 @@ class SessionBase:
         self._max_state_bytes = context.config.max_state_bytes
         # Longer than librdkafka's own timeout, which is what reports a change as failed.
         self._patience_s = context.config.send_timeout.total_seconds() + 5
-        self._turn = Turn(f"agent {who.agent_id!r}: a change is open", self._patience_s)
+        self._turn = FairMutex(f"agent {who.agent_id!r}: a change is open", self._patience_s)
         self._drafter: Caller | None = None
         """The caller whose draft was opened last."""
         self._edition = 0

@@ -11,7 +11,7 @@ from headwater.diagnostics.tracing import end_span, start_span
 from headwater.producer.consistency.operation_samples import BegunOperation
 from headwater.producer.messages.session_inbox import SessionInbox
 from headwater.producer.publish.pending import Pending
-from headwater.producer.sessions.mutex import Turn
+from headwater.producer.sessions.mutex import FairMutex
 from headwater.state.drafts.draft import StateView
 
 
@@ -20,7 +20,7 @@ class Changeable(Protocol):
     All but :meth:`_confirm` and :meth:`_confirm_async` are called with the session's turn.
     """
 
-    _turn: Turn
+    _turn: FairMutex
     _has_follow_up: bool
     _inbox: SessionInbox
 

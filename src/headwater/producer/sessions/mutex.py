@@ -35,7 +35,7 @@ class Ticket(ref[Any]):
     caller: Caller
 
 
-class Turn:
+class FairMutex:
     """Lets one holder at a time work on something, in the order in which they asked.
 
     A holder is any object that lives as long as its turn; it may be given back on another thread.
@@ -143,7 +143,7 @@ class HeldTurn:
 
     __slots__ = ("__weakref__", "_turn")
 
-    def __init__(self, turn: Turn) -> None:
+    def __init__(self, turn: FairMutex) -> None:
         self._turn = turn
 
     def __enter__(self) -> None:
@@ -169,14 +169,14 @@ class HeldTurn:
         self._turn.give_back(self)
 
 
-_waiting: dict[Caller, Turn] = {}
+_waiting: dict[Caller, FairMutex] = {}
 """The turn that each waiting caller of this process waits for."""
 
 
 class Waiter:
     """One wait for a turn. ``blocks``: whether it blocks its thread."""
 
-    def __init__(self, turn: Turn, holder: object, *, blocks: bool) -> None:
+    def __init__(self, turn: FairMutex, holder: object, *, blocks: bool) -> None:
         self._turn, self._holder, self._blocks = turn, holder, blocks
         self._caller = current_caller()
 

@@ -66,7 +66,7 @@ from headwater.producer.publish.pending import Flight, Pending
 from headwater.producer.sessions.base import SessionBase
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import releasing
-from headwater.producer.sessions.mutex import Turn
+from headwater.producer.sessions.mutex import FairMutex
 from headwater.producer.sessions.session import Session
 from headwater.producer.sessions.unclaimed import UnclaimedSession
 from headwater.producer.transactions.inputs import InputGaps, TransactionInput
@@ -191,7 +191,7 @@ class NamedWriter(NamedTuple):
     until_s: float = math.inf
 
 
-class _CommitTurn(Turn):
+class _CommitTurn(FairMutex):
     """A turn that exists only while it is used."""
 
     __slots__ = ("__weakref__", "_commits", "_losers", "_retry")

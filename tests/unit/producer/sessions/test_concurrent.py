@@ -14,7 +14,7 @@ import pytest
 from headwater import EVENTUAL, STRONG, WEAK, Conflict, InDoubt, Unavailable, plain
 from headwater.errors import ChangeRejected, ChangesDropped, SessionClosed
 from headwater.producer.sessions.async_session import AsyncSession
-from headwater.producer.sessions.mutex import Turn
+from headwater.producer.sessions.mutex import FairMutex
 from tests.support.memory_log import AGENT
 from tests.support.sessions import append
 
@@ -328,14 +328,14 @@ def test_of_two_callers_that_wait_for_each_other_one_continues():
                 pass
 
     async def run():
-        a, b = Turn("a is busy"), Turn("b is busy")
+        a, b = FairMutex("a is busy"), FairMutex("b is busy")
         return await asyncio.gather(both(a, b), both(b, a), return_exceptions=True)
 
     assert {end and type(end) for end in asyncio.run(run())} == {None, Conflict}
 
 
 def test_a_wait_that_no_future_shows_ends_at_the_timeout():
-    turn, ended = Turn("busy", timeout_s=0.01), threading.Event()
+    turn, ended = FairMutex("busy", timeout_s=0.01), threading.Event()
 
     def inner():
         with pytest.raises(Unavailable, match="did nothing"), turn():
