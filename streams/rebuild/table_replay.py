@@ -12,7 +12,7 @@ from headwater.config import Config
 from headwater.kafka.offsets import offset_of
 from headwater.log.large_patches import PART_BYTES
 
-from ..snapshots.accumulator import Ledger, Parked
+from ..snapshots.accumulator import ChangeAccumulator, Parked
 from ..snapshots.commit import Commit
 from ..snapshots.offline import offline_settings
 from .scratch import ScratchStore
@@ -87,10 +87,10 @@ class TableReplay:
         if self._agents >= KEPT_AGENTS and self._ledger.parked is None:
             self.reload()
 
-    def _new_ledger(self) -> Ledger:
+    def _new_ledger(self) -> ChangeAccumulator:
         store, policies = self._store, self._config.checkpoints
         place = store.events.partition, self._partitions
-        return Ledger(*place, store.take_over(), PART_BYTES, policies, replays=True)
+        return ChangeAccumulator(*place, store.take_over(), PART_BYTES, policies, replays=True)
 
 
 def _window_of(event: Message) -> int:

@@ -1,7 +1,7 @@
 """Admits the records of one events partition, and collects the changes for the next commit.
 
-Holds the heads of recent agents, not their states. :meth:`Ledger.take` is given the records, and
-:meth:`Ledger.harvest` returns what to commit. Its only I/O is to look up older agents and
+Holds the heads of recent agents, not their states. :meth:`ChangeAccumulator.take` is given the records, and
+:meth:`ChangeAccumulator.harvest` returns what to commit. Its only I/O is to look up older agents and
 checkpoints.
 """
 
@@ -116,7 +116,7 @@ class _Pending:
     began_at: int = 0
 
 
-class Ledger:
+class ChangeAccumulator:
     """Heads and pending changes of one partition.
 
     It continues from what is ``committed``. An agent's entry is read and decoded at its first

@@ -42,7 +42,7 @@ from headwater.log.large_patches import PART_BYTES
 from headwater.log.snapshots.index_lists import LifeStage
 from headwater.recovery.chains import SnapshotCache
 
-from .accumulator import Ledger
+from .accumulator import ChangeAccumulator
 from .caches import CACHE_BYTES, CacheShares
 from .checkpoints.isolation import IsolatedNodes
 from .commit import CommitSettings, Counts
@@ -231,7 +231,7 @@ class Compactor:
         counts = [older.counts() for e in self._ledgers().values() if (older := e.index.older)]
         return {stage: sum(each.get(stage.value, 0) for each in counts) for stage in LifeStage}
 
-    def _ledgers(self) -> dict[int, Ledger]:
+    def _ledgers(self) -> dict[int, ChangeAccumulator]:
         return {n: ledger for n, each in self._live.copy().items() if (ledger := each.ledger)}
 
     def _join(self) -> GroupMember:

@@ -22,7 +22,7 @@ from headwater.log.lifecycle.entry import SLEEPER_KEY
 from headwater.log.snapshots.index_lists import Rows
 from headwater.recovery.chains import SnapshotCache
 
-from .accumulator import Ledger
+from .accumulator import ChangeAccumulator
 from .commit import Commit, CommitSettings
 from .planner import Limits
 from .store import Committed, committed_in
@@ -49,7 +49,9 @@ def compact_tail(
     commit for ``tail``. Returns why it stopped early; empty if it did not.
     """
     store = _ArchiveStore(archive, partition, index, tail)
-    ledger = Ledger(partition, archive.manifest().partitions, store.take_over(), PART_BYTES)
+    ledger = ChangeAccumulator(
+        partition, archive.manifest().partitions, store.take_over(), PART_BYTES
+    )
     settings = offline_settings("restore", _CACHE_BYTES)
     for batch in tail.batches():
         ledger.take(batch)

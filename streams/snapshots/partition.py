@@ -19,7 +19,7 @@ from headwater.diagnostics.text import Throttle
 from headwater.errors import Fenced, HeadwaterError
 from headwater.log.large_patches import PART_BYTES
 
-from .accumulator import Ledger
+from .accumulator import ChangeAccumulator
 from .caches import CACHE_BYTES, CacheShares
 from .commit import Commit, CommitSettings, Counts
 from .store import Committed, SnapshotStore
@@ -146,7 +146,7 @@ class PartitionTask:
         self._timing = timing
         self._bounds = bounds
         self._store: SnapshotStore | None = None
-        self._ledger: Ledger | None = None
+        self._ledger: ChangeAccumulator | None = None
         self._loading: Future[tuple[SnapshotStore, Committed]] | None = None
         self._commit: Future[Counts] | None = None
         self._commit_s = SHORT_S if timing.commit_s is None else timing.commit_s
@@ -164,7 +164,7 @@ class PartitionTask:
         return self._ledger.next_offset if self._ledger is not None else None
 
     @property
-    def ledger(self) -> Ledger | None:
+    def ledger(self) -> ChangeAccumulator | None:
         """The heads and lives, while the partition is taken over. Any thread may ask."""
         return self._ledger
 
@@ -291,7 +291,9 @@ class PartitionTask:
             self._wait(now, error)
             return False
         segment_bytes, policies = self._bounds.segment_bytes, self._writing.policies
-        self._ledger = Ledger(self.number, self._partitions, committed, segment_bytes, policies)
+        self._ledger = ChangeAccumulator(
+            self.number, self._partitions, committed, segment_bytes, policies
+        )
         self.phase = Phase.RUNNING
         self.committed_offset = committed.position.next_offset
         # Readers have had no new snapshots since the last owner ended.
@@ -404,7 +406,7 @@ class PartitionTask:
         self,
         loading: Future[tuple[SnapshotStore, Committed]] | None,
         commit: Future[Counts] | None,
-        ledger: Ledger | None,
+        ledger: ChangeAccumulator | None,
     ) -> None:
         store = self._store
         try:

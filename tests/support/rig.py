@@ -8,7 +8,7 @@ from headwater.log.chain import record_digest
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.recovery.chains import SnapshotCache
-from streams.snapshots.accumulator import Ledger
+from streams.snapshots.accumulator import ChangeAccumulator
 from streams.snapshots.commit import Commit, CommitSettings, Counts
 from streams.snapshots.planner import Limits
 from streams.snapshots.strategy import Outweigh, SnapshotStrategy
@@ -36,8 +36,8 @@ class Rig:
         )
         self.ledger = self._taken_over()
 
-    def _taken_over(self) -> Ledger:
-        return Ledger(0, 1, self.store.take_over(), self.limit)
+    def _taken_over(self) -> ChangeAccumulator:
+        return ChangeAccumulator(0, 1, self.store.take_over(), self.limit)
 
     def take(self, *records: tuple[bytes | None, bytes | None]) -> None:
         """Append records to the log and take them in."""

@@ -42,7 +42,7 @@ from headwater.log.chain import partition_of
 from headwater.log.lifecycle.entry import Duty, LifeEntry
 from headwater.log.snapshots.index_lists import OWING, LifeStage, stage_prefix
 
-from ..accumulator import Ledger
+from ..accumulator import ChangeAccumulator
 from ..index.wait_review import WaitReview
 from .spare_routes import SpareRoutes
 
@@ -100,7 +100,7 @@ class Reconciler:
         self,
         config: Config,
         partitions: int,
-        ledgers: Callable[[], Mapping[int, Ledger]],
+        ledgers: Callable[[], Mapping[int, ChangeAccumulator]],
         ends_of: Callable[[str, range], Mapping[int, int]],
     ) -> None:
         self._config = config
@@ -109,7 +109,7 @@ class Reconciler:
         self._ends_of = ends_of
         self._idle_ends: tuple[Mapping[int, int], float] = {}, 0.0
         """The ends of ``routes`` before its last read, if no agent was a suspect; and when."""
-        self._ledgers: Mapping[int, Ledger] = {}
+        self._ledgers: Mapping[int, ChangeAccumulator] = {}
         patience = min(config.read_timeout, _READ_TIMEOUT)
         self._readers = ReaderPool(config.with_(read_timeout=patience), clients.SCANS)
         self._readers.kept = 1
@@ -353,7 +353,7 @@ class Reconciler:
             self._route_woken()
 
     def _differing(
-        self, ledger: Ledger, agent_ids: list[str], now_s: float
+        self, ledger: ChangeAccumulator, agent_ids: list[str], now_s: float
     ) -> dict[str, LifeEntry]:
         """Clear the suspects that owe nothing and agree with ``routes``; returns the others."""
         lives = ledger.lives.peek([agent_id.encode() for agent_id in agent_ids])
@@ -391,7 +391,9 @@ class Reconciler:
         self._used_s = now_s
         return lifecycle_of(self._client)
 
-    def _submit(self, agent_id: str, ledger: Ledger, life: LifeEntry, now_s: float) -> None:
+    def _submit(
+        self, agent_id: str, ledger: ChangeAccumulator, life: LifeEntry, now_s: float
+    ) -> None:
         # An owner with many children takes a while; a dead one's lease has ended by then.
         owner_s = self._config.timing.lease_ms / 1000 + self._grace_s - GRACE_S
         owner_s = owner_s if life.owed == (Duty.SPAWN,) else 0.0
@@ -411,7 +413,7 @@ class Reconciler:
         self,
         lifecycle: Lifecycle,
         agent_id: str,
-        ledger: Ledger,
+        ledger: ChangeAccumulator,
         life: LifeEntry,
         recorded: RecordedRoutes,
         patient: Callable[[int], bool],

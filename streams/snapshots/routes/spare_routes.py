@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from headwater.fleet.routes.directory import AgentDirectory
 
-from ..accumulator import Ledger
+from ..accumulator import ChangeAccumulator
 
 KEEP_S = 3600.0
 MOST_KEPT = 1000
@@ -22,7 +22,7 @@ class _Spare(NamedTuple):
 
     keys: list[str]
     since_s: float
-    ledger: Ledger
+    ledger: ChangeAccumulator
     position: int
 
 
@@ -34,7 +34,7 @@ class SpareRoutes:
         self._agents: dict[str, _Spare] = {}
         self._looked_s = -math.inf
 
-    def add(self, agent_id: str, keys: list[str], ledger: Ledger, now_s: float) -> None:
+    def add(self, agent_id: str, keys: list[str], ledger: ChangeAccumulator, now_s: float) -> None:
         """An agent's life entry has all that these records say."""
         if keys:
             self._agents[agent_id] = _Spare(keys, now_s, ledger, ledger.next_offset)
@@ -47,7 +47,7 @@ class SpareRoutes:
         """All records are read again."""
         self._agents.clear()
 
-    def remove(self, ledgers: Mapping[int, Ledger], now_s: float) -> None:
+    def remove(self, ledgers: Mapping[int, ChangeAccumulator], now_s: float) -> None:
         """Write the tombstones that are due."""
         if now_s < self._looked_s + _LOOK_S or not (due := self._due(ledgers, now_s)):
             return
@@ -56,7 +56,7 @@ class SpareRoutes:
         for agent_id in due:
             del self._agents[agent_id]
 
-    def _due(self, ledgers: Mapping[int, Ledger], now_s: float) -> list[str]:
+    def _due(self, ledgers: Mapping[int, ChangeAccumulator], now_s: float) -> list[str]:
         due: list[str] = []
         surplus = len(self._agents) - MOST_KEPT
         for number, (agent_id, spare) in enumerate(list(self._agents.items())):

@@ -13,14 +13,18 @@ from headwater.log.chain import partition_of
 from headwater.log.fold import genesis
 from headwater.log.snapshots.proof import IndexEntry, encode_entry
 from headwater.wire import MARKER
-from streams.snapshots.accumulator import Ledger
+from streams.snapshots.accumulator import ChangeAccumulator
 from streams.snapshots.store import Committed
 from streams.snapshots.tracked import Position
 from tests.support.compaction import STARTS, Author, messages
 
 
-def _ledger(segment_bytes: int = 900_000, partitions: int = 1, partition: int = 0) -> Ledger:
-    return Ledger(partition, partitions, Committed(position=Position(), records={}), segment_bytes)
+def _ledger(
+    segment_bytes: int = 900_000, partitions: int = 1, partition: int = 0
+) -> ChangeAccumulator:
+    return ChangeAccumulator(
+        partition, partitions, Committed(position=Position(), records={}), segment_bytes
+    )
 
 
 def test_changes_are_kept_pending_until_they_are_harvested() -> None:
@@ -149,7 +153,9 @@ def test_a_newer_schema_parks_the_partition_where_it_stands() -> None:
 def test_an_unreadable_index_entry_parks_instead_of_blaming_the_event() -> None:
     """Without its head nothing of an agent can be decided, and the event is not at fault."""
     a = Author("a")
-    ledger = Ledger(0, 1, Committed(position=Position(), records={b"a": b"broken"}), 900_000)
+    ledger = ChangeAccumulator(
+        0, 1, Committed(position=Position(), records={b"a": b"broken"}), 900_000
+    )
     ledger.take(messages([(a.key, a.claim())]))
     assert ledger.parked is not None
     assert "index entry" in ledger.parked.reason
@@ -161,7 +167,7 @@ def test_entries_are_where_heads_come_from() -> None:
     a = Author("a")
     head = genesis("a")
     entry = encode_entry(IndexEntry(head, head.hash, ()))
-    ledger = Ledger(
+    ledger = ChangeAccumulator(
         0, 1, Committed(position=Position(next_offset=9), records={b"a": entry}), 900_000
     )
     ledger.take(messages([(a.key, a.claim())], start=9))

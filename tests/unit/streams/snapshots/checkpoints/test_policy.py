@@ -18,7 +18,7 @@ from headwater.log.lifecycle.deletions import ERASES, KEEPS
 from headwater.log.snapshots.proof import decode_entry
 from headwater.state.patch import APPEND, REMOVE, SET, encode_patch
 from headwater.state.values.codec import pack
-from streams.snapshots.accumulator import Ledger
+from streams.snapshots.accumulator import ChangeAccumulator
 from streams.snapshots.checkpoints.policy import OFF, Schedule, triggered
 from streams.snapshots.commit import Commit
 from tests.support.compaction import STARTS, Author, Failure, MemoryStore
@@ -40,8 +40,8 @@ class PolicyRig(Rig):
         self.isolated: set[str] = set()
         super().__init__()
 
-    def _taken_over(self) -> Ledger:
-        return Ledger(0, 1, self.store.take_over(), self.limit, self.policies)
+    def _taken_over(self) -> ChangeAccumulator:
+        return ChangeAccumulator(0, 1, self.store.take_over(), self.limit, self.policies)
 
     def pass_ms(self, duration_ms: int) -> None:
         """Let time pass, remind, and commit."""
