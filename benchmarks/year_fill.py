@@ -26,7 +26,7 @@ from headwater.kafka.offsets import delete_before
 from headwater.kafka.produce.writer import Writer
 from headwater.kafka.topics.setup import DEFAULT_PARTITIONS
 from headwater.log.chain import partition_of
-from headwater.log.fold import Agent, Head
+from headwater.log.fold import FoldedAgent, Head
 from headwater.log.lifecycle.entry import (
     DONE,
     LIFE_KEY,
@@ -185,7 +185,7 @@ def _put_agents(store: KafkaStore, numbers: Sequence[int], asleep: bool) -> Coun
     return Counter(raw_bytes_snapshots=snapshot_bytes, raw_bytes_entries=index_bytes)
 
 
-def _old_agent(number: int, at: int, asleep: bool) -> tuple[Agent, LifeEntry]:
+def _old_agent(number: int, at: int, asleep: bool) -> tuple[FoldedAgent, LifeEntry]:
     """Its chain hash is arbitrary: no event is left that it could be compared with."""
     name, labels, kind = name_of(number), labels_of(number), "Approval" if asleep else "Chat"
     digest = sha256(name.encode()).digest()
@@ -217,4 +217,4 @@ def _old_agent(number: int, at: int, asleep: bool) -> tuple[Agent, LifeEntry]:
     document["tool_contexts"] = {
         RUNTIME: {START: StartRecord(kind, labels)._asdict(), NEXT: following}
     }
-    return Agent(head, document), life
+    return FoldedAgent(head, document), life

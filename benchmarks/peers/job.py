@@ -18,7 +18,16 @@ from typing import Any, Protocol
 import msgspec
 
 from benchmarks.measure import Meter
-from headwater.log.fold import Admission, Agent, Head, admit, advance, fold, genesis, new_agent
+from headwater.log.fold import (
+    Admission,
+    FoldedAgent,
+    Head,
+    admit,
+    advance,
+    fold,
+    genesis,
+    new_agent,
+)
 from headwater.log.records import StateChange, parse
 from headwater.state.patch import decode_patch
 
@@ -40,7 +49,9 @@ class Entries(Protocol):
 def apply_whole(entries: Entries, change: StateChange) -> None:
     """Take an event into an agent's one entry."""
     stored = entries.get_bytes("state")
-    agent = Agent(*_decode_entry(stored)) if stored is not None else new_agent(change.agent_id)
+    agent = (
+        FoldedAgent(*_decode_entry(stored)) if stored is not None else new_agent(change.agent_id)
+    )
     _require(fold(agent, change), change)
     entries.set_bytes("state", _encode((agent.head, agent.document)))
 

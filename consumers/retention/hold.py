@@ -16,7 +16,7 @@ from headwater.log.checkpoints import (
     held_id,
     state_key,
 )
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.snapshots.chunks import Sealed, seal
 from headwater.log.snapshots.proof import Pointer, Snapshot, fold_to_version, full_snapshot
 from headwater.recovery import Recovery
@@ -86,7 +86,7 @@ class Holder:
         held = held_id(checkpoint.agent_id, checkpoint.version)
         return msgspec.structs.replace(full, snapshot_id=held)
 
-    def _agent(self, hold: Hold, checkpoint: Checkpoint) -> tuple[Agent, int]:
+    def _agent(self, hold: Hold, checkpoint: Checkpoint) -> tuple[FoldedAgent, int]:
         recovery = self._recovery
         if not hold.path:
             found = at(recovery, checkpoint.agent_id, checkpoint.version)

@@ -16,7 +16,7 @@ from headwater.client.internals import lifecycle_of
 from headwater.errors import AgentNotFound, HeadwaterError, RetryableError
 from headwater.fleet.components import agent_of, agent_with_effects
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, RecoveryItem
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.recovery import Recovered, Recovery
 from headwater.recovery.replay import PartitionReplay
 from headwater.recovery.verify import Verified, verify
@@ -60,7 +60,7 @@ def _from_events(recovery: Recovery, found: Recovered, first: int) -> Recovered:
         raise replayed.error
     if replayed.error is not None or replayed.agent.head.hash != found.head.hash:
         return found
-    return replace(found, agent=Agent(found.head, replayed.agent.document))
+    return replace(found, agent=FoldedAgent(found.head, replayed.agent.document))
 
 
 class DataInconsistencyStrategy:

@@ -9,7 +9,7 @@ from itertools import pairwise
 from headwater.backup.archive import Archive
 from headwater.backup.verify import agent_at
 from headwater.kafka.topics.positions import PositionCheck
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.upgrade.spool import Spool
@@ -171,7 +171,7 @@ def _salvaged(
     for name in names:
         reader = SnapshotReader(store.events.partition, store.fetch_snapshots)
         agent = (entry := store.entry(name.encode())) and agent_at(reader, entry)
-        document = agent.document if isinstance(agent, Agent) else None
+        document = agent.document if isinstance(agent, FoldedAgent) else None
         states[name] = SalvagedState(store.head(name.encode()), document)
     if states:
         salvage(store, {name.encode(): each for name, each in states.items()}, history.mends)

@@ -18,7 +18,7 @@ from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes.derivation import status_note
 from headwater.kafka.groups.source_lag import GroupOffsets
 from headwater.log.chain import partition_of
-from headwater.log.fold import Agent, genesis
+from headwater.log.fold import FoldedAgent, genesis
 from headwater.log.large_patches import PART_BYTES
 from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, life_in, ops_in
 from headwater.log.messages.inboxes import MAX_BATCH, inbox_id, is_inbox, messages_of
@@ -96,7 +96,7 @@ class MendingPlan:
                     yield name, self._states[name]
                 else:
                     found = part.staged.agent(entries[name]) if name in entries else None
-                    yield name, found.document if isinstance(found, Agent) else None
+                    yield name, found.document if isinstance(found, FoldedAgent) else None
 
         heads = {name: entry.head for name, entry in entries.items()}
         heads |= {n: replace(genesis(n), sequence=1) for n in part.unprovable.keys() - heads.keys()}

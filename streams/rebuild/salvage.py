@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from headwater.errors import Unprovable
 from headwater.kafka.offsets import offset_of
-from headwater.log.fold import OUTSIDE, Admission, Agent, Head, admit, advance
+from headwater.log.fold import OUTSIDE, Admission, FoldedAgent, Head, admit, advance
 from headwater.log.large_patches import ReadEvents, joined
 from headwater.log.lifecycle.entry import ops_in
 from headwater.log.messages.inboxes import inherit_offsets, is_inbox
@@ -47,8 +47,8 @@ class SalvagedState:
         if not is_inbox(head.agent_id):
             document = new_document() | {"tool_contexts": {RUNTIME: runtime}}
         else:
-            inherit_offsets(Agent(head, document))
-        self.before, self._head = Agent(head, document), head
+            inherit_offsets(FoldedAgent(head, document))
+        self.before, self._head = FoldedAgent(head, document), head
         self.document: Document = copy_value(document)
         self._last: StateChange | None = None
         """Not applied yet: the next record may show that it lost against a missing one."""

@@ -23,7 +23,7 @@ from headwater.log.checkpoints import (
     held_id,
     is_state_key,
 )
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
 from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.messages.inboxes import inbox_id, is_inbox
@@ -71,7 +71,7 @@ class StagedPartition:
         """The keys and values of the index."""
         return ((key, value) for _, _, key, value in self.index if key and value)
 
-    def agent(self, entry: IndexEntry) -> Agent | HeadwaterError:
+    def agent(self, entry: IndexEntry) -> FoldedAgent | HeadwaterError:
         """The agent of an entry, or why its snapshots do not prove it."""
         return agent_at(SnapshotReader(self.number, self.snapshots.fetch), entry)
 

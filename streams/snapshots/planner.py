@@ -19,7 +19,7 @@ from headwater.errors import (
     UndecodableRecord,
 )
 from headwater.log.chain import NO_RECORD
-from headwater.log.fold import Agent, Head, apply_all, decode_stored, restored_agent
+from headwater.log.fold import FoldedAgent, Head, apply_all, decode_stored, restored_agent
 from headwater.log.snapshots.proof import (
     PROOF_ERRORS,
     Pointer,
@@ -328,7 +328,7 @@ class Planner:
         )
         return self._increments(draft, 0).new
 
-    def _agent(self, draft: Draft) -> tuple[Agent, bool]:
+    def _agent(self, draft: Draft) -> tuple[FoldedAgent, bool]:
         """The agent at the end of the batch, and whether it was rebuilt from its events."""
         dirty, chain, target = draft.dirty, draft.chain, draft.segments[-1]
         try:

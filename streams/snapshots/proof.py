@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from headwater.errors import InvalidState, Unprovable
 from headwater.kafka.offsets import offset_of
-from headwater.log.fold import Agent, fold, new_agent, restored_agent
+from headwater.log.fold import FoldedAgent, fold, new_agent, restored_agent
 from headwater.log.large_patches import decode_large, join, joined
 from headwater.log.records import parse
 from headwater.log.snapshots.proof import PROOF_ERRORS, fold_chain
@@ -31,7 +31,7 @@ class StateReader:
         self._store = store
         self._skips = skips
 
-    def prove(self, agent_id: str, chain: Chain) -> Agent:
+    def prove(self, agent_id: str, chain: Chain) -> FoldedAgent:
         """The agent at the end of its chain. Raises one of ``PROOF_ERRORS``."""
         if chain.base is not None:
             return restored_agent(chain.base, chain.restored)
@@ -41,7 +41,7 @@ class StateReader:
             raise InvalidState("the snapshots do not lead to the indexed head", "chain")
         return agent
 
-    def rebuild(self, key: bytes, chain: Chain, target: ChainSegment) -> Agent:
+    def rebuild(self, key: bytes, chain: Chain, target: ChainSegment) -> FoldedAgent:
         """The agent at ``target``, folded from the events since its last valid snapshot, or from
         its first event on.
 

@@ -21,7 +21,7 @@ from headwater.encryption.keys import DataKey
 from headwater.errors import HeadwaterError
 from headwater.log import checkpoint_markers, checkpoints, large_patches
 from headwater.log.fastpath import MovingHead
-from headwater.log.fold import Agent, apply_stored, fold, new_agent
+from headwater.log.fold import FoldedAgent, apply_stored, fold, new_agent
 from headwater.log.lifecycle import entry as life_entry
 from headwater.log.records import Encoder, parse
 from headwater.log.snapshots import exports, proof
@@ -79,7 +79,7 @@ def record(data):
     typed(checkpoint_markers.read_note, change)
     typed(checkpoint_markers.read_policy, change)
     typed(large_patches.joined, HEAD, change, 9, lambda *_: {})
-    typed(fold, Agent(HEAD, unpack(STATE)), change)
+    typed(fold, FoldedAgent(HEAD, unpack(STATE)), change)
 
 
 def records_to_begin():
@@ -93,7 +93,7 @@ def records_to_begin():
 
 
 def patch(data):
-    agent = Agent(HEAD, unpack(STATE))
+    agent = FoldedAgent(HEAD, unpack(STATE))
     apply_stored(agent, data)
     assert not agent.inapplicable or pack(agent.document) == STATE, "half of a patch was applied"
     typed(pack, agent.document)
@@ -111,8 +111,8 @@ def snapshot(data):
     if (found := typed(decode_snapshot, data)) is not None:
         found = msgspec.structs.replace(found, checksum=sha256(found.payload).digest())
         typed(proof.start_agent, found)
-        typed(proof.extend_agent, Agent(HEAD, unpack(STATE)), found)
-        typed(proof.extend_partly, Agent(HEAD, unpack(STATE)), found, 2)
+        typed(proof.extend_agent, FoldedAgent(HEAD, unpack(STATE)), found)
+        typed(proof.extend_partly, FoldedAgent(HEAD, unpack(STATE)), found, 2)
 
 
 def snapshots_to_begin():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from headwater.backup.format import SNAPSHOTS, Kept, encode_segment, open_segment
 from headwater.backup.names import Offsets
 from headwater.log.checkpoints import mark
-from headwater.log.fold import Agent, genesis
+from headwater.log.fold import FoldedAgent, genesis
 from headwater.log.snapshots.chunks import CHUNK_BYTES, decode_snapshot, seal
 from headwater.log.snapshots.exports import decode_export, encode_export
 from headwater.log.snapshots.proof import full_snapshot, start_agent
@@ -46,7 +46,7 @@ def test_snapshots_in_one_record_or_many(
     document: Document, compress_bytes: int, chunk_bytes: int
 ) -> None:
     """Compressed or not, whole or in chunks; and through a segment of a backup."""
-    agent = Agent(genesis("a"), document)
+    agent = FoldedAgent(genesis("a"), document)
     full = full_snapshot(agent, events_offset=0, node_id="n", created_at=0)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("headwater.log.snapshots.chunks.CHUNK_BYTES", chunk_bytes)

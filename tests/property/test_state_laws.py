@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from headwater.errors import UndecodableRecord, UnsupportedValue
-from headwater.log.fold import Agent, apply_all, genesis
+from headwater.log.fold import FoldedAgent, apply_all, genesis
 from headwater.state.describe import describe
 from headwater.state.diff import diff
 from headwater.state.drafts.draft import Recorder
@@ -43,7 +43,7 @@ def test_round_trip(value: Any) -> None:
 @own.patient
 @given(own.documents, own.documents, st.lists(own.ops | own.rubbish, max_size=3))
 def test_sharing_changes_neither_the_fold_nor_what_was_shared(first, second, ops):
-    agent, alone = (Agent(genesis("a"), copy_value(first)) for _ in range(2))
+    agent, alone = (FoldedAgent(genesis("a"), copy_value(first)) for _ in range(2))
     shared = []
     for patch in (diff(first, second), ops, *([op] for op in ops), diff(second, first)):
         shared.append((agent.share(), pack(agent.document)))
@@ -55,7 +55,7 @@ def test_sharing_changes_neither_the_fold_nor_what_was_shared(first, second, ops
 
 
 def test_a_fold_after_sharing_copies_only_its_path_and_only_once():
-    agent = Agent(genesis("a"), new_document() | {"messages": [{"n": 0}, {"n": 1}]})
+    agent = FoldedAgent(genesis("a"), new_document() | {"messages": [{"n": 0}, {"n": 1}]})
     before = agent.share().document
     apply_all(agent, [[(SET, ("messages", 1, "n"), 2)]])
     messages = agent.document["messages"]

@@ -32,7 +32,7 @@ from headwater.fleet.records import ProcessRole
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.produce.writer import Writer
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.lifecycle.entry import LIFE_KEY, SLEEPER_KEY, decode_life, encode_life
 from headwater.log.messages.inboxes import inbox_id
 from headwater.log.snapshots.chunks import decode_snapshot, seal
@@ -338,7 +338,7 @@ def forged(value):
     if (snapshot := decode_snapshot(value, dict)).kind != "FULL":
         return value
     agent = start_agent(snapshot)
-    agent = Agent(agent.head, agent.document | {"data": {"forged": True}})
+    agent = FoldedAgent(agent.head, agent.document | {"data": {"forged": True}})
     made = {name: getattr(snapshot, name) for name in ("events_offset", "node_id", "created_at")}
     return seal(full_snapshot(agent, **made)).value()
 

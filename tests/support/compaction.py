@@ -10,7 +10,7 @@ from confluent_kafka import Message
 
 from headwater.errors import HeadwaterError
 from headwater.log.chain import genesis_hash, hash_after_claim, record_digest
-from headwater.log.fold import OUTSIDE, Agent, fold, new_agent
+from headwater.log.fold import OUTSIDE, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import ReadEvents, encode_large, joined
 from headwater.log.records import Encoder, parse
 from headwater.log.snapshots.chunks import Fetch
@@ -239,9 +239,9 @@ def skips_of(index: dict[bytes, bytes]) -> frozenset[bytes]:
 
 def folded(
     events: Sequence[Message], until: int, skips: Collection[bytes] = frozenset()
-) -> dict[str, Agent]:
+) -> dict[str, FoldedAgent]:
     """Every agent straight from the log, up to before an offset."""
-    agents: dict[str, Agent] = {}
+    agents: dict[str, FoldedAgent] = {}
     for message in events:
         if (message.offset() or 0) >= until:
             break
@@ -263,7 +263,7 @@ def chain_at(fetch: Fetch, agent_id: str, pointers: Iterable[Pointer]) -> list[S
     return [reader.read(agent_id, pointer) for pointer in pointers]
 
 
-def check_entry(entry: IndexEntry, truth: Agent, fetch: Fetch) -> None:
+def check_entry(entry: IndexEntry, truth: FoldedAgent, fetch: Fetch) -> None:
     """Holds what a reader proves from index and snapshots against the fold of the log."""
     assert entry.head == truth.head
     check_head(entry)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from headwater.errors import HeadwaterError
-from headwater.log.fold import Agent, fold, new_agent
+from headwater.log.fold import FoldedAgent, fold, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.records import parse
 from headwater.log.snapshots.proof import POSITION_KEY, decode_entry
@@ -81,7 +81,7 @@ class Truth:
 
     documents: dict[int, Any]
     offsets: list[tuple[int, bytes]]
-    agent: Agent
+    agent: FoldedAgent
 
     @classmethod
     def of(cls, rig: Rig, key: bytes) -> Truth:

@@ -25,7 +25,7 @@ from consumers.retention.plan import Hold, RetentionPlan, make_plan
 from headwater.errors import HeadwaterError
 from headwater.log.checkpoint_markers import Note, encode_note
 from headwater.log.checkpoints import decode_state
-from headwater.log.fold import Admission, Agent, fold, new_agent
+from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.log.snapshots.proof import Pointer, extend_agent, extend_partly, start_agent
@@ -60,7 +60,7 @@ class Shelf:
         self.now_ms = START_MS
         self.authors: dict[str, Clocked] = {}
         self.truth: dict[str, dict[int, tuple[bytes, int]]] = {}
-        self.agents: dict[str, Agent] = {}
+        self.agents: dict[str, FoldedAgent] = {}
         self.written: dict[int, int] = {}
         self.marked = 0
         self.low_water = 0
@@ -276,9 +276,9 @@ class Shelf:
         records = self.followed.snapshots.values()
         return [record for record in records if record.agent_id == name]
 
-    def _walk(self, path: tuple[Stored, ...], version: int) -> Agent:
+    def _walk(self, path: tuple[Stored, ...], version: int) -> FoldedAgent:
         reader = SnapshotReader(0, self.rig.store.fetch_snapshots)
-        agent: Agent | None = None
+        agent: FoldedAgent | None = None
         for record in path:
             pointer = Pointer(record.offset, record.from_version, record.to_version, 0)
             snapshot = reader.read(record.agent_id, pointer)
@@ -295,12 +295,14 @@ class Shelf:
         bases = [new_agent(name)]
         entry = self.followed.index.get(name)
         if entry is not None and not entry.offsets:
-            bases.append(Agent(self.rig.store.entry(name).head, new_document()))
+            bases.append(FoldedAgent(self.rig.store.entry(name).head, new_document()))
         for chain in chains_of(self._records(name)):
             bases += [self._walk(path, end) for end, path in chain.steps().items() if end < version]
             if entry is not None and entry.version < version and entry.version in chain.steps():
                 document = self._walk(chain.path(entry.version), entry.version).document
-                bases.append(Agent(self.rig.store.entry(name).head, document))  # with later claims
+                bases.append(
+                    FoldedAgent(self.rig.store.entry(name).head, document)
+                )  # with later claims
         for base in sorted(bases, key=lambda agent: -agent.head.version):
             try:
                 found = self._replayed(base, name, version)
@@ -310,7 +312,7 @@ class Shelf:
                 return found
         return None
 
-    def _replayed(self, agent: Agent, name: str, version: int) -> bytes | None:
+    def _replayed(self, agent: FoldedAgent, name: str, version: int) -> bytes | None:
         if version == 0:
             return state_hash(name, agent.document)
         for message in self.rig.store.events[self.low_water :]:

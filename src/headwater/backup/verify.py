@@ -15,7 +15,7 @@ from headwater.backup.live import Live, values
 from headwater.backup.names import SegmentName
 from headwater.backup.view import BackupView
 from headwater.errors import CorruptData, HeadwaterError, RetryableError, UndecodableRecord
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.snapshots.proof import IndexEntry, check_head, decode_entry, prove_chain
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import new_document, state_hash
@@ -105,7 +105,7 @@ def prove(archive: Archive, advance: Advance = lambda text: None) -> Iterator[Pr
                 advance(f"partition {partition}: {done:,} of {part.agents:,} agents")
             head = entry.head
             found = Proved(agent_id=head.agent_id, version=head.version, hash=head.hash)
-            if isinstance(agent, Agent):
+            if isinstance(agent, FoldedAgent):
                 yield replace(found, state_hash=state_hash(head.agent_id, agent.document))
             else:
                 yield replace(found, problem=str(agent))
@@ -119,7 +119,7 @@ def _entries(archive: Archive, part: Live) -> Iterator[tuple[str, bytes]]:
 
 def states_of(
     archive: Archive, partition: int, entries: Iterable[IndexEntry]
-) -> Iterator[tuple[IndexEntry, Agent | HeadwaterError]]:
+) -> Iterator[tuple[IndexEntry, FoldedAgent | HeadwaterError]]:
     """The agents of these entries, or why they cannot be proved, in another order."""
     records = Records(archive)
     for portion in _portions(entries):
@@ -143,12 +143,12 @@ def _portions(entries: Iterable[IndexEntry]) -> Iterator[list[IndexEntry]]:
     yield portion
 
 
-def agent_at(reader: SnapshotReader, entry: IndexEntry) -> Agent | HeadwaterError:
+def agent_at(reader: SnapshotReader, entry: IndexEntry) -> FoldedAgent | HeadwaterError:
     """The agent of an index entry, or why its snapshots do not prove it."""
     try:
         check_head(entry)
         if not entry.snapshots:
-            return Agent(entry.head, new_document())
+            return FoldedAgent(entry.head, new_document())
         return prove_chain(reader.read_chain(entry), entry)
     except RetryableError:
         raise

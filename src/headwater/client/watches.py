@@ -28,7 +28,7 @@ from headwater.errors import (
 from headwater.lifecycle.lifecycle import Lifecycle
 from headwater.lifecycle.queries.confirmation import ask_again, confirmed
 from headwater.lifecycle.queries.outcomes import DELETED, STATUS_KINDS, WatchOutcome, outcome_at
-from headwater.log.fold import RESETTING, VERSIONED, Admission, Agent, fold
+from headwater.log.fold import RESETTING, VERSIONED, Admission, FoldedAgent, fold
 from headwater.log.records import StateChange
 from headwater.producer.sessions.context import Context
 from headwater.producer.steps.waits import AgentWait
@@ -338,7 +338,9 @@ class UpdateWatch(Watch[Update]):
     def _unchanged(self) -> Update:
         return Update(agent_id=self._agent_id, version=self.head.version, patch=[])
 
-    def _update(self, before: Agent, agent: Agent, change: StateChange) -> Update | None:
+    def _update(
+        self, before: FoldedAgent, agent: FoldedAgent, change: StateChange
+    ) -> Update | None:
         """The update for a record that was just folded. ``before`` has the same document."""
         # Only a claim makes a hash other than its digest.
         self._claimed |= before.head.hash != before.head.record
@@ -355,6 +357,6 @@ class UpdateWatch(Watch[Update]):
         return made(patch=patch, restarted=restarted)
 
 
-def _whole(agent: Agent) -> Update:
+def _whole(agent: FoldedAgent) -> Update:
     head, patch = agent.head, replacing(agent.document)
     return Update(agent_id=head.agent_id, version=head.version, patch=patch, reset=True)

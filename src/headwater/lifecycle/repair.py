@@ -23,7 +23,7 @@ from headwater.kafka.produce.writer import open_writer
 from headwater.lifecycle.family.child_reports import try_owed_reports
 from headwater.lifecycle.node_copies import node_copies
 from headwater.lifecycle.restore import owe_reports
-from headwater.log.fold import PATCHING, Agent, Head
+from headwater.log.fold import PATCHING, FoldedAgent, Head
 from headwater.log.large_patches import decode_large, join
 from headwater.log.messages.dead_letters import MESSAGE_BYTES, dead_letter, encode_letter
 from headwater.log.records import SKIPPED, StateChange, check_agent_id
@@ -211,7 +211,7 @@ class Repairer:
         sources = (*derivation.agents, *derivation.topics)
         return document, dataclasses.replace(repaired, version=repaired.head, derived_from=sources)
 
-    def _last(self, newest: Recovered) -> tuple[Agent, Repaired, _LeftOut]:
+    def _last(self, newest: Recovered) -> tuple[FoldedAgent, Repaired, _LeftOut]:
         recovery, agent_id, partition = self._recovery, newest.agent_id, newest.partition
         entry, _ = recovery.lookup(partition, agent_id.encode())
         if entry is None:
@@ -229,7 +229,7 @@ class Repairer:
             own = [event for event in events.own if not deletion.covers(event.change)]
             events, empty = (
                 dataclasses.replace(events, own=own),
-                Agent(deletion.head, new_document()),
+                FoldedAgent(deletion.head, new_document()),
             )
             agent, _ = replay_to(empty, 0, events, newest.head, recovery.read_events)
         elif search.proved:  # the indexed head; the tail follows

@@ -153,7 +153,7 @@ _REVIVING = frozenset({"CLAIM", "CHANGE", "RESTORE"})
 
 
 @dataclass(slots=True)
-class Agent:
+class FoldedAgent:
     """An agent folded from the log: head, state document, and the number of admitted changes that
     did not apply.
     """
@@ -164,12 +164,12 @@ class Agent:
     own: set[int] | None = field(default=None, init=False, repr=False, compare=False)
     """After :meth:`share`: the ids of the containers that no other agent has."""
 
-    def share(self) -> Agent:
+    def share(self) -> FoldedAgent:
         """The agent as it is now, in constant time. Folding either of the two leaves the other as
         it is, and copies only the containers on the paths of the patch. Anything else that changes
         a document, as a draft does, needs a deep copy if :attr:`is_shared`.
         """
-        twin = Agent(self.head, self.document.copy(), self.inapplicable)
+        twin = FoldedAgent(self.head, self.document.copy(), self.inapplicable)
         self.own, twin.own = set(), set()
         return twin
 
@@ -179,14 +179,14 @@ class Agent:
         return self.own is not None
 
 
-def new_agent(agent_id: str) -> Agent:
+def new_agent(agent_id: str) -> FoldedAgent:
     """An agent before its first record."""
-    return Agent(genesis(agent_id), new_document())
+    return FoldedAgent(genesis(agent_id), new_document())
 
 
-def restored_agent(head: Head, patch: bytes) -> Agent:
+def restored_agent(head: Head, patch: bytes) -> FoldedAgent:
     """An agent at ``head`` with the state that ``patch`` makes from the empty one."""
-    agent = Agent(head, new_document())
+    agent = FoldedAgent(head, new_document())
     if patch:
         apply_stored(agent, patch)
     return agent
@@ -199,7 +199,7 @@ def is_in_parts(patch: bytes) -> bool:
     return bool(patch) and patch[0] & 0xF0 == 0x80
 
 
-def fold(agent: Agent, change: StateChange) -> Admission:
+def fold(agent: FoldedAgent, change: StateChange) -> Admission:
     """Apply one record to ``agent`` in place. A record that is not admitted changes nothing.
 
     The result depends only on the arguments, so all readers of the same records have the same
@@ -221,7 +221,7 @@ def fold(agent: Agent, change: StateChange) -> Admission:
     return admission
 
 
-def apply_stored(agent: Agent, patch: bytes) -> None:
+def apply_stored(agent: FoldedAgent, patch: bytes) -> None:
     """Apply an admitted patch, or count it if it does not apply.
 
     That depends only on patch and document: if memory or stack runs out, this raises and leaves
@@ -238,7 +238,7 @@ def decode_stored(patch: bytes) -> Any:
         return None
 
 
-def apply_all(agent: Agent, patches: Iterable[Any]) -> None:
+def apply_all(agent: FoldedAgent, patches: Iterable[Any]) -> None:
     """As :func:`apply_stored` for each of several patches, which are decoded already."""
     document = agent.document
     for ops in patches:

@@ -27,7 +27,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.log.fold import (
     PATCHING,
     Admission,
-    Agent,
+    FoldedAgent,
     Head,
     admit,
     advance,
@@ -409,13 +409,13 @@ def not_found(agent_id: str) -> Failed:
 
 def _prove(
     recovery: Recovery, partition: int, found: ReadAgent, agent_id: str
-) -> tuple[Agent, str | None]:
+) -> tuple[FoldedAgent, str | None]:
     """The agent at its indexed head, and a warning if its snapshots are old."""
     entry = found.entry
     if entry is None:
         return new_agent(agent_id), None
     if not entry.snapshots:
-        return Agent(entry.head, new_document()), None
+        return FoldedAgent(entry.head, new_document()), None
     values, newest, proved = found.values, entry.snapshots[-1], None
     with suppress(LookupError, ValueError, *PROOF_ERRORS):
         proved = prove_records([values[pointer.offset] for pointer in entry.snapshots], entry)

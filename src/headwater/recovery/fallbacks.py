@@ -29,7 +29,7 @@ from headwater.errors import (
 from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import is_held_key
-from headwater.log.fold import Agent, Head, fold, genesis, new_agent
+from headwater.log.fold import FoldedAgent, Head, fold, genesis, new_agent
 from headwater.log.large_patches import ReadEvents, joined
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
@@ -108,7 +108,7 @@ def find_proof(
     *,
     sources: Sequence[ProofSource],
     rebuild: Rebuild,
-) -> tuple[Agent, list[Attempt]]:
+) -> tuple[FoldedAgent, list[Attempt]]:
     """The agent at the indexed head, from the first of the layers that proves it, and all attempts.
 
     Reads the agent's partitions of snapshots and events from start to end. Raises
@@ -129,7 +129,7 @@ def find_last(
     *,
     sources: Sequence[ProofSource],
     rebuild: Rebuild,
-) -> tuple[Agent, Search, Events]:
+) -> tuple[FoldedAgent, Search, Events]:
     """Like :func:`find_proof`, but if nothing proves the indexed head, the agent at the newest
     version that anything proves. That may be the empty state before its first change. Reads events
     at least up to offset ``until``. Raises :class:`SourceUnanswered`.
@@ -195,7 +195,7 @@ class Search:
     snapshot_hash: bytes
     read: ReadEvents
     tried: list[Attempt] = field(default_factory=list)
-    furthest: Agent | None = None
+    furthest: FoldedAgent | None = None
     unanswered: list[Attempt] = field(default_factory=list)
     """The sources that could not be read."""
     _fulls: list[tuple[str, Snapshot]] = field(default_factory=list)
@@ -235,7 +235,7 @@ class Search:
                 found.append((layer, snapshot))
         self._fulls += sorted(found, key=lambda full: -full[1].to_version)
 
-    def prove(self, events: Events) -> Agent | None:
+    def prove(self, events: Events) -> FoldedAgent | None:
         """The agent at the head, from the first full snapshot that leads there. None if none does:
         then :attr:`tried` has the reasons.
         """
@@ -254,7 +254,7 @@ class Search:
         """Version of :attr:`furthest`; -1 if nothing was proved."""
         return -1 if self.furthest is None else self.furthest.head.version
 
-    def _follow(self, full: Snapshot, events: Events) -> tuple[Agent | None, str | None]:
+    def _follow(self, full: Snapshot, events: Events) -> tuple[FoldedAgent | None, str | None]:
         """The agent at the newest version to which ``full`` leads, and why not to the head."""
         try:
             agent = start_agent(full)
@@ -272,7 +272,7 @@ class Search:
             return _at(agent, self.head), None
         return replay_to(agent, offset, events, self.head, self.read, problem)
 
-    def _extend(self, agent: Agent) -> tuple[Snapshot | None, str]:
+    def _extend(self, agent: FoldedAgent) -> tuple[Snapshot | None, str]:
         """Apply the longest valid increment at the agent's head."""
         problem = ""
         increments = self._increments.get((agent.head.version, agent.head.hash), ())
@@ -287,8 +287,8 @@ class Search:
 
 
 def replay_to(
-    agent: Agent, offset: int, events: Events, head: Head, read: ReadEvents, problem: str = ""
-) -> tuple[Agent, str | None]:
+    agent: FoldedAgent, offset: int, events: Events, head: Head, read: ReadEvents, problem: str = ""
+) -> tuple[FoldedAgent, str | None]:
     """Fold the events from ``offset`` on until ``head``; returns the agent, and why the events do
     not lead there, or None.
     """
@@ -309,14 +309,14 @@ def replay_to(
     return agent, f"{problem}; {reason}" if problem else reason
 
 
-def replay_all(events: Events, head: Head, read: ReadEvents) -> tuple[Agent, str | None]:
+def replay_all(events: Events, head: Head, read: ReadEvents) -> tuple[FoldedAgent, str | None]:
     """The agent from events alone, and why they do not lead to ``head``, or None. Begins at its
     first event or, if that was deleted, at one that has the whole state.
     """
     agent, refused = replay_to(new_agent(head.agent_id), 0, events, head, read)
     if refused is not None:
         for event in (each for each in reversed(events.own) if each.change.kind == "RESTORE"):
-            start = Agent(head_before(event.change), new_document())
+            start = FoldedAgent(head_before(event.change), new_document())
             found, why = replay_to(start, event.offset, events, head, read)
             if why is None and event.change.prev != head.hash:
                 return found, None
@@ -334,8 +334,8 @@ def head_before(change: StateChange) -> Head:
     )
 
 
-def _at(agent: Agent, head: Head) -> Agent:
-    return Agent(head, agent.document, agent.inapplicable)
+def _at(agent: FoldedAgent, head: Head) -> FoldedAgent:
+    return FoldedAgent(head, agent.document, agent.inapplicable)
 
 
 def _layers(
@@ -438,7 +438,7 @@ def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -
 
 def _derived(
     rebuild: Rebuild, entry: IndexEntry, search: Search, known: set[bytes]
-) -> Agent | None:
+) -> FoldedAgent | None:
     """The agent from its dependencies, if a record has the hash that its state must have."""
     head = entry.head
     try:
@@ -455,4 +455,4 @@ def _derived(
         else "no record has the hash of that state; reconstruct() writes the derived one"
     )  # fmt: skip
     search.tried.append(Attempt(layer=DEPENDENCIES, version=head.version, refused=refused))
-    return Agent(head, document) if proved else None
+    return FoldedAgent(head, document) if proved else None

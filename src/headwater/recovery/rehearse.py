@@ -22,7 +22,7 @@ from headwater.errors import (
     UnsupportedValue,
 )
 from headwater.kafka.offsets import offset_of
-from headwater.log.fold import OUTSIDE, Admission, Agent, admit, genesis, new_agent
+from headwater.log.fold import OUTSIDE, Admission, FoldedAgent, admit, genesis, new_agent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import StateChange, parse
 from headwater.recovery.recover import Failed, OnProgress, Recovery
@@ -237,7 +237,7 @@ class _Run:
         self._replay, self._from_version = replay, replay.agent.head.version
         return replay
 
-    def _step(self, agent: Agent, change: StateChange) -> None:
+    def _step(self, agent: FoldedAgent, change: StateChange) -> None:
         version = agent.head.version
         try:
             event = _event(change, version, self._types)

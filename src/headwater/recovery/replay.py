@@ -18,7 +18,7 @@ from headwater.log.fold import (
     PATCHING,
     RESETTING,
     Admission,
-    Agent,
+    FoldedAgent,
     Head,
     admit,
     advance,
@@ -63,7 +63,7 @@ class Replay:
     ``error`` is why it could not begin or continue.
     """
 
-    agent: Agent
+    agent: FoldedAgent
     offset: int = 0
     at_head: bool = False
     error: HeadwaterError | None = None
@@ -292,7 +292,7 @@ class _Anchor:
                 return Replay(agent, run.offset)
         return self.replay
 
-    def _at(self, reader: SnapshotReader, version: int) -> Agent:
+    def _at(self, reader: SnapshotReader, version: int) -> FoldedAgent:
         agent_id = self.replay.agent.head.agent_id
         if version == 0:
             return new_agent(agent_id)

@@ -14,7 +14,7 @@ from headwater.backup.snapshot_sources import is_answer
 from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
 from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import offset_of
-from headwater.log.fold import Admission, Agent, Head, admit
+from headwater.log.fold import Admission, FoldedAgent, Head, admit
 from headwater.log.records import parse
 from headwater.log.snapshots.proof import PROOF_ERRORS, IndexEntry, Snapshot, prove_chain
 from headwater.recovery.bulk import read_chains, recover_partition
@@ -359,7 +359,7 @@ def _milestone(snapshot: Snapshot) -> _Milestone:
     )
 
 
-def _differences(found: _Recovery, agent: Agent, replayed: bytes) -> Iterator[str]:
+def _differences(found: _Recovery, agent: FoldedAgent, replayed: bytes) -> Iterator[str]:
     head = agent.head
     if found.head.hash != head.hash:
         yield (

@@ -16,7 +16,7 @@ from headwater.fleet.records import HOLDS, Route
 from headwater.fleet.routes.derivation import RecordedRoutes, agent_of
 from headwater.fleet.routes.table import LABELS, RouteTable
 from headwater.kafka.consume.follower import Notify
-from headwater.log.fold import PATCHING, Admission, Agent, Head, fold, genesis, new_agent
+from headwater.log.fold import PATCHING, Admission, FoldedAgent, Head, fold, genesis, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.lifecycle.entry import LIFE_HEADER, LIFE_KEY, LifeEntry, encode_life
 from headwater.log.records import READERS, StateChange, parse
@@ -65,7 +65,7 @@ class MemoryCluster:
         self.records: list[MemoryRecord] = []
         self.times: list[int] = []
         """For each record, the value of ``now_ms`` when it was written."""
-        self.agents: dict[str, Agent] = {}
+        self.agents: dict[str, FoldedAgent] = {}
         self._index = _LifeValues()
         self.lives = LifeTable(1, self._index, lambda key: self.head(key.decode()))
         self.routes, self.recorded = RouteTable(with_labels=True), RecordedRoutes()

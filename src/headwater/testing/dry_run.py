@@ -20,7 +20,7 @@ from headwater.diagnostics.text import error_text
 from headwater.errors import AgentNotFound, CodeMismatch, EffectUnknown
 from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.lifecycle.queries.finder import AgentFinder, Selection, in_batches
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
 from headwater.log.snapshots.index_lists import LifeStage
 from headwater.node.hosted import AgentKind, DryRunEnded, HostedAgent, by_every_name
@@ -119,7 +119,7 @@ class DryRun:
             return DryRunVerdict(found.agent_id, kind, DryRunOutcome.UNKNOWN, problem)
         return DryRunVerdict(found.agent_id, kind, *self._try(found.agent, self._functions[kind]))
 
-    def _try(self, agent: Agent, kind: AgentKind) -> tuple[DryRunOutcome, str]:
+    def _try(self, agent: FoldedAgent, kind: AgentKind) -> tuple[DryRunOutcome, str]:
         thread = self._threads.submit(threading.current_thread).result()
         rerun = self._threads.submit(_rerun, agent, kind, self._classes, self._recovery.config)
         try:
@@ -144,13 +144,17 @@ def _is_gone(found: Recovered | Failed) -> bool:
     return outcome_of(found.agent.document) is not None
 
 
-def _rerun(agent: Agent, kind: AgentKind, classes: list[type[HostedAgent]], config: Config) -> None:
+def _rerun(
+    agent: FoldedAgent, kind: AgentKind, classes: list[type[HostedAgent]], config: Config
+) -> None:
     """Take the steps that a node would take after a wake, until one raises."""
     settings = {name: getattr(config, name) for name in ("effects_wait", "max_state_bytes")}
     with Harness(*classes, **settings) as harness:
         fleet, agent_id = harness._fleet, agent.head.agent_id
         # The head keeps its version and epoch, to which the state's records refer.
-        fleet.cluster.agents[agent_id] = Agent(replace(agent.head, nonce=None), agent.document)
+        fleet.cluster.agents[agent_id] = FoldedAgent(
+            replace(agent.head, nonce=None), agent.document
+        )
         context = fleet.node.life.context
         session = own(context, same_session(context.recovery.look(agent_id)), "wait", 0.0)
         function = kind.cls()

@@ -20,7 +20,7 @@ from msgspec.structs import asdict, replace
 from headwater.errors import InvalidState, UndecodableRecord, UnsupportedFormat
 from headwater.log.chain import hash_after_claim, record_digest
 from headwater.log.checkpoint_markers import Forget, Note, encode_note, read_note
-from headwater.log.fold import OUTSIDE, PATCHING, RESETTING, Admission, Agent, fold, new_agent
+from headwater.log.fold import OUTSIDE, PATCHING, RESETTING, Admission, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import PART_BYTES, cut, encode_large, joined
 from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, parse
 from headwater.log.snapshots.proof import PROOF_ERRORS, IndexEntry
@@ -51,7 +51,7 @@ class OldAgent:
         self.proved = True
         self.snapshots = snapshots
         self._ahead = snapshots.newest_first()
-        self._candidates: list[Agent] | None = None
+        self._candidates: list[FoldedAgent] | None = None
         self._entry, self._position = entry, position
 
     def reach(self, offset: float) -> None:
@@ -64,7 +64,7 @@ class OldAgent:
         if self._entry is not None and self._position <= offset:
             entry, self._entry = self._entry, None
             if not entry.snapshots:
-                self._continue_at(Agent(entry.head, new_document()))
+                self._continue_at(FoldedAgent(entry.head, new_document()))
             elif not self._is_at(entry.head.hash) and not self._is_at(entry.snapshot_hash):
                 self._continue_at(self.snapshots.at_hash(entry.snapshot_hash))
             self.agent.head = entry.head
@@ -72,7 +72,7 @@ class OldAgent:
     def _is_at(self, reached: bytes) -> bool:
         return self.proved and self.agent.head.hash == reached
 
-    def _continue_at(self, agent: Agent | None) -> None:
+    def _continue_at(self, agent: FoldedAgent | None) -> None:
         self.agent, self.proved = agent or self.agent, agent is not None
 
     def try_checkpoints(self, change: StateChange) -> list[bytes]:
@@ -104,7 +104,7 @@ class OldAgent:
         return admitted
 
 
-def _fold(agent: Agent, change: StateChange) -> bool:
+def _fold(agent: FoldedAgent, change: StateChange) -> bool:
     before = agent.head.hash
     if fold(agent, change) is not Admission.ADMITTED:
         return False

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from headwater.errors import InvalidState, UndecodableRecord
 from headwater.log.checkpoints import is_held_key
-from headwater.log.fold import Agent, apply_stored, new_agent
+from headwater.log.fold import FoldedAgent, apply_stored, new_agent
 from headwater.log.snapshots.chunks import Fetch, decode_snapshot
 from headwater.log.snapshots.proof import (
     FULL,
@@ -114,7 +114,7 @@ class OldSnapshots:
         return agent.document
 
 
-def take_snapshot(agent: Agent, snapshot: Snapshot, patches: int = _ALL) -> Agent:
+def take_snapshot(agent: FoldedAgent, snapshot: Snapshot, patches: int = _ALL) -> FoldedAgent:
     """The agent after a snapshot, or after the first ``patches`` of an increment."""
     if snapshot.kind == FULL:
         return start_agent(snapshot)
@@ -142,7 +142,7 @@ class ProvedSnapshots:
             if snapshot.kind == FULL or snapshot.from_hash in self._by_hash:
                 self._by_hash.setdefault(snapshot.to_hash, (offset, snapshot))
 
-    def held(self) -> list[Agent]:
+    def held(self) -> list[FoldedAgent]:
         """The agent at each snapshot that belongs to a checkpoint."""
         return [start_agent(self._read(offset)) for offset in self._held]
 
@@ -150,7 +150,7 @@ class ProvedSnapshots:
         """Those in chains, without payloads."""
         return [snapshot for _, snapshot in reversed(self._by_hash.values())]
 
-    def at_hash(self, reached: bytes) -> Agent | None:
+    def at_hash(self, reached: bytes) -> FoldedAgent | None:
         """The agent at the snapshot that ends at a chain hash, if there is one."""
         if reached not in self._by_hash:
             return None
@@ -162,7 +162,7 @@ class ProvedSnapshots:
             extend_agent(agent, self._read(offset))
         return agent
 
-    def at_version(self, version: int) -> Agent | None:
+    def at_version(self, version: int) -> FoldedAgent | None:
         """The agent at a version, if a snapshot has it."""
         for offset, snapshot in self._by_hash.values():
             first, last = snapshot.from_version, snapshot.to_version

@@ -16,7 +16,7 @@ from headwater.errors import (
     StateTooNew,
     UpgradeFailed,
 )
-from headwater.log.fold import Agent, new_agent
+from headwater.log.fold import FoldedAgent, new_agent
 from headwater.producer.consistency.causality import Causality
 from headwater.producer.ownership.claim import Claimant
 from headwater.producer.sessions.base import SessionBase
@@ -49,7 +49,7 @@ def _migrations() -> Migrations:
 def _recovered(**fields: Any) -> Recovered:
     document: Document = {**new_document(), "session_id": "s", **fields}
     return Recovered(
-        agent=Agent(new_agent("a").head, document),
+        agent=FoldedAgent(new_agent("a").head, document),
         partition=0,
         next_offset=0,
         records=0,

@@ -9,7 +9,7 @@ import pytest
 from headwater.demo.plan import AgentPlan, Step
 from headwater.demo.verdict import Kill, judge
 from headwater.drill.step_log import BEGUN, DONE, StepRecord
-from headwater.log.fold import Agent, genesis
+from headwater.log.fold import FoldedAgent, genesis
 from headwater.recovery import Recovered
 from headwater.state.model import AgentState
 
@@ -29,7 +29,7 @@ def state(*history: str, **changes: Any) -> AgentState:
 def recovered(given: AgentState) -> Recovered:
     """The state as a recovery would return it."""
     return Recovered(
-        agent=Agent(genesis("a"), given.to_document()),
+        agent=FoldedAgent(genesis("a"), given.to_document()),
         partition=0,
         next_offset=0,
         records=0,

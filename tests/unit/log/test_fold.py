@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from headwater.log.chain import hash_after_claim
-from headwater.log.fold import Admission, Agent, admit, advance, fold, genesis, new_agent
+from headwater.log.fold import Admission, FoldedAgent, admit, advance, fold, genesis, new_agent
 from headwater.log.records import Encoder, StateChange, parse
 from headwater.state.model import state_hash
 from headwater.state.patch import APPEND, SET, encode_patch
@@ -22,7 +22,9 @@ GOLDEN = Path(__file__).with_name("golden_fold.json")
 class Writer:
     """Writes the records of one session, as a session would."""
 
-    def __init__(self, agent: Agent, *, nonce: bytes | None, epoch: int | None = None) -> None:
+    def __init__(
+        self, agent: FoldedAgent, *, nonce: bytes | None, epoch: int | None = None
+    ) -> None:
         self.agent = agent
         self.epoch = agent.head.epoch + 1 if epoch is None else epoch
         self.encoder = Encoder(
@@ -49,7 +51,7 @@ def put(key: str, value: Any) -> bytes:
     return encode_patch([(SET, ["data", key], value)])
 
 
-def owned(nonce: bytes = b"1" * 16) -> tuple[Agent, Writer]:
+def owned(nonce: bytes = b"1" * 16) -> tuple[FoldedAgent, Writer]:
     agent = new_agent("a")
     writer = Writer(agent, nonce=nonce)
     assert fold(agent, writer.claim()) is Admission.ADMITTED

@@ -5,7 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 
 from headwater.kafka.consume.reader import NEAR, runs
-from headwater.log.fold import Agent, genesis
+from headwater.log.fold import FoldedAgent, genesis
 from headwater.log.snapshots.proof import Snapshot, full_snapshot
 from headwater.recovery.chains import SnapshotCache
 from headwater.state.model import new_document
@@ -14,7 +14,9 @@ from headwater.state.model import new_document
 def snapshot(size: int) -> Snapshot:
     """One of about so many bytes."""
     document = new_document() | {"data": {"x": b"x" * size}}
-    return full_snapshot(Agent(genesis("a"), document), events_offset=0, node_id="n", created_at=0)
+    return full_snapshot(
+        FoldedAgent(genesis("a"), document), events_offset=0, node_id="n", created_at=0
+    )
 
 
 def test_what_was_not_asked_for_the_longest_goes_first() -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.log.snapshots.proof import Snapshot
@@ -65,7 +65,7 @@ def searching(rig: Rig) -> Search:
     return Search(entry.head, entry.snapshot_hash, reading(rig.store.events))
 
 
-def truth(rig: Rig) -> Agent:
+def truth(rig: Rig) -> FoldedAgent:
     """The agent at the indexed head, straight from the events."""
     return folded(rig.store.events, rig.store.position().next_offset)["a"]
 
@@ -174,7 +174,7 @@ def test_damage_never_makes_a_wrong_state(data: st.DataObject) -> None:
         assert state_hash("a", search.furthest.document) == state_hash("a", past.document)
 
 
-def _at_version(rig: Rig, version: int) -> Agent:
+def _at_version(rig: Rig, version: int) -> FoldedAgent:
     for until in range(len(rig.store.events) + 1):
         found = folded(rig.store.events, until).get("a")
         if found is not None and found.head.version == version:

@@ -10,7 +10,7 @@ import pytest
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
 from headwater.log.chain import record_digest
-from headwater.log.fold import Agent, fold, new_agent
+from headwater.log.fold import FoldedAgent, fold, new_agent
 from headwater.log.records import parse
 from headwater.recovery.recover import HeadsOnly, Recovery
 from headwater.state.model import new_document
@@ -42,7 +42,7 @@ def _history() -> list[bytes]:
     return values
 
 
-def _folded(values: list[bytes], skips: set[bytes]) -> Agent:
+def _folded(values: list[bytes], skips: set[bytes]) -> FoldedAgent:
     agent = new_agent("a")
     for value in values:
         with suppress(UndecodableRecord):

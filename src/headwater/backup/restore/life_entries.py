@@ -29,7 +29,7 @@ from headwater.fleet.routes.derivation import (
 from headwater.fleet.routes.holds import restored_holds
 from headwater.fleet.routes.table import LABELS
 from headwater.kafka.topics.setup import connect_fleet
-from headwater.log.fold import Agent, Head, genesis
+from headwater.log.fold import FoldedAgent, Head, genesis
 from headwater.log.lifecycle.deletions import Deletion, decode_deletion, is_deletion_key
 from headwater.log.lifecycle.entry import (
     LIFE_KEY,
@@ -90,7 +90,7 @@ def complete_lives(
             lives[name] = _imported(life, entry.head, hosted.get(name, ()))
     for entry, agent in states_of(archive, part.partition, unsure):
         name = entry.head.agent_id
-        found = agent if isinstance(agent, Agent) else None
+        found = agent if isinstance(agent, FoldedAgent) else None
         lives[name] = _reviewed(lives[name], entry.head, found, hosted.get(name, ()))
     changed = {name: life for name, life in lives.items() if life != stored.get(name, NO_LIFE)}
     records = [(INDEX, LIFE_KEY + name.encode(), encode_life(v)) for name, v in changed.items()]
@@ -113,7 +113,7 @@ def _deletions(archive: Archive, part: Live) -> dict[str, Deletion]:
 
 
 def _reviewed(
-    life: LifeEntry, head: Head, agent: Agent | None, records: Sequence[HostedRoute]
+    life: LifeEntry, head: Head, agent: FoldedAgent | None, records: Sequence[HostedRoute]
 ) -> LifeEntry:
     """Without the ``agent``, whose state is not proved, the reconciler reviews it later."""
     # After a loss, the entry may be from after the state; so may a saved route.

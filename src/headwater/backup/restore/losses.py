@@ -24,7 +24,7 @@ from headwater.backup.restore.mends import Mend, raised
 from headwater.concurrency.clock import wall_ms
 from headwater.fleet.records import RouteStatus
 from headwater.log.chain import partition_of
-from headwater.log.fold import Agent, Head, apply_stored, genesis
+from headwater.log.fold import FoldedAgent, Head, apply_stored, genesis
 from headwater.log.lifecycle.deletions import KEEPS
 from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
 from headwater.log.messages.inboxes import (
@@ -291,7 +291,7 @@ class LossSurvey:
                 self._offsets[name] = max(0, progress.next_offset)
             return Mend.restoring(head, document)
         if document and is_inbox(name):
-            owner, inbox = self.owners.get(name, name), Agent(self._head(name), document)
+            owner, inbox = self.owners.get(name, name), FoldedAgent(self._head(name), document)
             is_lost = owner in self._gone or not self._head(owner).deleted
             return Mend(head, "DELETE", KEEPS, kept_by_deletion(inbox, is_lost=is_lost))
         return Mend(head, "DELETE", KEEPS)
@@ -335,7 +335,7 @@ class LossSurvey:
             self._adjust_inbox(name, cursor, found)
         head, held = self.newest_head(self._inbox(name)), HeldKeys.of(runtime, wall_ms())
         is_reused = head.deleted or self._life(name).born_version > 0
-        inbox = Agent(replace(head, deleted=is_reused), found)
+        inbox = FoldedAgent(replace(head, deleted=is_reused), found)
         for first in range(0, len(messages), MAX_BATCH):
             head = raised(head, version=inbox.head.version)
             change = InboxChange(name, inbox, cursor, held=held)

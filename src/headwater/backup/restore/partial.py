@@ -19,7 +19,7 @@ from headwater.backup.view import BackupView
 from headwater.concurrency.clock import wall_ms
 from headwater.fleet.routes.derivation import agent_of
 from headwater.log.checkpoints import checkpoint_key, encode_checkpoint
-from headwater.log.fold import Agent, fold
+from headwater.log.fold import FoldedAgent, fold
 from headwater.log.lifecycle.deletions import deletion_mark
 from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, after_deletion, encode_life
 from headwater.log.messages.inboxes import is_inbox
@@ -48,7 +48,7 @@ def remnants_in(view: BackupView, part: Live) -> Remnants:
 
     def states(names: Iterable[str]) -> Iterator[tuple[str, Document | None]]:
         for entry, agent in states_of(view, part.partition, (entries[name] for name in names)):
-            yield entry.head.agent_id, agent.document if isinstance(agent, Agent) else None
+            yield entry.head.agent_id, agent.document if isinstance(agent, FoldedAgent) else None
 
     found = Remnants(
         heads={name: entry.head for name, entry in entries.items()},
@@ -88,7 +88,7 @@ def _records(mends: Iterable[Mend], remnants: Remnants, start: int) -> Iterator[
     """What a compactor would write for them. The snapshots begin at offset ``start``."""
     snapshots: list[_Record] = []
     for mend in mends:
-        agent, name = Agent(mend.head, new_document()), mend.head.agent_id
+        agent, name = FoldedAgent(mend.head, new_document()), mend.head.agent_id
         fold(agent, change := parse(key := name.encode(), mend.encode()))
         if (mark := deletion_mark(head := agent.head, change)) is None:
             yield _stored(agent, snapshots, start)
@@ -102,7 +102,7 @@ def _records(mends: Iterable[Mend], remnants: Remnants, start: int) -> Iterator[
     yield from snapshots
 
 
-def _stored(agent: Agent, snapshots: list[_Record], start: int) -> _Record:
+def _stored(agent: FoldedAgent, snapshots: list[_Record], start: int) -> _Record:
     """Add a full snapshot to ``snapshots``, which begin at offset ``start``; returns its entry."""
     head, first = agent.head, start + len(snapshots)
     full = full_snapshot(agent, events_offset=0, node_id=WRITER, created_at=wall_ms())

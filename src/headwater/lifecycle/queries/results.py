@@ -42,7 +42,7 @@ from headwater.lifecycle.queries.outcomes import (
     read_status,
     stored_outcome,
 )
-from headwater.log.fold import PATCHING, Admission, Agent, advance
+from headwater.log.fold import PATCHING, Admission, FoldedAgent, advance
 from headwater.log.lifecycle.causes import TIMEOUT, is_cause
 from headwater.log.lifecycle.entry import NO_LIFE
 from headwater.log.lifecycle.rules import Situation
@@ -324,7 +324,7 @@ class ResultWatch(FollowedAgent):
 
     def _forget_state(self) -> None:
         if self._has_state:
-            self.agent, self._has_state = Agent(self.head, new_document()), False
+            self.agent, self._has_state = FoldedAgent(self.head, new_document()), False
 
     def _may_have_ended(self, *, is_due: bool, is_late: bool) -> bool:
         if self._is_released or (self._has_changed and is_late):

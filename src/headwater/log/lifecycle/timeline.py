@@ -12,7 +12,7 @@ from typing import Any
 
 from headwater.diagnostics.text import counted, duration, utc
 from headwater.errors import InvalidState, UndecodableRecord
-from headwater.log.fold import PATCHING, Agent, Head
+from headwater.log.fold import PATCHING, FoldedAgent, Head
 from headwater.log.lifecycle.deletions import ERASES
 from headwater.log.lifecycle.entry import (
     LIFE_HEADER,
@@ -122,7 +122,7 @@ class Timeline:
     activities. An erasure removes those before it.
     """
 
-    def __init__(self, agent: Agent, most: int | None = None) -> None:
+    def __init__(self, agent: FoldedAgent, most: int | None = None) -> None:
         self._activities: deque[Activity] = deque(maxlen=most)
         self._head = agent.head
         self._life = with_runtime(NO_LIFE, runtime_of(agent.document))
@@ -201,7 +201,9 @@ class Timeline:
         if life.sleep is not None and before.sleep is None:
             self._add("asleep", change)
 
-    def take_record(self, change: StateChange, headers: Mapping[str, Any], agent: Agent) -> None:
+    def take_record(
+        self, change: StateChange, headers: Mapping[str, Any], agent: FoldedAgent
+    ) -> None:
         """An admitted record, with its whole patch, which has led to ``agent``."""
         before, self._head = self._head, agent.head
         self._life = after_record(self._life, agent.head, change, change.patch)

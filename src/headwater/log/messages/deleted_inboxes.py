@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import (
     DELETION_ENTRY,
     LABELS_ENTRY,
@@ -34,13 +34,13 @@ class DeletedContent(NamedTuple):
     inbox_version: int
 
     @classmethod
-    def of(cls, inbox: Agent) -> DeletedContent | None:
+    def of(cls, inbox: FoldedAgent) -> DeletedContent | None:
         """That of the id's last deletion that had any."""
         entry = former_offsets(inbox).get(DELETION_ENTRY)
         return None if entry is None else cls(*entry)
 
 
-def deletion_entries(inbox: Agent, version: int, cursor: InboxCursor) -> dict[str, list[int]]:
+def deletion_entries(inbox: FoldedAgent, version: int, cursor: InboxCursor) -> dict[str, list[int]]:
     """What the DELETE of an inbox adds to its offsets, if its agent was deleted at ``version``."""
     document, earlier = inbox.document, DeletedContent.of(inbox)
     created_version = document["step"]
@@ -70,7 +70,7 @@ def returning_part(inbox: Document, cursor: InboxCursor) -> Document | None:
     return {"messages": messages, "data": keys, "metadata": metadata} if messages or keys else None
 
 
-def returning_ops(agent_id: str, inbox: Agent, returning: Document, version: int) -> list[Op]:
+def returning_ops(agent_id: str, inbox: FoldedAgent, returning: Document, version: int) -> list[Op]:
     """The patch that adds a :func:`returning_part` to the inbox of an agent that is still deleted
     at ``version``. Applying it again adds nothing. Messages keep their ids, and so their order.
     """
@@ -86,7 +86,7 @@ def returning_ops(agent_id: str, inbox: Agent, returning: Document, version: int
     return ops + first_ops(agent_id, inbox, version)
 
 
-def has_returned(inbox: Agent, version: int) -> bool:
+def has_returned(inbox: FoldedAgent, version: int) -> bool:
     """Whether an inbox has the messages of the agent that was deleted at ``version``."""
     return bool(inbox.document["metadata"].get(RETURNED_ENTRY) == version)
 

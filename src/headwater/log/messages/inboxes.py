@@ -37,7 +37,7 @@ import msgspec
 
 from headwater.errors import InboxFull, KeyReused
 from headwater.log.chain import partition_of
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.lifecycle.entry import ExpirySeal
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
@@ -239,19 +239,19 @@ def least_inbox_version(runtime: Mapping[str, Any]) -> int:
     return max(highest // MAX_BATCH, woken)
 
 
-def predates(inbox: Agent, version: int) -> bool:
+def predates(inbox: FoldedAgent, version: int) -> bool:
     """Whether an inbox exists, and was created before this version of its agent."""
     return inbox.head.exists and bool(inbox.document["step"] < version)
 
 
-def offsets_of(inbox: Agent) -> dict[str, list[int]]:
+def offsets_of(inbox: FoldedAgent) -> dict[str, list[int]]:
     """By stream, the reading and the highest offset that an inbox or its predecessors have had."""
     metadata = inbox.document["metadata"]
     own = {name: [metadata.get(_READING, 0), at] for name, at in metadata.get(_SOURCES, {}).items()}
     return former_offsets(inbox) | own
 
 
-def former_offsets(inbox: Agent) -> dict[str, list[int]]:
+def former_offsets(inbox: FoldedAgent) -> dict[str, list[int]]:
     """:func:`offsets_of` the last deleted inbox with this id."""
     if inbox.head.deleted and (kept := inbox.head.request_id or "").startswith("{"):
         return msgspec.json.decode(kept, type=dict[str, list[int]])
@@ -259,7 +259,7 @@ def former_offsets(inbox: Agent) -> dict[str, list[int]]:
 
 
 def kept_by_deletion(
-    inbox: Agent, *, is_lost: bool = False, more: Mapping[str, list[int]] | None = None
+    inbox: FoldedAgent, *, is_lost: bool = False, more: Mapping[str, list[int]] | None = None
 ) -> str | None:
     """The request id for the inbox's DELETE, with ``more`` entries. If its agent ``is_lost``, its
     records may return.
@@ -289,7 +289,7 @@ def withdraw_messages(
         offsets |= {stream: earlier[stream]} if stream in earlier else {}
 
 
-def inherit_offsets(inbox: Agent) -> None:
+def inherit_offsets(inbox: FoldedAgent) -> None:
     """Give the state of a deleted inbox the offsets that its successor's first patch would set."""
     if offsets := former_offsets(inbox):
         inbox.document["metadata"][_FORMER] = offsets
@@ -304,7 +304,7 @@ def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:
     ]
 
 
-def may_be_successors(inbox: Agent) -> bool:
+def may_be_successors(inbox: FoldedAgent) -> bool:
     """Whether an inbox may belong to a later life of its id than the first."""
     return inbox.head.deleted or _REUSED in inbox.document["metadata"]
 
@@ -319,7 +319,7 @@ def is_report(message: StoredMessage) -> bool:
     return _REPORT_KEY.match(message.key or "") is not None
 
 
-def first_ops(agent_id: str, inbox: Agent, agent_version: int) -> list[Op]:
+def first_ops(agent_id: str, inbox: FoldedAgent, agent_version: int) -> list[Op]:
     """What a patch sets if it creates the inbox; nothing if that exists."""
     if inbox.document["session_id"]:
         return []
@@ -369,7 +369,7 @@ class InboxChange:
     def __init__(
         self,
         agent_id: str,
-        inbox: Agent,
+        inbox: FoldedAgent,
         cursor: InboxCursor,
         needs: AgentNeeds | None = None,
         held: HeldKeys | None = None,

@@ -20,7 +20,7 @@ import msgspec
 
 from headwater.errors import CorruptData, UndecodableRecord
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint, encode_checkpoint
-from headwater.log.fold import Agent, Head, genesis
+from headwater.log.fold import FoldedAgent, Head, genesis
 from headwater.log.snapshots.chunks import Sealed, decode_snapshot
 from headwater.log.snapshots.proof import FULL, full_snapshot, start_agent
 from headwater.state.model import Document, state_hash
@@ -39,7 +39,7 @@ def encode_export(checkpoint: Checkpoint, document: Document, codec: str = "by-s
 
     Raises :class:`CorruptData` if ``document`` is not the checkpoint's state.
     """
-    agent = Agent(_head_of(checkpoint), document)
+    agent = FoldedAgent(_head_of(checkpoint), document)
     snapshot = full_snapshot(
         agent, events_offset=0, node_id=checkpoint.node_id, created_at=checkpoint.created_at
     )

@@ -15,7 +15,7 @@ import msgspec
 
 from headwater.errors import HeadwaterError, InvalidState, UndecodableRecord
 from headwater.log.chain import HASH_BYTES, NO_RECORD, hash_after_claim
-from headwater.log.fold import Agent, Head, apply_all, apply_stored
+from headwater.log.fold import FoldedAgent, Head, apply_all, apply_stored
 from headwater.log.snapshots import encoding
 from headwater.log.snapshots.encoding import IndexEntry as IndexEntry
 from headwater.log.snapshots.encoding import Pointer as Pointer
@@ -70,7 +70,9 @@ def merge_payloads(payloads: Iterable[bytes]) -> tuple[int, bytes]:
     return count, b"\xdd" + count.to_bytes(4, "big") + b"".join(p[5:] for p in parts)
 
 
-def full_snapshot(agent: Agent, *, events_offset: int, node_id: str, created_at: int) -> Snapshot:
+def full_snapshot(
+    agent: FoldedAgent, *, events_offset: int, node_id: str, created_at: int
+) -> Snapshot:
     """A full snapshot of ``agent``. The caller validates the state."""
     head = agent.head
     return _snapshot(
@@ -178,7 +180,7 @@ def check_pointer(snapshot: Snapshot, agent_id: str, pointer: Pointer) -> None:
         )
 
 
-def start_agent(full: Snapshot) -> Agent:
+def start_agent(full: Snapshot) -> FoldedAgent:
     """The agent at a full snapshot, whose checksum is verified. Its head has only the fields that
     admission needs.
     """
@@ -186,21 +188,21 @@ def start_agent(full: Snapshot) -> Agent:
     document = decode(full.payload)  # validated before it was written
     if not isinstance(document, dict):
         raise UndecodableRecord(f"snapshot {full.snapshot_id!r} contains no state document")
-    return Agent(_head_at(full), document, full.inapplicable)
+    return FoldedAgent(_head_at(full), document, full.inapplicable)
 
 
-def extend_agent(agent: Agent, snapshot: Snapshot) -> None:
+def extend_agent(agent: FoldedAgent, snapshot: Snapshot) -> None:
     """Apply an increment to the agent at whose head it starts. Verifies checksum and start."""
     _extend(agent, snapshot, agent.head.version, agent.head.hash)
     agent.head = _head_at(snapshot)
 
 
-def _extend(agent: Agent, snapshot: Snapshot, version: int, reached: bytes) -> None:
+def _extend(agent: FoldedAgent, snapshot: Snapshot, version: int, reached: bytes) -> None:
     _check_start(snapshot, version, reached)
     _apply_payload(agent, snapshot.payload)
 
 
-def _apply_payload(agent: Agent, payload: bytes | memoryview) -> None:
+def _apply_payload(agent: FoldedAgent, payload: bytes | memoryview) -> None:
     try:
         patches = decode(payload)  # together: that takes half the time
     except UndecodableRecord:
@@ -212,7 +214,7 @@ def _apply_payload(agent: Agent, payload: bytes | memoryview) -> None:
             apply_stored(agent, patch)
 
 
-def extend_partly(agent: Agent, snapshot: Snapshot, version: int) -> None:
+def extend_partly(agent: FoldedAgent, snapshot: Snapshot, version: int) -> None:
     """Apply an increment up to ``version``, which must be one of its versions.
 
     Of the agent's head only the version is then right: chain hash, sequence and record remain those
@@ -258,12 +260,12 @@ def _head_at(snapshot: Snapshot) -> Head:
 _UNKNOWN = bytes(16)
 
 
-def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[Agent, Snapshot]]:
+def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[FoldedAgent, Snapshot]]:
     """The agent at each snapshot of a chain, and that snapshot. The agent is changed in place.
 
     Raises one of ``PROOF_ERRORS`` at the first snapshot that is not valid.
     """
-    agent: Agent | None = None
+    agent: FoldedAgent | None = None
     for snapshot in chain:
         if agent is not None:
             extend_agent(agent, snapshot)
@@ -272,7 +274,7 @@ def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[Agent, Snapshot]]:
         yield agent, snapshot
 
 
-def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[Agent, Snapshot]:
+def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[FoldedAgent, Snapshot]:
     """The agent at a version of a chain's last snapshot, and the last snapshot that it includes
     whole. See :func:`extend_partly` for its head. Raises one of ``PROOF_ERRORS``.
     """
@@ -283,13 +285,13 @@ def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[Agent, Sna
     return agent, last
 
 
-def _begin_chain(snapshot: Snapshot) -> Agent:
+def _begin_chain(snapshot: Snapshot) -> FoldedAgent:
     if snapshot.kind == INCREMENTAL:
         raise InvalidState(f"snapshot {snapshot.snapshot_id!r} begins no chain", "chain")
     return start_agent(snapshot)
 
 
-def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> Agent:
+def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
     """The agent at the indexed head, from the snapshots that the entry lists.
 
     Raises one of ``PROOF_ERRORS`` if they do not prove it.
@@ -308,7 +310,7 @@ def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> Agent:
     return agent
 
 
-def prove_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[Agent, int] | None:
+def prove_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedAgent, int] | None:
     """As :func:`prove_chain`, for a chain's records as they are stored, in two thirds of the time.
     Returns the ``created_at`` of the last one, too.
 
@@ -332,7 +334,7 @@ def prove_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[Agent, i
             document = decode(payload)
             if type(document) is not dict:
                 return None
-            agent = Agent(entry.head, document, encoding.made_at(record, hashes)[1])
+            agent = FoldedAgent(entry.head, document, encoding.made_at(record, hashes)[1])
         reached = record[hashes + HASH_BYTES : hashes + 2 * HASH_BYTES]
     if agent is None or reached != entry.snapshot_hash:
         return None

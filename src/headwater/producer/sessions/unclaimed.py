@@ -28,7 +28,7 @@ from headwater.errors import (
 )
 from headwater.log.checkpoint_markers import encode_note
 from headwater.log.checkpoints import Checkpoint
-from headwater.log.fold import VERSIONED, Agent, advance, fold
+from headwater.log.fold import VERSIONED, FoldedAgent, advance, fold
 from headwater.log.records import StateChange
 from headwater.producer.consistency.barriers import Barriers
 from headwater.producer.consistency.causality import Headers
@@ -85,7 +85,7 @@ class UnclaimedSession(WritingSession):
         """Whether a failed undoing of a deletion may have filled the inbox since it was opened."""
 
     @property
-    def _agent(self) -> Agent:
+    def _agent(self) -> FoldedAgent:
         return self._appender.agent
 
     @property
@@ -347,7 +347,7 @@ class UnclaimedSession(WritingSession):
             self._install(self._document, self._size_bytes + len(change.patch))
         self._note_if_revived(self._agent)
 
-    def _note_if_revived(self, agent: Agent) -> None:
+    def _note_if_revived(self, agent: FoldedAgent) -> None:
         self._may_follow_undoing = agent.head.exists and not agent.document["session_id"]
 
     def _begin_at(self, recovered: Recovered) -> None:

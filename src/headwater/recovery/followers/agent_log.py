@@ -15,7 +15,7 @@ from headwater.kafka.consume.follower import Notify
 from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.consume.transaction_outcomes import transactional_id
 from headwater.kafka.offsets import offset_of
-from headwater.log.fold import PATCHING, Admission, Agent, admit, is_in_parts
+from headwater.log.fold import PATCHING, Admission, FoldedAgent, admit, is_in_parts
 from headwater.log.records import StateChange
 from headwater.recovery.recover import Recovery
 
@@ -66,7 +66,9 @@ class AgentLog:
         """Whether the next record is one that the follower may not have seen."""
         return bool(self._ahead)
 
-    def read(self, agent: Agent | None = None, until: int = 0, *, block: bool = True) -> Records:
+    def read(
+        self, agent: FoldedAgent | None = None, until: int = 0, *, block: bool = True
+    ) -> Records:
         """The records that have arrived or are below ``until``, whether admitted or not. Those that
         extend ``agent`` have their whole patches; the caller folds each before it reads the next.
         """
@@ -93,7 +95,7 @@ class AgentLog:
         self._recovery.follower.check()
         return max(self.subscription.position, self.subscription.next_offset)
 
-    def _records(self, until: int, block: bool, agent: Agent | None) -> Records:
+    def _records(self, until: int, block: bool, agent: FoldedAgent | None) -> Records:
         """All that may fail comes before a record is taken, so a later read can continue."""
         recovery = self._recovery
         self.is_behind = False
@@ -159,6 +161,6 @@ class AgentLog:
         subscription.next_offset = max(subscription.next_offset, until)
 
 
-def _needs_parts(agent: Agent, change: StateChange) -> bool:
+def _needs_parts(agent: FoldedAgent, change: StateChange) -> bool:
     is_large = change.kind in PATCHING and is_in_parts(change.patch)
     return is_large and admit(agent.head, change) is Admission.ADMITTED

@@ -17,7 +17,7 @@ from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.concurrency.threads import ElasticThreads, check_cancelled
 from headwater.errors import HeadwaterError, RetryableError, TooStale
 from headwater.log.causal_past import CausalPast
-from headwater.log.fold import Admission, Agent, fold
+from headwater.log.fold import Admission, FoldedAgent, fold
 from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.races import note_race
 from headwater.recovery import Failed, Recovered, Recovery
@@ -41,7 +41,7 @@ class ReplicaState(NamedTuple):
     """
 
     found: Recovered
-    agent: Agent
+    agent: FoldedAgent
     next_offset: int
     end: int
     past: CausalPast
@@ -60,7 +60,7 @@ class _Held:
     """
 
     state: ReplicaState
-    agent: Agent
+    agent: FoldedAgent
     log: AgentLog
     size_bytes: int
     read_s: float
@@ -363,7 +363,9 @@ class StandbyAgents(StateReplicas):
 def copied(found: Recovered) -> Recovered:
     """The same agent, with a state of its own."""
     agent = found.agent
-    return replace(found, agent=Agent(agent.head, copy_stored(agent.document), agent.inapplicable))
+    return replace(
+        found, agent=FoldedAgent(agent.head, copy_stored(agent.document), agent.inapplicable)
+    )
 
 
 def _unknown_past(partition: int, next_offset: int) -> CausalPast:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from headwater.errors import InvalidState, UndecodableRecord, Unprovable
-from headwater.log.fold import Admission, Agent, fold, new_agent
+from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.records import parse
 from headwater.log.snapshots.proof import (
@@ -50,7 +50,7 @@ class EventLog(Protocol):
 class Point:
     """A proved state. ``next_offset`` is that of the first event that it does not include."""
 
-    agent: Agent
+    agent: FoldedAgent
     next_offset: int
     created_at: int = 0
 
@@ -170,7 +170,7 @@ class Past:
         if entry is None:
             return Point(new_agent(self.agent_id), self.position)
         if not entry.snapshots:
-            return Point(Agent(entry.head, new_document()), self.position)
+            return Point(FoldedAgent(entry.head, new_document()), self.position)
         found = self._proved(lambda _: True)
         point = found[0] if found is not None else self._genesis()
         if point.agent.head.hash != entry.snapshot_hash:

@@ -20,7 +20,7 @@ import msgspec
 
 from headwater.errors import HeadwaterError, Unprovable
 from headwater.kafka.topics.rewritten import in_first_order, origin_of
-from headwater.log.fold import Agent, Head
+from headwater.log.fold import FoldedAgent, Head
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.messages.redeliveries import LetterStage, LetterTable
 from headwater.log.records import parse
@@ -111,7 +111,7 @@ def _read(recovery: Recovery, prefix: bytes) -> Remains | None:
     return None
 
 
-def _prove(recovery: Recovery, remains: Remains) -> Agent:
+def _prove(recovery: Recovery, remains: Remains) -> FoldedAgent:
     key, read = remains.head.agent_id.encode(), remains.read_events
     own = [
         Event(offset=offset, change=parse(key, value, recovery.skips), value=value)

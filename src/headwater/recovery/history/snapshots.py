@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from itertools import islice, takewhile
 
 from headwater.errors import AgentNotFound, ConfigError
-from headwater.log.fold import Agent
+from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.proof import (
@@ -143,7 +143,7 @@ def newest_first(past: Past, since: float = 0) -> Iterator[SnapshotInfo]:
 
 
 def _chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
-    agent: Agent | None = None
+    agent: FoldedAgent | None = None
     base_id: str | None = None
     error: str | None = None
     for records, pointer in enumerate(chain.pointers, 1):
@@ -161,7 +161,7 @@ def _chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
         base_id = short_id(pointer)
 
 
-def _take(agent: Agent | None, snapshot: Snapshot) -> Agent:
+def _take(agent: FoldedAgent | None, snapshot: Snapshot) -> FoldedAgent:
     if agent is None:
         return start_agent(snapshot)
     extend_agent(agent, snapshot)
@@ -176,7 +176,7 @@ def short_id(pointer: Pointer) -> str:
 def _info(
     snapshot: Snapshot,
     pointer: Pointer,
-    agent: Agent | None,
+    agent: FoldedAgent | None,
     base_id: str | None,
     records: int,
     error: str | None,

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from headwater.errors import CorruptData, DecompressionBomb, InvalidState, UnsupportedFormat
 from headwater.log.checkpoints import Checkpoint, encode_checkpoint, mark
-from headwater.log.fold import Agent, genesis
+from headwater.log.fold import FoldedAgent, genesis
 from headwater.log.snapshots.chunks import Sealed
 from headwater.log.snapshots.exports import decode_export, encode_export
 from headwater.log.snapshots.proof import full_snapshot
@@ -77,7 +77,7 @@ def forged(made: Checkpoint, value: bytes) -> bytes:
     return body + sha256(body).digest()
 
 
-def sealed(agent: Agent, **forgery: Any) -> bytes:
+def sealed(agent: FoldedAgent, **forgery: Any) -> bytes:
     """A snapshot of an agent, as told."""
     snapshot = full_snapshot(agent, events_offset=0, node_id="n", created_at=1)
     codec = forgery.pop("codec", "none")
@@ -92,15 +92,15 @@ def test_parts_that_do_not_belong_together_are_refused() -> None:
     """
     made = checkpoint(DOCUMENT)
     head = msgspec.structs.replace(genesis("a"), version=7, hash=made.hash)
-    assert decode_export(forged(made, sealed(Agent(head, DOCUMENT))))[0] == made
+    assert decode_export(forged(made, sealed(FoldedAgent(head, DOCUMENT))))[0] == made
     other = msgspec.structs.replace(head, agent_id="b")
     newer = msgspec.structs.replace(head, version=8)
     wrong = [
-        sealed(Agent(other, DOCUMENT)),
-        sealed(Agent(newer, DOCUMENT)),
-        sealed(Agent(head, new_document())),
-        sealed(Agent(head, DOCUMENT), checksum=bytes(32)),
-        sealed(Agent(head, DOCUMENT), kind="INCREMENTAL"),
+        sealed(FoldedAgent(other, DOCUMENT)),
+        sealed(FoldedAgent(newer, DOCUMENT)),
+        sealed(FoldedAgent(head, new_document())),
+        sealed(FoldedAgent(head, DOCUMENT), checksum=bytes(32)),
+        sealed(FoldedAgent(head, DOCUMENT), kind="INCREMENTAL"),
         b"rubbish",
     ]
     for value in wrong:
@@ -115,10 +115,15 @@ def test_a_bomb_is_refused_before_it_goes_off(codec: Codec) -> None:
     head = msgspec.structs.replace(genesis("a"), version=7, hash=made.hash)
     bomb = compress(bytes(1 << 20), codec)
     with pytest.raises(DecompressionBomb):
-        decode_export(forged(made, sealed(Agent(head, DOCUMENT), codec=codec.value, stored=bomb)))
+        decode_export(
+            forged(made, sealed(FoldedAgent(head, DOCUMENT), codec=codec.value, stored=bomb))
+        )
     honest = compress(bytes(LIMIT_BYTES + 1), codec)
     big = sealed(
-        Agent(head, DOCUMENT), codec=codec.value, stored=honest, payload=bytes(LIMIT_BYTES + 1)
+        FoldedAgent(head, DOCUMENT),
+        codec=codec.value,
+        stored=honest,
+        payload=bytes(LIMIT_BYTES + 1),
     )
     with pytest.raises(DecompressionBomb):
         decode_export(forged(made, big))

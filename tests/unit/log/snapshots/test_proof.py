@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from headwater.errors import InvalidState
-from headwater.log.fold import Agent, apply_stored, new_agent
+from headwater.log.fold import FoldedAgent, apply_stored, new_agent
 from headwater.log.snapshots.chunks import Sealed, decode_snapshot, seal
 from headwater.log.snapshots.proof import (
     PROOF_ERRORS,
@@ -61,7 +61,7 @@ def _increment(patches: list[bytes]) -> Snapshot:
 
 def _chain() -> tuple[list[Snapshot], IndexEntry]:
     """A full snapshot and two increments, and their entry in the index."""
-    agent = Agent(replace(new_agent("a").head, nonce=bytes(16), version=7), {"data": {}}, 3)
+    agent = FoldedAgent(replace(new_agent("a").head, nonce=bytes(16), version=7), {"data": {}}, 3)
     chain = [full_snapshot(agent, events_offset=9, node_id="n", created_at=1000)]
     for number, patch in enumerate(GOOD[:2], 1):
         head = replace(agent.head, version=7 + number, hash=bytes([number]) * 32)
@@ -116,7 +116,7 @@ def test_damaged_records_prove_no_other_state() -> None:
                     assert agent is None or prove_chain(snapshots, entry).document == document
 
 
-def _proved(records: list[bytes], entry: IndexEntry) -> Agent | None:
+def _proved(records: list[bytes], entry: IndexEntry) -> FoldedAgent | None:
     with suppress(LookupError, ValueError, *PROOF_ERRORS):
         agent, _ = prove_records(records, entry) or (None, 0)
         return agent
