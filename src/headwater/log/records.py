@@ -27,7 +27,7 @@ NO_PATCH = b"\xc0"
 """Nil, which applies to no state: replaces a patch that cannot be read."""
 
 
-class Kind(StrEnum):
+class RecordKind(StrEnum):
     """What a record does; see ``schemas/StateChange.avsc``."""
 
     CLAIM = "CLAIM"
@@ -122,13 +122,13 @@ def _check(key: bytes, change: StateChange) -> None:
         raise UndecodableRecord(
             f"key {key!r} differs from the record's agent id {change.agent_id!r}"
         )
-    if change.kind == Kind.BARRIER and change.agent_id == READERS:
+    if change.kind == RecordKind.BARRIER and change.agent_id == READERS:
         return
     try:
         check_agent_id(change.agent_id)
     except ConfigError as error:
         raise UndecodableRecord(str(error)) from error
-    if change.kind in (Kind.BARRIER, Kind.PART):
+    if change.kind in (RecordKind.BARRIER, RecordKind.PART):
         return
     if change.kind == "CLAIM" and (change.nonce is None or change.prev is not None):
         raise UndecodableRecord("a claim must have a nonce and no prev")
@@ -138,7 +138,7 @@ def _check(key: bytes, change: StateChange) -> None:
 
 def encode_outside(
     agent_id: str,
-    kind: Kind,
+    kind: RecordKind,
     patch: bytes,
     *,
     node_id: str,
@@ -183,7 +183,7 @@ _known_long = lru_cache(4096)(encode_long)
 _LAST = [bytes((i,)) for i in range(0x80)]
 _CONTINUED = [bytes((i | 0x80,)) for i in range(0x80)]
 _NULL, _SOME = b"\x00", b"\x02"
-_KINDS = {kind.value: encode_long(number) for number, kind in enumerate(Kind)}
+_KINDS = {kind.value: encode_long(number) for number, kind in enumerate(RecordKind)}
 _NONCE_BYTES = 16
 
 

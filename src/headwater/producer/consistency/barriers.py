@@ -17,7 +17,7 @@ from headwater.kafka.errors import UnprovenDelivery
 from headwater.kafka.health.quotas import quota_clause
 from headwater.kafka.produce.delivery import DeliveryReport
 from headwater.kafka.topics.guard import SeenEnds
-from headwater.log.records import READERS, Kind
+from headwater.log.records import READERS, RecordKind
 from headwater.producer.publish.markers import outside_record
 from headwater.producer.sessions.context import Context
 
@@ -126,7 +126,7 @@ class Barriers:
         return [each for each in self._sent.get(partition, ()) if each.offset >= 0]
 
     def _send(self, partition: int) -> Barrier:
-        value = outside_record(self._context.lease, READERS, Kind.BARRIER)
+        value = outside_record(self._context.lease, READERS, RecordKind.BARRIER)
         barrier = Barrier(suspended_clock())
         # Noted before it is sent: a caller that has not seen it began before it was sent.
         self._sent[partition] = (barrier, *self._known(partition)[:_REMEMBERED])
