@@ -40,7 +40,7 @@ from .job import (
     to_json,
     yield_to_others,
 )
-from .source_cluster import OtherTopics, Source, local_place, location_conflict
+from .source_cluster import OtherTopics, SourceCluster, local_place, location_conflict
 from .status import BackupStatus, PartitionStatus, cluster_versions, status
 
 __all__ = [

@@ -54,7 +54,7 @@ from headwater.wire import codec
 
 from .eraser import BackupEraser
 from .reencryption import of_backup, of_replicas
-from .source_cluster import Pins, Source
+from .source_cluster import Pins, SourceCluster
 
 log = logging.getLogger("headwater.backup")
 
@@ -95,7 +95,7 @@ class Copier:
     def __init__(
         self,
         partition: int,
-        source: Source,
+        source: SourceCluster,
         archive: Archive,
         pins: Pins,
         *,
@@ -452,7 +452,7 @@ def _named(kept: Kept) -> int:
 class SnapshotCopier:
     """Keeps the newest full snapshot of each agent on a tier, under the agent's own key."""
 
-    def __init__(self, tier: Tier, source: Source) -> None:
+    def __init__(self, tier: Tier, source: SourceCluster) -> None:
         self.tier = tier
         self._source = source
         self._pending: dict[str, Snapshot] = {}

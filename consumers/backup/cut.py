@@ -16,7 +16,7 @@ from headwater.kafka.consume.transaction_outcomes import ATTEMPT_HEADER, HEADER,
 from headwater.kafka.offsets import offset_of
 from headwater.log.causal_past import PAST_HEADER, decode_past
 
-from .source_cluster import Source
+from .source_cluster import SourceCluster
 
 _QUIET_ATTEMPTS, _ATTEMPTS = 8, 40
 _TICK_S = 0.002
@@ -43,7 +43,7 @@ class RecentEvent(NamedTuple):
     past: tuple[tuple[int, int], ...] = ()
 
 
-def find_cut(source: Source) -> LogCut:
+def find_cut(source: SourceCluster) -> LogCut:
     """A cut that includes all which was acknowledged before the call. Waits for open transactions,
     and raises :class:`Unavailable`.
     """
@@ -69,7 +69,7 @@ def find_cut(source: Source) -> LogCut:
     raise Unavailable("no consistent cut of the log was found, as leaders changed; trying again")
 
 
-def _read(source: Source, starts: Sequence[int], ends: Sequence[int]) -> list[RecentEvent]:
+def _read(source: SourceCluster, starts: Sequence[int], ends: Sequence[int]) -> list[RecentEvent]:
     spans = enumerate(zip(starts, ends, strict=True))
     return [_recent(p, message) for p, span in spans for message in source.events(p, *span)]
 

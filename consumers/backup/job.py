@@ -32,7 +32,7 @@ from headwater.tiers import Tier
 from .copier import HOLD, Copier, Copies, SnapshotCopier
 from .moments import Copied, MomentTaker
 from .routes import RouteCopier
-from .source_cluster import Pins, Source, begin, check
+from .source_cluster import Pins, SourceCluster, begin, check
 
 log = logging.getLogger("headwater.backup")
 
@@ -119,7 +119,7 @@ class Backup:
         """
         self._partitions = connect_topics(self._config)
         with ExitStack() as stack:
-            self._source = Source(self._config, self._partitions)
+            self._source = SourceCluster(self._config, self._partitions)
             stack.callback(self._source.close)
             self._pins = Pins(self._config)
             stack.callback(self._pins.close)
@@ -415,7 +415,7 @@ def run_once(
     check_hold(hold)
     archive = Archive(tier)
     with ExitStack() as stack:
-        source = Source(config, connect_topics(config.with_(create_topics=False)))
+        source = SourceCluster(config, connect_topics(config.with_(create_topics=False)))
         stack.callback(source.close)
         pins = Pins(config)
         stack.callback(pins.close)

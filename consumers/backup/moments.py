@@ -35,7 +35,7 @@ from headwater.log.large_patches import decode_large
 from headwater.log.records import READERS, parse
 
 from .cut import find_cut
-from .source_cluster import Source
+from .source_cluster import SourceCluster
 
 log = logging.getLogger("headwater.backup")
 
@@ -48,7 +48,7 @@ Copied = Mapping[int, Sequence[SegmentName] | None]
 class MomentTaker:
     """Takes the moments of all partitions. Not thread-safe."""
 
-    def __init__(self, source: Source, archive: Archive, file_bytes: int) -> None:
+    def __init__(self, source: SourceCluster, archive: Archive, file_bytes: int) -> None:
         self.complete_at = 0.0
         """The moment includes all that was acknowledged before this ``time.monotonic()``."""
         self.events = [0] * source.partitions

@@ -29,7 +29,7 @@ from headwater.log.fold import genesis
 from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
 from headwater.wire.added import FIELDS_HEADER
 
-from .source_cluster import Source
+from .source_cluster import SourceCluster
 
 PROGRESS_KEY = f"{ROOT}/routes-progress"
 PROGRESS_STEP = 1000
@@ -57,7 +57,7 @@ class RouteCopier:
     after the brokers' compaction, the last record of each key counts.
     """
 
-    def __init__(self, source: Source, archive: Archive) -> None:
+    def __init__(self, source: SourceCluster, archive: Archive) -> None:
         self._source = source
         self._archive = archive
         self._cipher = temporary_cipher(source.config)

@@ -47,7 +47,7 @@ class _SourceLog(LogReader):
     pool_type = PrefetchingPool
 
 
-class Source:
+class SourceCluster:
     """The cluster that is backed up. Thread-safe."""
 
     def __init__(self, config: Config, partitions: int) -> None:
@@ -208,7 +208,7 @@ class Source:
 
 def local_place(config: Config, partitions: int) -> str:
     """The directory on this machine where the backup of these topics is by default."""
-    source = Source(config, partitions)
+    source = SourceCluster(config, partitions)
     try:
         ours = source.manifest()
     finally:
@@ -216,7 +216,7 @@ def local_place(config: Config, partitions: int) -> str:
     return str(backup_dir(f"{ours.prefix}{ours.cluster_id}-{ours.created_at}"))
 
 
-def begin(archive: Archive, source: Source) -> Manifest:
+def begin(archive: Archive, source: SourceCluster) -> Manifest:
     """The manifest of the backup, which is created if there is none. Raises :class:`ConfigError` if
     the backup belongs to other topics.
     """
@@ -251,7 +251,7 @@ def location_conflict(config: Config, partitions: int) -> str | None:
     try:
         with open_tier(config.backup, config, must_exist=True) as tier:
             theirs = Archive(tier).manifest()
-        with closing(Source(config, partitions)) as source:
+        with closing(SourceCluster(config, partitions)) as source:
             ours = source.manifest()
     except HeadwaterError:
         return None  # no backup yet, or an outage, which the service outlasts

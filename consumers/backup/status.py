@@ -18,7 +18,7 @@ from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.tiers import Tier
 
-from .source_cluster import Source, check
+from .source_cluster import SourceCluster, check
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +55,7 @@ def status(config: Config, tier: Tier) -> BackupStatus:
     archive = Archive(tier)
     manifest = archive.manifest()
     try:
-        source = Source(config, connect_topics(config.with_(create_topics=False)))
+        source = SourceCluster(config, connect_topics(config.with_(create_topics=False)))
         try:
             check(archive, source.manifest())
             moment = load_moment(archive)
@@ -75,7 +75,7 @@ def cluster_versions(config: Config, archive: Archive) -> dict[str, int]:
     :class:`Unavailable` if no broker answers.
     """
     partitions = connect_topics(config.with_(create_topics=False))
-    source = Source(config, partitions)
+    source = SourceCluster(config, partitions)
     try:
         check(archive, source.manifest())
     finally:
@@ -88,7 +88,10 @@ def cluster_versions(config: Config, archive: Archive) -> dict[str, int]:
 
 
 def _part(
-    archive: Archive, partition: int, source: Source | None, moment: BackupMoment | None = None
+    archive: Archive,
+    partition: int,
+    source: SourceCluster | None,
+    moment: BackupMoment | None = None,
 ) -> PartitionStatus:
     chain = archive.chain(partition)
     reach = end_of(chain)
@@ -104,7 +107,9 @@ def _part(
     )
 
 
-def _lag(source: Source, partition: int, reach: Offsets, end: int | None) -> tuple[int, float]:
+def _lag(
+    source: SourceCluster, partition: int, reach: Offsets, end: int | None
+) -> tuple[int, float]:
     """The number of records that the backup lacks, and the age of the oldest in seconds. ``end`` is
     that of the events in its moment.
     """

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 import headwater
-from headwater.consumers.backup.source_cluster import Source
+from headwater.consumers.backup.source_cluster import SourceCluster
 from headwater.errors import TopicsReplaced, Unprovable
 from headwater.kafka import clients
 from headwater.kafka.consume import overlap
@@ -139,7 +139,7 @@ def test_the_backup_fetches_the_tail_of_the_index_only_once(stage, monkeypatch):
         fetch(self, topic, spans)
 
     monkeypatch.setattr(Prefetch, "fetch", counted)
-    with closing(Source(stage.config, 3)) as source:
+    with closing(SourceCluster(stage.config, 3)) as source:
         assert source.lives(NAMES) == source.lives(NAMES)
     assert sizes[0] > 4 >= sizes[1]
 

@@ -9,7 +9,7 @@ import pytest
 
 from consumers.backup import routes
 from consumers.backup.job import Backup
-from consumers.backup.source_cluster import Source
+from consumers.backup.source_cluster import SourceCluster
 from consumers.detectors.audit import auditor, index_cursors, shared_rounds
 from consumers.detectors.data_inconsistency import AuditScope
 from headwater.errors import CorruptData, TopicsReplaced, Unavailable
@@ -100,7 +100,7 @@ def test_services_that_beat_together_end_and_fall_silent_separately(config):
 
 def test_positions_that_are_checked_together_fail_separately(stage):
     producer = clients.producer(stage.config)
-    with closing(Source(stage.config, 2)) as source:
+    with closing(SourceCluster(stage.config, 2)) as source:
         check, position = source.check_position, last_position(source._readers.topic("index"), 1)
         assert check.together([0, 1]) == {0, 1}
         for wrong in ({"snapshots_end": 1000}, {"offset": 1000}, {"timestamp": 1}):

@@ -11,7 +11,7 @@ from confluent_kafka import Message
 
 from consumers.backup.copier import Copier
 from consumers.backup.moments import MomentTaker
-from consumers.backup.source_cluster import Pins, Source
+from consumers.backup.source_cluster import Pins, SourceCluster
 from headwater import Config
 from headwater.backup.archive import Archive
 from headwater.backup.format import INDEX, SNAPSHOTS, Kept
@@ -32,7 +32,7 @@ class Killed(Exception):
     """The copier's process ended here."""
 
 
-class MemorySource(Source):
+class MemorySource(SourceCluster):
     """What a rig's compactor has committed, as topics that are read."""
 
     def __init__(self, rig: Rig) -> None:
