@@ -79,7 +79,7 @@ from headwater.log.snapshots.life_table import LifeTable
 from headwater.log.snapshots.proof import IndexEntry, Pointer, decode_entry
 
 from .checkpoints.known_ids import NotedCheckpoints
-from .checkpoints.policy import OFF, Schedule, triggered
+from .checkpoints.policy import OFF, CheckpointSchedule, triggered
 from .index.derivation import UNREADABLE, facts_of
 from .index.recent import RecentIndex
 from .store import Committed
@@ -162,7 +162,7 @@ class ChangeAccumulator:
         self._skips = committed.skips
         self._skipped = frozenset(skip.digest for skip in self._skips.values())
         self._throttle = Throttle(1.0)
-        self._schedule = Schedule(policies, partial(self.index.get, POLICY_KEY))
+        self._schedule = CheckpointSchedule(policies, partial(self.index.get, POLICY_KEY))
         self._watching = any(policy.looks_at_changes for _, policy in policies.all)
         by_time = any(policy.interval_ms is not None for _, policy in policies.all)
         self._unswept: Iterator[bytes] = (

@@ -57,7 +57,7 @@ def _sets_field(op: object) -> bool:
 OFF = CheckpointPolicies(default=CheckpointPolicy(enabled=False))
 
 
-class Schedule:
+class CheckpointSchedule:
     """Each agent's policy, and when its checkpoint is due. Times are in milliseconds since 1970.
 
     ``own`` returns the settings by which an agent overrides the configured ``policies``, if any.

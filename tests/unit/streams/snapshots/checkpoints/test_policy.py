@@ -19,7 +19,7 @@ from headwater.log.snapshots.proof import decode_entry
 from headwater.state.patch import APPEND, REMOVE, SET, encode_patch
 from headwater.state.values.codec import pack
 from streams.snapshots.accumulator import ChangeAccumulator
-from streams.snapshots.checkpoints.policy import OFF, Schedule, triggered
+from streams.snapshots.checkpoints.policy import OFF, CheckpointSchedule, triggered
 from streams.snapshots.commit import Commit
 from tests.support.compaction import STARTS, Author, Failure, MemoryStore
 from tests.support.rig import Rig
@@ -125,7 +125,7 @@ def test_rubbish_calls_for_nothing_and_stops_nothing(value: Any) -> None:
 
 def test_a_schedule_tells_each_agent_once_when_its_time_has_come() -> None:
     """In the order of their times; one that waits already is not put off by a change."""
-    schedule = Schedule(
+    schedule = CheckpointSchedule(
         CheckpointPolicies(default=CheckpointPolicy(interval=SECOND)), lambda _: b""
     )
     schedule.changed(b"b", 500)
@@ -136,7 +136,7 @@ def test_a_schedule_tells_each_agent_once_when_its_time_has_come() -> None:
     assert list(schedule.due(9000)) == []
     schedule.changed(b"a", 9000)
     assert list(schedule.due(10_000)) == [b"a"]
-    never = Schedule(OFF, lambda _: b"")
+    never = CheckpointSchedule(OFF, lambda _: b"")
     never.changed(b"a", 0)
     assert list(never.due(10**15)) == []
 
