@@ -12,7 +12,7 @@ from headwater.lifecycle import delete
 from headwater.producer.ownership.claim import Takeover, same_session
 from headwater.producer.ownership.lease import Lease
 from headwater.producer.publish import in_doubt
-from headwater.producer.publish.pending import Flight
+from headwater.producer.publish.pending import InFlightRecords
 from headwater.producer.sessions import lifetime
 from headwater.producer.sessions.lifetime import own
 from tests.support.clusters import fresh_config
@@ -154,7 +154,11 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
 def test_a_release_that_is_acknowledged_late_succeeds_though_another_has_claimed(
     hw, monkeypatch, deletes
 ):
-    name, delivered, claim_again = f"handed-over-{deletes}", Flight.delivered, in_doubt.claim_again
+    name, delivered, claim_again = (
+        f"handed-over-{deletes}",
+        InFlightRecords.delivered,
+        in_doubt.claim_again,
+    )
 
     def after_a_lapse(flight, *report):
         flight._generation -= 1
@@ -172,7 +176,7 @@ def test_a_release_that_is_acknowledged_late_succeeds_though_another_has_claimed
     with hw.agent(name) as agent:
         with agent.change() as state:
             state.task = "first"
-        monkeypatch.setattr(Flight, "delivered", after_a_lapse)
+        monkeypatch.setattr(InFlightRecords, "delivered", after_a_lapse)
         monkeypatch.setattr(in_doubt, "claim_again", after_a_rival)
     if deletes:
         assert name not in hw.agents()

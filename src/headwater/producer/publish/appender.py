@@ -20,7 +20,7 @@ from headwater.producer.ownership.claim import Claimant
 from headwater.producer.ownership.lease import INCARNATION_BYTES, Lease
 from headwater.producer.publish.head_follower import HeadFollower
 from headwater.producer.publish.large_patches import in_one_record
-from headwater.producer.publish.pending import Delivery, Flight, Pending
+from headwater.producer.publish.pending import Delivery, InFlightRecords, Pending
 from headwater.producer.publish.publisher import NOT_SENT
 from headwater.producer.publish.rival_queue import RivalQueue
 from headwater.producer.sessions.context import Context
@@ -56,7 +56,7 @@ class AttemptEncoder:
         encoder = last[1] if last and last[0] == head.hash else self._new_encoder(head.epoch)
         value = encoder.record(kind, head.hash, head.sequence + 1, patch, now_ms)
         self._last = (digest := record_digest(value)), encoder
-        return Flight(self._lease, -1).add(digest, head.version + 1), value
+        return InFlightRecords(self._lease, -1).add(digest, head.version + 1), value
 
     def _new_encoder(self, epoch: int) -> Encoder:
         unique = secrets.token_bytes(INCARNATION_BYTES - CONNECTION_BYTES)
@@ -151,7 +151,7 @@ class Appender(FollowedAgent):
 
     def _send_again(self, sent: Pending) -> bool | None:
         """Both copies extend the same head, so at most one of them counts."""
-        copy = Flight(self._context.lease, -1).add(sent.hash, sent.version)
+        copy = InFlightRecords(self._context.lease, -1).add(sent.hash, sent.version)
         try:
             self._send(copy)
         except NOT_SENT as error:

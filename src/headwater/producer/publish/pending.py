@@ -51,7 +51,7 @@ class Pending:
 
     def __init__(
         self,
-        flight: Flight,
+        flight: InFlightRecords,
         chain_hash: bytes,
         version: int,
         checkpoint_id: str | None = None,
@@ -114,7 +114,7 @@ class Settled:
         )
 
 
-class Flight:
+class InFlightRecords:
     """The unsettled records of one session, oldest first.
 
     A record is *settled* once it and all before it were acknowledged while the lease held. At the

@@ -40,7 +40,7 @@ from headwater.producer.publish.appender import event_time_ms
 from headwater.producer.publish.head_follower import HeadFollower
 from headwater.producer.publish.large_patches import in_one_record
 from headwater.producer.publish.markers import Metadata, new_note
-from headwater.producer.publish.pending import Flight, Pending
+from headwater.producer.publish.pending import InFlightRecords, Pending
 from headwater.producer.publish.publisher import NOT_SENT
 from headwater.producer.publish.unreported import Hazard, OutcomeReport
 from headwater.producer.sessions.context import Context
@@ -495,10 +495,10 @@ class Session(WritingSession):
                 self._give_up()
         self._check_blocked()
 
-    def _new_flight(self, claim: Claim) -> Flight:
+    def _new_flight(self, claim: Claim) -> InFlightRecords:
         context, start = self._context, claim.recovered.next_offset
         on_rewound = partial(context.recovery.guard.note_rewound, self._partition)
-        return Flight(context.lease, claim.generation, start=start, on_rewound=on_rewound)
+        return InFlightRecords(context.lease, claim.generation, start=start, on_rewound=on_rewound)
 
     def _fence(self, head: Head) -> Fenced:
         what = "is owned" if head.owned else "was claimed and released"

@@ -62,7 +62,7 @@ from headwater.producer.consistency.barriers import Barriers
 from headwater.producer.ownership.claim import Claimant, owned_by, same_session
 from headwater.producer.publish.appender import AttemptEncoder, event_time_ms
 from headwater.producer.publish.markers import outside_record
-from headwater.producer.publish.pending import Flight, Pending
+from headwater.producer.publish.pending import InFlightRecords, Pending
 from headwater.producer.sessions.base import SessionBase
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import releasing
@@ -709,7 +709,7 @@ class Transaction:
         value = outside_record(
             self._context.lease, name, RecordKind.BARRIER, prev=genesis_hash(name)
         )
-        return Flight(self._context.lease, -1).add(record_digest(value), 0), value
+        return InFlightRecords(self._context.lease, -1).add(record_digest(value), 0), value
 
     def _conclude(self, committed: bool) -> None:
         for member, partition, pending in self._sent:

@@ -6,7 +6,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError
 
-from headwater.producer.publish.pending import Delivery, Flight, Pending
+from headwater.producer.publish.pending import Delivery, InFlightRecords, Pending
 
 
 class FakeLease:
@@ -24,7 +24,7 @@ class FakeMessage:
 
 def flight(count: int) -> tuple[Any, FakeLease, list[Pending]]:
     lease = FakeLease()
-    made: Any = Flight(lease, 1)  # type: ignore[arg-type]
+    made: Any = InFlightRecords(lease, 1)  # type: ignore[arg-type]
     sent = [made.add(bytes([i]) * 32, i) for i in range(count)]
     made.interrupted = False  # the session has advanced
     return made, lease, sent
