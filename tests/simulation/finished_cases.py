@@ -29,7 +29,7 @@ from headwater.fleet.records import RouteStatus
 from headwater.lifecycle.delete import _FamilyDeletion
 from headwater.log.messages.inboxes import inbox_id
 from headwater.node.hosted import kind_of
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 from tests.simulation import family, services
 from tests.simulation.expiring import expire_now
 from tests.simulation.world import World
@@ -334,14 +334,14 @@ def deletion_that_is_reported_late_spares_a_successor(hw):
         sim.pause(next(p for p in reversed(sim.processes) if p.name.startswith("caller")), 20)
         sim.sleep(0.1)
 
-    def late(report, *arguments, take=Pending.__call__):
+    def late(report, *arguments, take=PendingRecord.__call__):
         world.faults.at_points.pop("report", list)()
         take(report, *arguments)
 
     hw.start("late", kind=Ticket)
     hw.result("late", timeout=30)
     sim.sleep(2 * KEEP_S)
-    with patch.object(Pending, "__call__", late):
+    with patch.object(PendingRecord, "__call__", late):
         arm = partial(world.faults.at_points.update, report=suspend)
         interrupt(partial(expire, "late"), "delete.before_record", arm)
         until(lambda: "report" not in world.faults.at_points)

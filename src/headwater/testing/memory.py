@@ -22,7 +22,7 @@ from headwater.producer.messages.inboxes import FollowedInbox, Inboxes
 from headwater.producer.ownership.claim import Claimant, Claimer, Taken, Takeover, release_command
 from headwater.producer.ownership.held_claims import Claims
 from headwater.producer.ownership.lease import INCARNATION_BYTES
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 from headwater.recovery import Recovered
 from headwater.testing.cluster import MemoryCluster
 from headwater.testing.recovery import MemoryRecovery
@@ -139,7 +139,7 @@ class MemoryProcess:
         """Nothing is ever in flight."""
         return done()
 
-    async def wait_async(self, pending: Pending, timeout_s: float) -> None:
+    async def wait_async(self, pending: PendingRecord, timeout_s: float) -> None:
         """Nothing is ever in flight."""
 
     def _ignore(self, *_: object, **__: object) -> None:

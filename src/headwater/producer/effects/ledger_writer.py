@@ -23,7 +23,7 @@ from headwater.config.levels import WEAK, Level
 from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError, InDoubt, TooLarge
 from headwater.producer.effects.attempt import StepAttempt
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 from headwater.producer.sessions.change import Change
 from headwater.producer.sessions.mutex import FairMutex
 from headwater.producer.steps.waits import stop_points
@@ -179,7 +179,7 @@ class LocalOutcomes:
             self._known.pop(id_, None)
 
     def forget_once_settled(
-        self, ids: list[OutcomeId], pending: Pending | None, session: EffectOwner
+        self, ids: list[OutcomeId], pending: PendingRecord | None, session: EffectOwner
     ) -> None:
         """Forget outcomes when the change that records them is acknowledged, unless the session
         was abandoned before: the change may then stand behind the next claim, and not count.
@@ -392,7 +392,7 @@ class LedgerWriter:
         self.mine.attempt.write(entries)
         return sent
 
-    def note_sent(self, ids: list[OutcomeId], pending: Pending | None) -> None:
+    def note_sent(self, ids: list[OutcomeId], pending: PendingRecord | None) -> None:
         """After :meth:`draft`: this is its record."""
         self.mine.writes += pending is not None
         self.local.forget_once_settled(ids, pending, self.session)

@@ -20,7 +20,7 @@ from headwater.producer.ownership.claim import Claimant
 from headwater.producer.ownership.lease import INCARNATION_BYTES, Lease
 from headwater.producer.publish.head_follower import HeadFollower
 from headwater.producer.publish.large_patches import in_one_record
-from headwater.producer.publish.pending import Delivery, InFlightRecords, Pending
+from headwater.producer.publish.pending import Delivery, InFlightRecords, PendingRecord
 from headwater.producer.publish.publisher import NOT_SENT
 from headwater.producer.publish.rival_queue import RivalQueue
 from headwater.producer.sessions.context import Context
@@ -50,7 +50,9 @@ class AttemptEncoder:
         self._last: tuple[bytes, Encoder] | None = None
         """The hash of the last record, and what encoded it."""
 
-    def extend(self, head: Head, kind: str, patch: bytes, now_ms: int) -> tuple[Pending, bytes]:
+    def extend(
+        self, head: Head, kind: str, patch: bytes, now_ms: int
+    ) -> tuple[PendingRecord, bytes]:
         """What takes the delivery report of a record that extends ``head``, and that record."""
         last = self._last
         encoder = last[1] if last and last[0] == head.hash else self._new_encoder(head.epoch)
@@ -87,7 +89,7 @@ class Appender(FollowedAgent):
         self._context = context
         self._patience_s = patience_s
         self._encoder = AttemptEncoder(context.lease, who)
-        self.sent: Pending | None = None
+        self.sent: PendingRecord | None = None
         self.headers: Headers = []
         """Added to each record."""
         self._value = b""
@@ -98,7 +100,7 @@ class Appender(FollowedAgent):
         self.rivals = RivalQueue(context.lease.incarnation[:CONNECTION_BYTES], context.config)
         self._sent_s = 0.0
 
-    def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> Pending:
+    def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> PendingRecord:
         """Send a record that extends the head. After one of Headwater's errors it was not sent."""
         context = self._context
         if self.head.deleted and kind in PATCHING:
@@ -130,7 +132,7 @@ class Appender(FollowedAgent):
             self._context.publisher.send(self.partition, key, value, pending)
             head = advance(head, parse(key, value))
 
-    def _send(self, pending: Pending) -> None:
+    def _send(self, pending: PendingRecord) -> None:
         headers, report = self._context.causality.stamp(self.partition, pending)
         key, headers = self._agent_id.encode(), (headers or []) + self.headers
         self._context.publisher.send(self.partition, key, self._value, report, True, headers)
@@ -149,7 +151,7 @@ class Appender(FollowedAgent):
         self.rivals.writes.note(time.monotonic() - self._sent_s)
         return admitted
 
-    def _send_again(self, sent: Pending) -> bool | None:
+    def _send_again(self, sent: PendingRecord) -> bool | None:
         """Both copies extend the same head, so at most one of them counts."""
         copy = InFlightRecords(self._context.lease, -1).add(sent.hash, sent.version)
         try:
@@ -170,7 +172,7 @@ class Appender(FollowedAgent):
         self._context.publisher.send(self.partition, self._agent_id.encode(), value, rival)
         return self._read_back(self.sent, rival)
 
-    def _read_back(self, sent: Pending, last: Pending) -> bool | None:
+    def _read_back(self, sent: PendingRecord, last: PendingRecord) -> bool | None:
         self._context.publisher.wait(lambda: last.delivery is not Delivery.SENT, self._patience_s)
         if last.report is None:
             cause = None if last.error is None else to_headwater(last.error, "sending a record")

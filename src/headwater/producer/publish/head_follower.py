@@ -5,7 +5,7 @@ from __future__ import annotations
 from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Head, advance
 from headwater.log.records import StateChange, parse
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 from headwater.producer.sessions.context import Context
 from headwater.recovery.followers.followed_agent import FollowedAgent
 
@@ -31,7 +31,7 @@ class HeadFollower(FollowedAgent):
         """The head after all that was read."""
         return self._moving.head
 
-    def passes(self, pending: Pending, offset: int) -> bool | None:
+    def passes(self, pending: PendingRecord, offset: int) -> bool | None:
         """Whether the chain passes through ``pending`` on the way to ``offset``. Callers ask
         for offsets in ascending order.
 

@@ -12,7 +12,7 @@ from headwater.errors import ChangesDropped, InDoubt, Unavailable
 from headwater.kafka.errors import to_headwater
 from headwater.log.chain import hash_after_claim
 from headwater.producer.ownership.claim import Claim, Claimant, ClaimAttempt, Claimer
-from headwater.producer.publish.pending import Pending, Settled
+from headwater.producer.publish.pending import PendingRecord, Settled
 from headwater.producer.sessions.context import Context
 
 CLAIMS_IN_A_ROW = 3
@@ -35,7 +35,7 @@ def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAt
         epoch = head.epoch
 
 
-def has_deleted(context: Context, claim: Claim, sent: Pending) -> bool:
+def has_deleted(context: Context, claim: Claim, sent: PendingRecord) -> bool:
     """Whether a DELETE counts that was reported late. A new claim must not settle that: it would
     revive the id, or take a successor that has no owner yet.
     """
@@ -60,7 +60,9 @@ def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterat
     )
 
 
-def count_applied(left: Sequence[Pending], tried: Sequence[ClaimAttempt], head_hash: bytes) -> int:
+def count_applied(
+    left: Sequence[PendingRecord], tried: Sequence[ClaimAttempt], head_hash: bytes
+) -> int:
     """How many of ``left``, oldest first, stand in the log before the claim that made the head.
 
     The last of them is the record that the first admitted claim of ``tried`` extends. Of several
@@ -75,7 +77,7 @@ def count_applied(left: Sequence[Pending], tried: Sequence[ClaimAttempt], head_h
     return 0
 
 
-def settled(left: Sequence[Pending], applied: int) -> Settled:
+def settled(left: Sequence[PendingRecord], applied: int) -> Settled:
     """The outcome of ``left``, of which the first ``applied`` are in the log."""
     for number, pending in enumerate(left):
         pending.settled, pending.dropped = number < applied, number >= applied
@@ -98,7 +100,7 @@ def dropped_error(agent_id: str, version: int, lost: Settled) -> ChangesDropped:
     )
 
 
-def in_doubt_error(agent_id: str, doubt: Pending) -> InDoubt:
+def in_doubt_error(agent_id: str, doubt: PendingRecord) -> InDoubt:
     """The error while the outcome of the pending record ``doubt`` is not known."""
     cause = to_headwater(doubt.error, "it was not acknowledged") if doubt.error else ""
     return InDoubt(

@@ -37,7 +37,7 @@ class Receipt:
     delivered: bool = False
 
 
-class Pending:
+class PendingRecord:
     """One record that was sent. The producer calls it with the delivery report.
 
     ``settled``: it is in the log; ``dropped``: it never will be. ``awaited``: its ``caller`` waits
@@ -104,7 +104,7 @@ class Settled:
     dropped_checkpoints: tuple[str, ...] = ()
 
     @classmethod
-    def of(cls, records: Sequence[Pending]) -> Settled:
+    def of(cls, records: Sequence[PendingRecord]) -> Settled:
         """The outcome of these records."""
         dropped = [p for p in records if p.dropped]
         return cls(
@@ -156,10 +156,10 @@ class InFlightRecords:
         self._lease = lease
         self._generation = generation
         self._lock = threading.Lock()
-        self.queue: deque[Pending] = deque()
-        self.doubt: Pending | None = None
+        self.queue: deque[PendingRecord] = deque()
+        self.doubt: PendingRecord | None = None
         self.interrupted = interrupted
-        self.sending: Pending | None = None
+        self.sending: PendingRecord | None = None
         self.frozen = False
         self.next_offset = start
         """After the last record that was settled."""
@@ -170,10 +170,10 @@ class InFlightRecords:
         version: int,
         checkpoint_id: str | None = None,
         caller: Caller | None = None,
-    ) -> Pending:
+    ) -> PendingRecord:
         """A new record, behind all others, that is about to be sent."""
         self.interrupted = True
-        pending = Pending(self, chain_hash, version, checkpoint_id, caller)
+        pending = PendingRecord(self, chain_hash, version, checkpoint_id, caller)
         self.queue.append(pending)
         self.sending = pending
         return pending
@@ -197,7 +197,7 @@ class InFlightRecords:
                 self.doubt = None
             return not self.queue and not self.interrupted
 
-    def freeze(self) -> tuple[Pending, ...]:
+    def freeze(self) -> tuple[PendingRecord, ...]:
         """The records that are left. They stay so: an acknowledgement that comes from now on may
         be of a record behind the claim by which the session settles them.
         """
@@ -206,14 +206,14 @@ class InFlightRecords:
             self.stop()
             return tuple(self.queue)
 
-    def unknown_to_callers(self) -> list[Pending]:
+    def unknown_to_callers(self) -> list[PendingRecord]:
         """Of a frozen flight: the records without an outcome, and one that was settled though its
         sending was interrupted.
         """
         found = [p for p in self.queue if not (p.settled or p.dropped)]
         return [*found, self.sending] if self.sending and self.sending.settled else found
 
-    def reopen(self, pending: Pending) -> None:
+    def reopen(self, pending: PendingRecord) -> None:
         """Readers refuse the newest record, though it was acknowledged."""
         with self._lock:
             self.interrupted = self.frozen = True
@@ -230,13 +230,13 @@ class InFlightRecords:
             if waiting.notify is not None:
                 waiting.notify()
 
-    def suspect(self, pending: Pending) -> None:
+    def suspect(self, pending: PendingRecord) -> None:
         """The wait for ``pending`` ended early: nothing may follow before it is settled."""
         with self._lock:
             if self.doubt is None:
                 self.doubt = pending
 
-    def delivered(self, pending: Pending, error: KafkaError | None, message: Message) -> None:
+    def delivered(self, pending: PendingRecord, error: KafkaError | None, message: Message) -> None:
         """Take a delivery report; it may come from any thread."""
         with self._lock:
             if error is not None:

@@ -25,7 +25,7 @@ from headwater.kafka.topics.guard import guard_of
 from headwater.log.records import READERS
 from headwater.producer.consistency.causality import Delivered, Headers
 from headwater.producer.publish.pacer import PACED_BYTES, Pacer
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 
 log = logging.getLogger("headwater.publisher")
 
@@ -234,7 +234,7 @@ class Publisher:
             finally:
                 self._flushing = None
 
-    async def wait_async(self, pending: Pending, timeout_s: float) -> None:
+    async def wait_async(self, pending: PendingRecord, timeout_s: float) -> None:
         """:meth:`wait` for a task, until the wait for a record is over."""
         wake = asyncio.Event()
         pending.notify = partial(waker().wake, wake)
@@ -253,7 +253,7 @@ class Publisher:
                 self._crowded_until_s = time.monotonic() + _CROWD_S
             self.hurried.discard(pending)
 
-    def _hurry_for(self, pending: Pending) -> None:
+    def _hurry_for(self, pending: PendingRecord) -> None:
         self.hurried.add(pending)
         if not self._hurry.is_set():
             self._hurry.set()

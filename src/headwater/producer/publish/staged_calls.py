@@ -14,7 +14,7 @@ from headwater.log.fold import Head
 from headwater.log.lifecycle.deletions import Deletion
 from headwater.log.lifecycle.entry import LifeEntry
 from headwater.producer.ownership.claim import may_be_undone
-from headwater.producer.publish.pending import Delivery, Pending
+from headwater.producer.publish.pending import Delivery, PendingRecord
 from headwater.producer.publish.publisher import Publisher
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Failed, Recovered, Recovery
@@ -96,7 +96,7 @@ def reading_deletion(
     return recovery.deletions.last(agent_id, erasing=erasing)
 
 
-def seeing_admitted(context: Context, agent_id: str, sent: Pending | None) -> Staged[bool]:
+def seeing_admitted(context: Context, agent_id: str, sent: PendingRecord | None) -> Staged[bool]:
     """Whether the wave's read finds a record at the head of its agent. If not, the call is alone
     from here on, and has to read the record back itself.
     """
@@ -150,7 +150,7 @@ def _audit_all(
     return records
 
 
-def awaiting_report(context: Context, sent: Pending) -> Staged[None]:
+def awaiting_report(context: Context, sent: PendingRecord) -> Staged[None]:
     """Wait with the wave for a record's acknowledgement. If that is late or fails, the call leaves
     the wave, so that one partition does not hold up the others.
     """
@@ -163,7 +163,7 @@ def awaiting_report(context: Context, sent: Pending) -> Staged[None]:
 
 
 def _await_all(
-    publisher: Publisher, trips: RoundTrips, sent: Sequence[Pending]
+    publisher: Publisher, trips: RoundTrips, sent: Sequence[PendingRecord]
 ) -> Sequence[object]:
     left = list(sent)
 

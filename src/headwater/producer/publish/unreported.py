@@ -22,7 +22,7 @@ from enum import Flag, auto
 
 from headwater.concurrency.threads import Caller
 from headwater.errors import HeadwaterError
-from headwater.producer.publish.pending import Pending, Receipt, Settled
+from headwater.producer.publish.pending import PendingRecord, Receipt, Settled
 
 
 class Hazard(Flag):
@@ -38,7 +38,7 @@ class Hazard(Flag):
 class OutcomeReport:
     """Outcomes on their way to one caller. They count as reported only once it gets them."""
 
-    def __init__(self, caller: Caller, records: Iterable[Pending]) -> None:
+    def __init__(self, caller: Caller, records: Iterable[PendingRecord]) -> None:
         self.records = sorted(dict.fromkeys(records), key=lambda pending: pending.version)
         self.settled = Settled.of(self.records)
         self.receipt = Receipt(caller)
@@ -63,7 +63,7 @@ class UnreportedOutcomes:
     """
 
     def __init__(self) -> None:
-        self.by_caller: dict[Caller | None, dict[Pending, Hazard]] = {}
+        self.by_caller: dict[Caller | None, dict[PendingRecord, Hazard]] = {}
         self._any_weak = False
         self._unsent: set[Caller | None] = set()
         """The callers whose last block was ended by another call's ``InDoubt``. Each is also in
@@ -71,14 +71,14 @@ class UnreportedOutcomes:
         self._last_receipt: Receipt | None = None
         """That of the last report to a change."""
 
-    def add(self, pending: Pending, hazard: Hazard) -> None:
+    def add(self, pending: PendingRecord, hazard: Hazard) -> None:
         """``pending`` is in doubt."""
         own = self.by_caller.setdefault(pending.caller, {})
         own[pending] = own.get(pending, Hazard.NONE) | hazard
         if not pending.awaited:
             self._any_weak = True
 
-    def abandon(self, pending: Pending, hazard: Hazard) -> None:
+    def abandon(self, pending: PendingRecord, hazard: Hazard) -> None:
         """The caller stops waiting for ``pending``, without its outcome."""
         pending.abandoned = True
         self.add(pending, hazard)
@@ -100,7 +100,7 @@ class UnreportedOutcomes:
         self._unsent.discard(caller)
         return is_unsent
 
-    def discard(self, pending: Pending) -> None:
+    def discard(self, pending: PendingRecord) -> None:
         """The caller of ``pending`` has learned that it counts."""
         own = self.by_caller.get(pending.caller, {})
         own.pop(pending, None)
@@ -116,16 +116,16 @@ class UnreportedOutcomes:
         """Whether there may be something to report before ``caller`` makes a change."""
         return self._any_weak or caller in self.by_caller
 
-    def undecided(self, caller: Caller) -> list[Pending]:
+    def undecided(self, caller: Caller) -> list[PendingRecord]:
         """The records that ``caller`` waited for, and whose outcome no caller has learned."""
         return [p for p in self._own(caller) if p.awaited and not p.reported]
 
-    def at_risk(self, caller: Caller, hazard: Hazard) -> list[Pending]:
+    def at_risk(self, caller: Caller, hazard: Hazard) -> list[PendingRecord]:
         """The records of ``caller`` with that hazard that are in the log, unknown to any caller."""
         own = self.by_caller.get(caller, {}).copy()
         return [p for p in own if hazard in own[p] and p.settled and not p.reported]
 
-    def for_change(self, caller: Caller, *own: Pending) -> OutcomeReport:
+    def for_change(self, caller: Caller, *own: PendingRecord) -> OutcomeReport:
         """What a change reports: its own record, and WEAK ones that were dropped."""
         weak = [p for p in self._unreported() if p.dropped and not p.awaited]
         self._any_weak = bool(weak)
@@ -155,12 +155,12 @@ class UnreportedOutcomes:
         others = [p for p in self._unreported() if p.abandoned or not p.awaited]
         return OutcomeReport(caller, [*own, *others])
 
-    def _own(self, caller: Caller | None) -> tuple[Pending, ...]:
+    def _own(self, caller: Caller | None) -> tuple[PendingRecord, ...]:
         return tuple(self.by_caller.get(caller, ()))
 
-    def _unreported(self) -> list[Pending]:
+    def _unreported(self) -> list[PendingRecord]:
         """Also forgets callers that have ended, unless they leave a loss to report."""
-        found: list[Pending] = []
+        found: list[PendingRecord] = []
         for caller in tuple(self.by_caller):
             left = [p for p in self._own(caller) if not p.reported]
             if _has_ended(caller) and all(p.settled for p in left):

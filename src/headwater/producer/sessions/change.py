@@ -10,7 +10,7 @@ from headwater.config.levels import WEAK, Level
 from headwater.diagnostics.tracing import end_span, start_span
 from headwater.producer.consistency.operation_samples import BegunOperation
 from headwater.producer.messages.session_inbox import SessionInbox
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 from headwater.producer.sessions.mutex import FairMutex
 from headwater.state.drafts.draft import StateView
 
@@ -42,7 +42,7 @@ class Changeable(Protocol):
 
     def _end_change(
         self, change: object, error: BaseException | None, level: Level, block: bool
-    ) -> Pending | None:
+    ) -> PendingRecord | None:
         """Send the draft as one event, unless it is empty or its block raised ``error``. Without
         ``block``, raises BufferError where it would wait.
         """
@@ -53,10 +53,10 @@ class Changeable(Protocol):
     def _leave(self, holder: object) -> None:
         """Give the turn back, and take back a draft that was not sent."""
 
-    def _confirm(self, pending: Pending) -> None:
+    def _confirm(self, pending: PendingRecord) -> None:
         """Wait until the event counts, or raise."""
 
-    async def _confirm_async(self, pending: Pending) -> None:
+    async def _confirm_async(self, pending: PendingRecord) -> None:
         """The same without blocking the event loop."""
 
 
@@ -123,7 +123,7 @@ class Change:
         self._level = level
         self._expected_version = expected_version
         self._is_internal = False
-        self.pending: Pending | None = None
+        self.pending: PendingRecord | None = None
         """The event once it was sent; None for a change of nothing."""
 
     @property

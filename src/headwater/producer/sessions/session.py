@@ -40,7 +40,7 @@ from headwater.producer.publish.appender import event_time_ms
 from headwater.producer.publish.head_follower import HeadFollower
 from headwater.producer.publish.large_patches import in_one_record
 from headwater.producer.publish.markers import Metadata, new_note
-from headwater.producer.publish.pending import InFlightRecords, Pending
+from headwater.producer.publish.pending import InFlightRecords, PendingRecord
 from headwater.producer.publish.publisher import NOT_SENT
 from headwater.producer.publish.unreported import Hazard, OutcomeReport
 from headwater.producer.sessions.context import Context
@@ -170,7 +170,7 @@ class Session(WritingSession):
 
     def _send_checkpoint(
         self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
-    ) -> tuple[Checkpoint, Pending]:
+    ) -> tuple[Checkpoint, PendingRecord]:
         """With the turn: send the event of :meth:`checkpoint`, and do not wait for it."""
         self._prepare()
         digest, now_ms = state_hash(self.agent_id, self._document), event_time_ms(self._context)
@@ -294,7 +294,7 @@ class Session(WritingSession):
 
     def _end_change(
         self, change: object, error: BaseException | None, level: Level, block: bool
-    ) -> Pending | None:
+    ) -> PendingRecord | None:
         if error is not None:
             self._note_failed_block(error)
             self._count_attempt(change, error, block)
@@ -314,7 +314,7 @@ class Session(WritingSession):
                 self._settle(pending, level)
         return pending
 
-    def _publish(self, block: bool) -> Pending | None:
+    def _publish(self, block: bool) -> PendingRecord | None:
         """Send the draft as one event; None if it is empty."""
         patch = self._seal()
         if patch is not None:
@@ -330,7 +330,7 @@ class Session(WritingSession):
         now_ms: int | None = None,
         document: Document | None = None,
         checkpoint_id: str | None = None,
-    ) -> Pending:
+    ) -> PendingRecord:
         """Send one event, and take its effect into the session: ``document`` is the state then, or
         else what the draft has made of it.
 
@@ -368,7 +368,7 @@ class Session(WritingSession):
             self._step_marks.sent()
         return pending
 
-    def _settle(self, pending: Pending, level: Level) -> None:
+    def _settle(self, pending: PendingRecord, level: Level) -> None:
         """With the turn: wait until the event counts at ``level``, or raise."""
         pending.awaited = True
         try:
@@ -379,7 +379,7 @@ class Session(WritingSession):
             raise
         self._confirmed(pending)
 
-    def _confirm(self, pending: Pending) -> None:
+    def _confirm(self, pending: PendingRecord) -> None:
         """:meth:`_settle` after the turn, so that the next changes are sent meanwhile."""
         try:
             if not pending.settled:
@@ -392,7 +392,7 @@ class Session(WritingSession):
             raise
         self._confirmed(pending)
 
-    async def _confirm_async(self, pending: Pending) -> None:
+    async def _confirm_async(self, pending: PendingRecord) -> None:
         try:
             await self._context.publisher.wait_async(pending, self._patience_s)
             if not pending.settled:
@@ -403,11 +403,11 @@ class Session(WritingSession):
             raise
         self._confirmed(pending)
 
-    def _await_report(self, pending: Pending) -> None:
+    def _await_report(self, pending: PendingRecord) -> None:
         self._context.publisher.wait(pending.wait_is_over, self._patience_s)
         crash_point("session.after_ack")
 
-    def _stop_waiting(self, pending: Pending, error: BaseException) -> None:
+    def _stop_waiting(self, pending: PendingRecord, error: BaseException) -> None:
         """Unless it was dropped, the record may still arrive: the caller's flush will tell."""
         means_not_sent = isinstance(error, Unavailable | ChangeRejected | Conflict)
         if not isinstance(error, ChangesDropped):
@@ -417,14 +417,14 @@ class Session(WritingSession):
         if means_not_sent:
             raise in_doubt.in_doubt_error(self.agent_id, pending) from error
 
-    def _confirmed(self, pending: Pending) -> None:
+    def _confirmed(self, pending: PendingRecord) -> None:
         if self._invalidated is not None:
             raise self._invalidated
         if self._unreported.by_caller:
             self._unreported.discard(pending)
         self._causality.saw(self._partition, pending.offset + 1)
 
-    def _conclude(self, pending: Pending, level: Level) -> None:
+    def _conclude(self, pending: PendingRecord, level: Level) -> None:
         """With the turn: raise unless the record counts. Another caller may have found that out."""
         if not (pending.settled or pending.dropped):
             self._check_blocked()
@@ -521,7 +521,7 @@ class Session(WritingSession):
         )
         return self._blocked
 
-    def _see_admitted(self, pending: Pending) -> None:
+    def _see_admitted(self, pending: PendingRecord) -> None:
         """Read the agent's log through the pending record's offset, and check that its chain passes
         through this very record.
         """
@@ -573,7 +573,7 @@ class Session(WritingSession):
         if not self._turn.is_held_by(transaction):
             raise self._taken_back()
 
-    def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
+    def _extend(self, patch: bytes) -> tuple[PendingRecord, bytes]:
         """The record for ``patch``, which is noted as in flight."""
         self._prepare_retry()
         now_ms = event_time_ms(self._context)
@@ -582,7 +582,7 @@ class Session(WritingSession):
         pending.awaited = pending.abandoned = True
         return pending, value
 
-    def _comes_first(self, pending: Pending) -> bool:
+    def _comes_first(self, pending: PendingRecord) -> bool:
         """True: a record that is acknowledged while the lease holds stands before any other claim.
         Raises where that is not certain.
         """
@@ -593,7 +593,7 @@ class Session(WritingSession):
         """After an abort: the draft can be sent again, as long as the session may send at all."""
         self._check_blocked()
 
-    def _end_transaction(self, pending: Pending, committed: bool) -> None:
+    def _end_transaction(self, pending: PendingRecord, committed: bool) -> None:
         """Take in the outcome of a record, unless that was done, by :meth:`flush` perhaps."""
         if pending in self._flight.queue:
             joined = self._turn.is_held_by(self._transaction() or self)
@@ -601,11 +601,11 @@ class Session(WritingSession):
                 self._take_outcome(pending, committed)
         OutcomeReport(current_caller(), [pending]).deliver(None)
 
-    def _leave_in_doubt(self, pending: Pending) -> None:
+    def _leave_in_doubt(self, pending: PendingRecord) -> None:
         """The transaction of ``pending`` raises :class:`InDoubt`."""
         self._unreported.add(pending, Hazard.REPETITION)
 
-    def _take_outcome(self, pending: Pending, committed: bool) -> None:
+    def _take_outcome(self, pending: PendingRecord, committed: bool) -> None:
         if self._flight.frozen or pending not in self._flight.queue:  # a new claim settles it
             return
         if committed and self._hash != pending.hash:
@@ -649,7 +649,7 @@ class Session(WritingSession):
         self._drain()
         self._context.delete(self, as_switch(erase, "erase"))
 
-    def _finish(self, kind: str, patch: bytes = b"", sent: Pending | None = None) -> bool:
+    def _finish(self, kind: str, patch: bytes = b"", sent: PendingRecord | None = None) -> bool:
         """Write the session's last record, again after a new claim; whether it was written."""
         self._is_deleting = kind == "DELETE"
         was_owner = sent is not None or self._context.lease.holds(self._claim.generation)

@@ -36,7 +36,7 @@ from headwater.producer.ownership.claim import Claimant
 from headwater.producer.publish.appender import Appender, event_time_ms
 from headwater.producer.publish.group_commit import Contest
 from headwater.producer.publish.markers import Metadata, new_note
-from headwater.producer.publish.pending import Pending
+from headwater.producer.publish.pending import PendingRecord
 from headwater.producer.publish.staged_calls import awaiting_report
 from headwater.producer.publish.unreported import Hazard, OutcomeReport
 from headwater.producer.sessions.context import Context
@@ -89,7 +89,7 @@ class UnclaimedSession(WritingSession):
         return self._appender.agent
 
     @property
-    def _sent(self) -> Pending | None:
+    def _sent(self) -> PendingRecord | None:
         """The event whose outcome is not known yet; its draft can still be taken back."""
         return self._appender.sent
 
@@ -177,7 +177,7 @@ class UnclaimedSession(WritingSession):
 
     def _send_checkpoint(
         self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
-    ) -> tuple[Checkpoint, Pending]:
+    ) -> tuple[Checkpoint, PendingRecord]:
         """With the turn: send the event of :meth:`checkpoint`, and do not wait for it."""
         self._prepare()
         head, now_ms = self._agent.head, event_time_ms(self._context)
@@ -241,7 +241,7 @@ class UnclaimedSession(WritingSession):
 
     def _end_change(
         self, change: object, error: BaseException | None, level: Level, block: bool
-    ) -> Pending | None:
+    ) -> PendingRecord | None:
         held = self._turn.is_held_by(change)
         if error is not None:
             self._note_failed_block(error)
@@ -265,13 +265,13 @@ class UnclaimedSession(WritingSession):
             self._settle(pending, level)
         return pending
 
-    def _confirm(self, pending: Pending) -> None:
+    def _confirm(self, pending: PendingRecord) -> None:
         """Nothing is left to wait for."""
 
-    async def _confirm_async(self, pending: Pending) -> None:
+    async def _confirm_async(self, pending: PendingRecord) -> None:
         """Nothing is left to wait for."""
 
-    def _publish(self, *, block: bool) -> Pending | None:
+    def _publish(self, *, block: bool) -> PendingRecord | None:
         """Send the draft; it can be taken back until its outcome is known."""
         patch = self._seal()
         if patch is not None:
@@ -279,14 +279,14 @@ class UnclaimedSession(WritingSession):
         self._close_draft()
         return None
 
-    def _append_change(self, patch: bytes) -> Pending:
+    def _append_change(self, patch: bytes) -> PendingRecord:
         head = self._agent.head
         if self._may_follow_undoing and head.version and not head.owned:
             self._context.inboxes.take_back(head)
         self._may_follow_undoing = False
         return self._appender.append("CHANGE", patch)
 
-    def _settle(self, pending: Pending, level: Level) -> None:
+    def _settle(self, pending: PendingRecord, level: Level) -> None:
         """Wait for the event's acknowledgement, and read the log through it."""
         try:
             self._appender.outcome()

@@ -37,7 +37,7 @@ from headwater.producer.limits.retry_after import retry_after_s
 from headwater.producer.limits.tickets import Ticket
 from headwater.producer.ownership.claim import Claimant
 from headwater.producer.publish.markers import Metadata
-from headwater.producer.publish.pending import Pending, Settled
+from headwater.producer.publish.pending import PendingRecord, Settled
 from headwater.producer.publish.unreported import Hazard, OutcomeReport, UnreportedOutcomes
 from headwater.producer.sessions.base import SessionBase
 from headwater.producer.sessions.change import Change, TracedChange
@@ -494,11 +494,11 @@ class WritingSession(SessionBase, ABC):
     @abstractmethod
     def _send_checkpoint(
         self, type_: str, label: str, metadata: Metadata | None, self_contained: bool = False
-    ) -> tuple[Checkpoint, Pending]:
+    ) -> tuple[Checkpoint, PendingRecord]:
         """With the turn: send the event of :meth:`checkpoint`, and do not wait for it."""
 
     @abstractmethod
-    def _settle(self, pending: Pending, level: Level) -> None:
+    def _settle(self, pending: PendingRecord, level: Level) -> None:
         """With the turn: wait until the event counts at ``level``, or raise."""
 
     @abstractmethod
@@ -508,16 +508,16 @@ class WritingSession(SessionBase, ABC):
     @abstractmethod
     def _end_change(
         self, change: object, error: BaseException | None, level: Level, block: bool
-    ) -> Pending | None: ...
+    ) -> PendingRecord | None: ...
 
     @abstractmethod
-    def _publish(self, *, block: bool) -> Pending | None: ...
+    def _publish(self, *, block: bool) -> PendingRecord | None: ...
 
     @abstractmethod
-    def _confirm(self, pending: Pending) -> None: ...
+    def _confirm(self, pending: PendingRecord) -> None: ...
 
     @abstractmethod
-    async def _confirm_async(self, pending: Pending) -> None: ...
+    async def _confirm_async(self, pending: PendingRecord) -> None: ...
 
     @abstractmethod
     def _replace(self, state: AgentState, level: Level) -> None: ...

@@ -62,7 +62,7 @@ from headwater.producer.consistency.barriers import Barriers
 from headwater.producer.ownership.claim import Claimant, owned_by, same_session
 from headwater.producer.publish.appender import AttemptEncoder, event_time_ms
 from headwater.producer.publish.markers import outside_record
-from headwater.producer.publish.pending import InFlightRecords, Pending
+from headwater.producer.publish.pending import InFlightRecords, PendingRecord
 from headwater.producer.sessions.base import SessionBase
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import releasing
@@ -117,14 +117,14 @@ class FreeAgent(SessionBase):
     def _leave(self, holder: object) -> None:
         self._abandon()
 
-    def _extend(self, patch: bytes) -> tuple[Pending, bytes]:
+    def _extend(self, patch: bytes) -> tuple[PendingRecord, bytes]:
         """The record for a patch, which extends the agent's head."""
         if self._is_blank:
             self._context.inboxes.renew(self._head)
         encoder = AttemptEncoder(self._context.lease, self._who)
         return encoder.extend(self._head, "CHANGE", patch, event_time_ms(self._context))
 
-    def _comes_first(self, pending: Pending) -> bool:
+    def _comes_first(self, pending: PendingRecord) -> bool:
         """Whether no other record extends the head before this one."""
         return self.is_current(pending.offset)
 
@@ -162,7 +162,7 @@ class FreeAgent(SessionBase):
                 self.copy(),
             )
 
-    def _end_transaction(self, pending: Pending, committed: bool) -> None:
+    def _end_transaction(self, pending: PendingRecord, committed: bool) -> None:
         """Take in the outcome of the record."""
         if committed:
             self._close_draft()
@@ -365,7 +365,7 @@ class Transaction:
         self._input: TransactionInput | None = None
         self._unchanged: list[Member] = []
         """The agents that were only read, or set to the values that they had."""
-        self._sent: list[tuple[Member | None, int, Pending]] = []
+        self._sent: list[tuple[Member | None, int, PendingRecord]] = []
         """The events of the present attempt: member, partition and outcome."""
         self._deciding: str | None = None
         """The transactional id, once a commit may have been sent and its outcome is not known."""
@@ -704,7 +704,7 @@ class Transaction:
                 return False
         return True
 
-    def _marker(self, name: str) -> tuple[Pending, bytes]:
+    def _marker(self, name: str) -> tuple[PendingRecord, bytes]:
         """An event for a transaction that changes no agent, so that its outcome can be read."""
         value = outside_record(
             self._context.lease, name, RecordKind.BARRIER, prev=genesis_hash(name)

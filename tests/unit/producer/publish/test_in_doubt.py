@@ -5,12 +5,12 @@ from __future__ import annotations
 from headwater.log.chain import hash_after_claim
 from headwater.producer.ownership.claim import ClaimAttempt
 from headwater.producer.publish.in_doubt import count_applied, settled
-from headwater.producer.publish.pending import Pending, Settled
+from headwater.producer.publish.pending import PendingRecord, Settled
 
 
-def pending(number: int, version: int, checkpoint_id: str | None = None) -> Pending:
+def pending(number: int, version: int, checkpoint_id: str | None = None) -> PendingRecord:
     """A record that was sent, and of which nothing is known."""
-    made = Pending(None, bytes([number]) * 32, version)  # type: ignore[arg-type]
+    made = PendingRecord(None, bytes([number]) * 32, version)  # type: ignore[arg-type]
     made.checkpoint_id = checkpoint_id
     return made
 

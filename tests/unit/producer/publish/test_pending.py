@@ -6,7 +6,7 @@ from typing import Any
 
 from confluent_kafka import KafkaError
 
-from headwater.producer.publish.pending import Delivery, InFlightRecords, Pending
+from headwater.producer.publish.pending import Delivery, InFlightRecords, PendingRecord
 
 
 class FakeLease:
@@ -22,7 +22,7 @@ class FakeMessage:
         return 5
 
 
-def flight(count: int) -> tuple[Any, FakeLease, list[Pending]]:
+def flight(count: int) -> tuple[Any, FakeLease, list[PendingRecord]]:
     lease = FakeLease()
     made: Any = InFlightRecords(lease, 1)  # type: ignore[arg-type]
     sent = [made.add(bytes([i]) * 32, i) for i in range(count)]
@@ -30,7 +30,7 @@ def flight(count: int) -> tuple[Any, FakeLease, list[Pending]]:
     return made, lease, sent
 
 
-def report(pending: Pending, code: int | None = None) -> None:
+def report(pending: PendingRecord, code: int | None = None) -> None:
     error = None if code is None else KafkaError(code)
     pending(error, FakeMessage())  # type: ignore[arg-type]
 
