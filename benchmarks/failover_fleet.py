@@ -22,7 +22,7 @@ from benchmarks.failover_agents import NOTES_ENV
 from benchmarks.report import say
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType
 from headwater.fleet.routes.table import Routes
@@ -147,7 +147,7 @@ class Watcher:
             seen.count += 1
 
     def _failures(self, ready: threading.Barrier) -> None:
-        feed = Feed(self.config, "recovery", "end")
+        feed = FleetConsumer(self.config, "recovery", "end")
         ready.wait()
         while not self._stop.is_set():
             for message in feed.read(0.05):

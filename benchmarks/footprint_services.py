@@ -21,7 +21,7 @@ from benchmarks.cluster import Cluster, delete_topics, fresh_config
 from benchmarks.failover_fleet import BenchmarkProcesses
 from benchmarks.report import Target, say
 from headwater.config import Config
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.kafka import clients
 from headwater.kafka.topics.setup import DEFAULT_PARTITIONS, connect_fleet
 from headwater.local import LocalKafka
@@ -81,7 +81,7 @@ def _idle_fleet(kafka: LocalKafka) -> Iterator[BenchmarkProcesses]:
             processes.start(node, "node", "run", "benchmarks.failover_agents:Counter")
         _use_every_partition(config)
         settled_s = time.monotonic() + _SETTLE_S
-        with closing(Feed(config, "metrics")) as metrics:
+        with closing(FleetConsumer(config, "metrics")) as metrics:
             _await("metrics", lambda: metrics.read(0))
         time.sleep(max(0.0, settled_s - time.monotonic()))
         yield processes

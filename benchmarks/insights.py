@@ -23,7 +23,7 @@ from confluent_kafka import Producer
 from benchmarks.cluster import Cluster, delete_topics, fresh_config
 from headwater import Config
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Feed, decoded, partitions_of
+from headwater.fleet.clients import FleetConsumer, decoded, partitions_of
 from headwater.fleet.records import (
     AgentReport,
     Heartbeat,
@@ -113,7 +113,7 @@ def _second(nodes: int, second: int) -> Iterator[tuple[str, int, bytes]]:
 
 
 def _check_kept_up(config: Config, nodes: int) -> None:
-    with closing(Feed(config, "metrics")) as feed:
+    with closing(FleetConsumer(config, "metrics")) as feed:
         since_ms = wall_ms() - 20_000
         metrics = [decoded(Metric, each) for each in feed.read_all()]
     recent = {m.component for m in metrics if m and m.name == "steps" and m.window_start > since_ms}

@@ -22,7 +22,7 @@ from benchmarks.report import Report, Target, say
 from benchmarks.slow_lives import USERS, LifeLoad, ThreeChanges
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.records import FailureEvent
 from headwater.local import LocalKafka
 from tests.support.relay import Relay
@@ -247,7 +247,7 @@ async def _overload(
 
 def _add_failures(config: Config, phases: Mapping[str, SlowPhase]) -> None:
     """Nothing was killed, so every failure is false. It belongs to the phase of its detection."""
-    with closing(Feed(config, "recovery")) as feed:
+    with closing(FleetConsumer(config, "recovery")) as feed:
         events = (decoded(FailureEvent, message) for message in feed.read_all())
         failures = {event.failure_id: event for event in events if event is not None}
     for failure in failures.values():

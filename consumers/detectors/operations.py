@@ -24,7 +24,7 @@ from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.config.levels import CAUSAL, STRONG
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.components import agent_component
 from headwater.fleet.records import ClientOperation, FailureEvent, FailureType, OperationKind
 from headwater.kafka.consume.shared_consumer import SharedConsumer
@@ -197,7 +197,7 @@ class OperationDetector:
     ) -> None:
         self.type = FailureType.DATA_INCONSISTENCY
         self._is_mine = is_mine
-        self._feed = Feed(config, "operations", "end", via)
+        self._feed = FleetConsumer(config, "operations", "end", via)
         self._windows = OperationWindows()
         self._found: dict[str, Finding] = {}
         self._loops = LoopThreads()

@@ -26,7 +26,7 @@ from consumers.retention.app import record_pass
 from headwater import Config
 from headwater.concurrency.clock import wall_ms
 from headwater.errors import AuthenticationFailed, ConfigError
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.kafka import clients
 from headwater.kafka.topics.acls import COMPACTOR, DETECTOR, ROLES, missing_rights
 from headwater.kafka.topics.setup import connect_topics
@@ -98,7 +98,7 @@ def test_every_role_works_with_its_own_rights(company: Company, tmp_path: Path) 
                 tx.change(agent).data["paid"] = True
                 tx.change("beside").data["paid"] = True
 
-        metrics = Feed(operator, "metrics")
+        metrics = FleetConsumer(operator, "metrics")
         eventually(lambda: bool(metrics.read(0.1)), 60, f"metrics\n{fleet.tails()}")
         metrics.close()
         eventually(lambda: prunes(company), 60, f"events to delete\n{fleet.tails()}", step_s=0.5)

@@ -17,7 +17,7 @@ import headwater
 from consumers.retention.kafka import take_over_retention
 from headwater.cli import cli
 from headwater.errors import AuthenticationFailed, Unavailable
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.kafka import clients
 from headwater.kafka.groups.membership import Membership
 from headwater.kafka.topics.setup import connect_fleet
@@ -219,7 +219,7 @@ def test_an_agent_outlasts_its_tokens(secured):
 @pytest.mark.faust
 def test_insights_outlasts_its_tokens(secured, tmp_path):
     config = secured.config(OIDC | {ENDPOINT: "https://PROVIDER/token/9"})
-    feed = Feed(secured.config({}), "samples")
+    feed = FleetConsumer(secured.config({}), "samples")
     with programs(config, tmp_path) as started:
         insights = started.start("insights", "headwater", ["-v", "insights"], **variables(config))
         eventually(lambda: tokens.issued.count("9") >= 10, 120, "renewals in both processes")

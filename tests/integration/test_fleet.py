@@ -10,7 +10,7 @@ import pytest
 
 from headwater import AgentNotFound, Client, Config
 from headwater.errors import ConfigError
-from headwater.fleet.clients import Feed, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, Sender, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.nodes import HeartbeatFeed
@@ -35,16 +35,16 @@ def test_a_feed_starts_where_it_is_told(fleet: Config) -> None:
     sender = Sender(fleet)
     first = Route(agent_id="early", kind="K", node_id="n", epoch=1)
     sender.put("routes", "early", first)
-    end = Feed(fleet, "routes", "end")
+    end = FleetConsumer(fleet, "routes", "end")
     sender.put("routes", "late", Route(agent_id="late", kind="K", node_id="n", epoch=1))
-    everything = Feed(fleet, "routes")
+    everything = FleetConsumer(fleet, "routes")
     names = {(m.key() or b"").decode() for m in everything.read_all()}
     assert {"early", "late"} <= names and everything.caught_up
     seen: set[str] = set()
     while "late" not in seen:
         seen |= {(m.key() or b"").decode() for m in end.read(1.0)}
     assert "early" not in seen
-    (message,) = [m for m in Feed(fleet, "routes").read_all() if m.key() == b"early"]
+    (message,) = [m for m in FleetConsumer(fleet, "routes").read_all() if m.key() == b"early"]
     assert decoded(Route, message) == first
     assert decoded(Command, message) is None
     for feed in (end, everything):
@@ -62,11 +62,11 @@ def test_a_feed_that_is_not_read_delays_no_other_and_loses_nothing(fleet):
         closing(SharedConsumer(fleet, clients.FOLLOWING, queued_bytes=1)) as via,
         closing(Sender(fleet)) as sender,
     ):
-        slow = Feed(fleet, "escalations", "end", via)
+        slow = FleetConsumer(fleet, "escalations", "end", via)
         via.start()
         sender.put("escalations", "first", None)
         eventually(lambda: via._paused, 60, "the full queue pauses its topic")
-        quick = Feed(fleet, "metrics", "end", via)
+        quick = FleetConsumer(fleet, "metrics", "end", via)
         for key in "abc":
             sender.put("escalations", key, None)
         sender.put("metrics", "quick", None)
@@ -77,18 +77,18 @@ def test_a_feed_that_is_not_read_delays_no_other_and_loses_nothing(fleet):
 
 def test_every_feed_raises_the_error_of_its_shared_consumer(fleet):
     with closing(SharedConsumer(fleet, {"no.such.property": 1})) as via:
-        early = Feed(fleet, "metrics", "end", via)
+        early = FleetConsumer(fleet, "metrics", "end", via)
         via.start()
         with pytest.raises(ConfigError):
             early.read(60)
         with pytest.raises(ConfigError):
-            Feed(fleet, "routes", "end", via).read(0)
+            FleetConsumer(fleet, "routes", "end", via).read(0)
 
 
 def test_commands_are_answered(fleet: Config) -> None:
     """Whoever asks waits for the final reply of each command, and hears of those before it."""
     feed, control, sender = (
-        Feed(fleet, "commands", "end"),
+        FleetConsumer(fleet, "commands", "end"),
         CommandClient(fleet, "test"),
         Sender(fleet),
     )

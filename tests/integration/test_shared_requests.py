@@ -13,7 +13,7 @@ from consumers.backup.source_cluster import SourceCluster
 from consumers.detectors.audit import auditor, index_cursors, shared_rounds
 from consumers.detectors.data_inconsistency import AuditScope
 from headwater.errors import CorruptData, TopicsReplaced, Unavailable
-from headwater.fleet.clients import Feed, Sender, shared_consumer
+from headwater.fleet.clients import FleetConsumer, Sender, shared_consumer
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import ProcessRole, Route
 from headwater.kafka import clients
@@ -55,7 +55,7 @@ def test_a_feed_returns_each_record_once_while_its_consumer_changes(config):
     with (
         closing(shared_consumer(config)) as via,
         closing(Sender(config)) as sender,
-        closing(Feed(config, "metrics", "end")) as feed,
+        closing(FleetConsumer(config, "metrics", "end")) as feed,
     ):
         feed.share(via)
         eventually(lambda: exchange() or len(found) > 3, 60, "records by its own consumer")

@@ -21,7 +21,7 @@ from consumers.strategies.runs.recovery_run import RetryPolicy
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.fleet.records import FailureEvent, FailureType, RecoveryStatus
 from tests.support.clusters import Kafka
 from tests.support.healing import Detector, failure, fleet_topics, healing
@@ -190,7 +190,7 @@ def test_critical_failures_are_escalated_at_once(
     """Also one without a strategy. A second notification follows at the end, even if the recovery
     takes less time than reading its escalation back.
     """
-    read = Feed.read
+    read = FleetConsumer.read
 
     def read_late(feed, timeout_s):
         messages = read(feed, timeout_s)
@@ -198,7 +198,7 @@ def test_critical_failures_are_escalated_at_once(
             time.sleep(0.5)
         return messages
 
-    monkeypatch.setattr(Feed, "read", read_late)
+    monkeypatch.setattr(FleetConsumer, "read", read_late)
 
     class Mender(Stubborn):
         name = "mender"

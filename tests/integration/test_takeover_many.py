@@ -14,7 +14,7 @@ import headwater
 from headwater import AgentOwned, Client, Config
 from headwater.client.internals import claim_many
 from headwater.errors import SessionClosed, Unavailable
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.records import Command, CommandKind
 from headwater.kafka.consume.reader import Reader
 from headwater.kafka.topics.setup import connect_fleet
@@ -238,7 +238,7 @@ def test_steal_asks_the_owner(config: Config, hw: Client, other: Client) -> None
     """The owner's node is told to hand the agent over, and once it did it is the thief's."""
     connect_fleet(config)
     owner = opened(other, ["stolen"])["stolen"]
-    feed = Feed(config, "commands", "end")
+    feed = FleetConsumer(config, "commands", "end")
 
     def obey() -> None:
         while True:

@@ -13,7 +13,7 @@ from consumers.detectors.service import DetectionService
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind, FailureEvent, ProcessRole
 from headwater.node.hosted import kind_of
@@ -81,7 +81,7 @@ def run_hosting(world: World, name: str) -> None:
 
 def check_rules(world: World) -> None:
     """Each step kept the transitions of its release, so none was reported."""
-    for message in Feed(world.config("judge"), "recovery").read_all():
+    for message in FleetConsumer(world.config("judge"), "recovery").read_all():
         event = decoded(FailureEvent, message)
         if event is not None and event.subject == "transitions":
             raise BrokenPromise(f"judged by the rules of another release: {event.description}")

@@ -30,7 +30,7 @@ from consumers.strategies import performance_degradation, resource_exhaustion
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Feed, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, Sender, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import Command, CommandKind, FailureEvent, FailureType, Severity
 from headwater.fleet.tables import read_tables
@@ -215,7 +215,7 @@ class PaymentWorld(World):
 
     def commands(self, agent=None):
         """The kinds of the commands that recoveries have sent to node a."""
-        with closing(Feed(self.hw.config, "commands")) as feed:
+        with closing(FleetConsumer(self.hw.config, "commands")) as feed:
             found = [decoded(Command, each) for each in feed.read_all()]
         sent = [each for each in found if each.failure_id and each.node_id == "a"]
         return [c.kind.value for c in sent if agent in (None, *(a.agent_id for a in c.agents))]

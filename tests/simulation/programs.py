@@ -30,7 +30,7 @@ from headwater.errors import (
     RetryableError,
     SessionClosed,
 )
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import effects_component
 from headwater.fleet.failures.alerts import firing
@@ -370,12 +370,12 @@ class NodeStage:
     def _describe_reports(self, agent_id):
         self.say(f"{agent_id} has the route {self.hw.locate(agent_id)}")
         for topic, record in (("recovery", FailureEvent), ("outcomes", RecoveryResult)):
-            for message in Feed(self.world.config("judge"), topic).read_all():
+            for message in FleetConsumer(self.world.config("judge"), topic).read_all():
                 if (each := decoded(record, message)) and each.component.endswith(agent_id):
                     self.world.say(topic, str(each))
 
     def _alerts(self, agent_id):
-        self._feed = self._feed or Feed(self.world.config("judge"), "escalations")
+        self._feed = self._feed or FleetConsumer(self.world.config("judge"), "escalations")
         for each in filter(None, (decoded(Escalation, m) for m in self._feed.read(0.2))):
             self._escalations.append(each)
             self.world.say("alerts", f"{each.status} {each.component}: {each.message}")

@@ -15,7 +15,7 @@ import headwater
 import headwater.node.node
 import headwater.node.ownership.reclaim
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.failures.alerts import firing
 from headwater.fleet.failures.overdue import OVERDUE_ALERTS
 from headwater.fleet.records import Escalation
@@ -199,7 +199,7 @@ class SilenceWorld(World):
             for kind in ("Errand", "Job", "Call"):
                 self._start(hw, kind, self.sim.rng.choice([0, 2]))
         self.faults.stop()
-        self._feed, self._escalations = Feed(self.config("judge"), "escalations"), []
+        self._feed, self._escalations = FleetConsumer(self.config("judge"), "escalations"), []
         if has_loss:
             self.sim.sleep(OVERDUE_S)
             self._expect(self._unexplained, ALERT_S)

@@ -28,7 +28,7 @@ from headwater.errors import (
     PointNotFound,
     RetryableError,
 )
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.components import nodes_of
 from headwater.fleet.records import FailureEvent, FailureType
 from headwater.kafka.health import round_trips
@@ -497,7 +497,7 @@ class World:
         work. Nodes may have other names now. An agent without a kind waits for a program to open
         it, so the judge does.
         """
-        table, feed = FailureTable(), Feed(self.config("judge"), "recovery")
+        table, feed = FailureTable(), FleetConsumer(self.config("judge"), "recovery")
         deadline = self.sim.now + HOSTED_S
         opened: set[str] = set()
         while True:

@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 
 import headwater
 from headwater import Client, Config
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import ReaderPool
 from headwater.local import LocalKafka
@@ -104,7 +104,7 @@ class Fleet:
 
     def _contradictions(self) -> list[str]:
         """What workers recorded of their operations, and no order explains."""
-        feed = Feed(self.config, "operations")
+        feed = FleetConsumer(self.config, "operations")
         try:
             return contradictions(feed.read_all())[1]
         finally:

@@ -13,7 +13,7 @@ import msgspec
 
 from headwater import Config
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.records import AuditRecord, FailureEvent, Heartbeat, ProcessRole
 from headwater.kafka import clients
 from headwater.producer.ownership.lease import heartbeat_partition
@@ -119,8 +119,8 @@ class Reports:
     """What detectors have reported so far."""
 
     def __init__(self, config: Config) -> None:
-        self._failures = Feed(config, "recovery")
-        self._audit = Feed(config, "audit")
+        self._failures = FleetConsumer(config, "recovery")
+        self._audit = FleetConsumer(config, "audit")
         self.failures: list[FailureEvent] = []
         self.audit: list[AuditRecord] = []
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from headwater import Config
 from headwater.concurrency.clock import suspended_clock, wall_ms
-from headwater.fleet.clients import Feed, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, Sender, decoded
 from headwater.fleet.records import (
     AgentReport,
     AgentResult,
@@ -78,7 +78,7 @@ class ScriptedNode:
         self.received: list[tuple[float, Command]] = []
         self._seen: dict[str, CommandReply] = {}
         self._sender = Sender(config)
-        self._feed = Feed(config, "commands", "end")
+        self._feed = FleetConsumer(config, "commands", "end")
         self._closed = False
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)

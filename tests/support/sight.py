@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from headwater import Config
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.nodes import HeartbeatFeed, NodeProcess
 from headwater.fleet.records import (
     AgentMode,
@@ -40,7 +40,8 @@ class Sight:
         self.lock = threading.Lock()
         self._pulse = HeartbeatFeed(config)
         self._feeds = {
-            name: Feed(config, name) for name in ("recovery", "outcomes", "audit", "routes")
+            name: FleetConsumer(config, name)
+            for name in ("recovery", "outcomes", "audit", "routes")
         }
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run, name="sight", daemon=True)

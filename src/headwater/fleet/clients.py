@@ -119,7 +119,7 @@ def shared_consumer(config: Config) -> SharedConsumer:
     return SharedConsumer(config, _TUNING)
 
 
-class Feed:
+class FleetConsumer:
     """Reads all partitions of one topic. For one thread.
 
     ``start`` is "beginning", "end" (only records written after the constructor returned), a time in

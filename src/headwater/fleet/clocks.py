@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import AuthenticationFailed, Unavailable
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.health.broker_clock import SKEW_HEADER, broker_clock, check_clock
 from headwater.kafka.health.clock_skew import WARNED_MS
@@ -30,7 +30,7 @@ def wrong_clocks(config: Config, *, may_write: bool, of_fleet: bool) -> dict[str
 
 def _reported_clocks(config: Config) -> dict[str, int]:
     found = {}
-    with closing(Feed(config, "heartbeats", wall_ms() - _HISTORY_MS)) as feed:
+    with closing(FleetConsumer(config, "heartbeats", wall_ms() - _HISTORY_MS)) as feed:
         for message in feed.read_all():
             reported = headers_of(message).get(SKEW_HEADER) or b"0"
             with suppress(ValueError):

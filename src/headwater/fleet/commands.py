@@ -14,7 +14,7 @@ from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Feed, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, Sender, decoded
 from headwater.fleet.records import Command, CommandAgent, CommandKind, CommandReply, Route
 from headwater.fleet.sizes import pieces
 from headwater.kafka.consume.shared_consumer import SharedConsumer
@@ -195,7 +195,7 @@ class CommandClient:
         self._sender = sender or Sender(config)
         self._owns_sender = sender is None
         self._issued_by = issued_by
-        replies = partial(Feed, config, "replies", "end", via)
+        replies = partial(FleetConsumer, config, "replies", "end", via)
         if not self._owns_sender:
             self._feed = replies()
             return

@@ -15,7 +15,13 @@ from headwater.concurrency.clock import suspended_clock
 from headwater.concurrency.loops import End, LoopThreads
 from headwater.config import Config
 from headwater.errors import HeadwaterError, Unavailable
-from headwater.fleet.clients import Feed, FeedStart, decoded, partition_for, shared_consumer
+from headwater.fleet.clients import (
+    FeedStart,
+    FleetConsumer,
+    decoded,
+    partition_for,
+    shared_consumer,
+)
 from headwater.fleet.metrics import MetricTable
 from headwater.fleet.nodes import NodeTable
 from headwater.fleet.records import (
@@ -84,7 +90,7 @@ class TopicTables:
         }
         self._kept = kept if keep_records else {}
         self._on = on or {}
-        self._feeds: dict[str, Feed] = {}
+        self._feeds: dict[str, FleetConsumer] = {}
         self._incomplete: set[str] = set()
         self._consumer: SharedConsumer | None = None
         self._timeout_s = 0.0
@@ -107,7 +113,7 @@ class TopicTables:
         if len(starts) != 1:
             via = self._consumer = shared_consumer(config)
         self._feeds = {
-            topic: Feed(config, topic, start, via, long_fetches=long_fetches)
+            topic: FleetConsumer(config, topic, start, via, long_fetches=long_fetches)
             for topic, start in starts.items()
         }
         self._incomplete = set(starts)

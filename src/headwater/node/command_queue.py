@@ -17,7 +17,7 @@ from headwater.concurrency.threads import pause, wait_until
 from headwater.config import Config
 from headwater.diagnostics.text import error_text
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.records import HOLDS, AgentResult, Command, CommandKind, CommandReply
 from headwater.fleet.sizes import fitting
 from headwater.log.lifecycle.causes import ERROR, Cause
@@ -326,14 +326,14 @@ class CommandFeed:
 
     def __init__(self, config: Config, commands: CommandQueue) -> None:
         since_ms = wall_ms() - round(_MAX_AGE_S * 1000)
-        replies = Feed(config, "replies", since_ms)
+        replies = FleetConsumer(config, "replies", since_ms)
         try:
             found = [decoded(CommandReply, m) for m in replies.read_all()]
         finally:
             replies.close()
         commands.restore(reply for reply in found if reply is not None)
         self._commands = commands
-        self._feed = Feed(config, "commands", since_ms)
+        self._feed = FleetConsumer(config, "commands", since_ms)
         self.share = self._feed.share
 
     def read(self) -> None:

@@ -12,7 +12,7 @@ import headwater
 from examples.mock_server import mock_server
 from examples.support_desk import topics
 from headwater.encryption import new_key
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from headwater.local import LocalKafka
 from headwater.process.services import is_installed
 from tests.support.clusters import fresh_config
@@ -51,7 +51,7 @@ class Desk:
         return any(text in each.read_text() for each in self.run.directory.glob("*.log"))
 
     def has_metrics(self):
-        with closing(Feed(self.config, "metrics")) as feed:
+        with closing(FleetConsumer(self.config, "metrics")) as feed:
             return any(b"|steps|" in each.key() for each in feed.read_all())
 
     def submit_work(self, hw):

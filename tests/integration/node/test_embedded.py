@@ -78,7 +78,9 @@ def test_the_last_node_releases_its_agents_without_the_topic_of_replies(config, 
     with headwater.host(Asker, config=config) as hw:
         hw.start("a", kind=Asker)
         await_status(hw, "a", "waiting")
-        monkeypatch.setattr(commands, "Feed", Mock(side_effect=headwater.Unavailable("no leader")))
+        monkeypatch.setattr(
+            commands, "FleetConsumer", Mock(side_effect=headwater.Unavailable("no leader"))
+        )
     with headwater.connect(config) as hw:
         assert hw.locate("a").node_id == "" and not hw.recover("a").head.owned
 

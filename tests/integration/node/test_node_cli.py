@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from headwater import Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
-from headwater.fleet.clients import Feed
+from headwater.fleet.clients import FleetConsumer
 from tests.support.effects import KEY
 from tests.support.faulty_agents import inject
 from tests.support.fleet import PATIENCE_S
@@ -56,13 +56,13 @@ def test_commands_about_one_agent_follow_neither_routes_nor_heartbeats(
     """A feed reads all partitions of its topic."""
     results(config, "start", "single", "--kind", "AsyncAgent")
     fleet.await_route("single", "n1", "RUNNING")
-    followed, follow = set(), Feed.__init__
+    followed, follow = set(), FleetConsumer.__init__
 
-    def noting(feed: Feed, own: Config, topic: str, *more: Any, **options: Any) -> None:
+    def noting(feed: FleetConsumer, own: Config, topic: str, *more: Any, **options: Any) -> None:
         followed.add(topic)
         follow(feed, own, topic, *more, **options)
 
-    monkeypatch.setattr(Feed, "__init__", noting)
+    monkeypatch.setattr(FleetConsumer, "__init__", noting)
     for command in ("locate", "pause", "resume", "stop"):
         assert headwater_(config, command, "single").exit_code == Exit.OK
     assert followed == {"replies"}

@@ -9,7 +9,7 @@ import pytest
 
 from headwater import Client, Config
 from headwater.cli.errors import Exit
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.records import Command
 from headwater.fleet.routes.table import read_routes
 from headwater.kafka import clients
@@ -46,7 +46,7 @@ def test_a_command_for_a_deleted_agent_leaves_its_successor_alone(
     assert not reader.recover("r").head.owned
     assert results(config, "start", "r")["r"]["ok"]
     results(config, "stop", "r")
-    with closing(Feed(config, "commands")) as feed:
+    with closing(FleetConsumer(config, "commands")) as feed:
         last = [decoded(Command, message) for message in feed.read_all()][-2:]
     assert all(each.arguments["epochs"]["r"] >= second for each in last)
 

@@ -71,12 +71,12 @@ def metrics(follow: bool, targets: bool, as_json: bool) -> None:
 
 
 def _updates(config: Config, *, follow: bool) -> Iterator[list[MetricSummary]]:
-    from headwater.fleet.clients import Feed
+    from headwater.fleet.clients import FleetConsumer
     from headwater.fleet.metrics import MetricTable
 
     table = MetricTable()
     for history_ms in _HISTORY_MS:
-        with closing(Feed(config, "metrics", wall_ms() - history_ms)) as feed:
+        with closing(FleetConsumer(config, "metrics", wall_ms() - history_ms)) as feed:
             table.take_messages(feed.read_all())
             shown = table.latest(wall_ms())
             if not shown and history_ms != _HISTORY_MS[-1]:

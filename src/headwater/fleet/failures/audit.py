@@ -10,7 +10,7 @@ from confluent_kafka import Message
 
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.clients import Feed, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, Sender, decoded
 from headwater.fleet.components import agent_component
 from headwater.fleet.records import AuditRecord
 from headwater.kafka.produce.delivery import DeliveryReport
@@ -54,7 +54,7 @@ def read_audit(
     """The audit records until now, oldest first, optionally from ``since_ms`` (since 1970) on.
     With ``follow`` also those to come, without end.
     """
-    feed = Feed(config, "audit", "beginning" if since_ms is None else since_ms)
+    feed = FleetConsumer(config, "audit", "beginning" if since_ms is None else since_ms)
     try:
         for message in chain(in_first_order(feed.read_all()), _to_come(feed) if follow else ()):
             record = decoded(AuditRecord, message)
@@ -64,7 +64,7 @@ def read_audit(
         feed.close()
 
 
-def _to_come(feed: Feed) -> Iterator[Message]:
+def _to_come(feed: FleetConsumer) -> Iterator[Message]:
     while True:
         yield from (message for message in feed.read(_POLL_S) if not is_copy(message))
 

@@ -25,7 +25,7 @@ from confluent_kafka import Message
 
 from headwater.concurrency.threads import check_cancelled
 from headwater.config import Config
-from headwater.fleet.clients import Feed, decoded
+from headwater.fleet.clients import FleetConsumer, decoded
 from headwater.fleet.records import HOLDS, Route, RouteStatus
 from headwater.kafka.consume.shared_consumer import SharedConsumer
 from headwater.kafka.consume.transaction_outcomes import header_pairs, headers_of
@@ -275,7 +275,7 @@ class Routes(RouteTable):
         delay_s: float = 0.0,
     ) -> None:
         super().__init__(finished=finished)
-        self._feed = Feed(config, "routes", via=via, delay_s=delay_s)
+        self._feed = FleetConsumer(config, "routes", via=via, delay_s=delay_s)
         self._applied = dict(self._feed.positions)
         self.outdated: list[str] = []
         """Agents of which an older route was read after a newer one."""
@@ -295,7 +295,7 @@ class Routes(RouteTable):
         return self._feed.generation
 
     def share(self, via: SharedConsumer) -> None:
-        """See :meth:`Feed.share`."""
+        """See :meth:`FleetConsumer.share`."""
         self._feed.share(via)
 
     def has_read(self, partition: int, end: int) -> bool:

@@ -59,7 +59,7 @@ def test_a_started_agent_is_found_though_its_node_restarted_before_this_instance
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The node's new process is known from older heartbeats, which may be read first."""
-    monkeypatch.setattr(tables, "Feed", OldRecords)
+    monkeypatch.setattr(tables, "FleetConsumer", OldRecords)
     restarted_s = suspended_clock()
     view = FleetView(Config(bootstrap_servers="none:1"))
     try:
@@ -83,7 +83,7 @@ def test_an_instance_that_does_not_know_the_fleet_does_not_start(
         def caught_up(self) -> bool:
             return not self.unreadable
 
-    monkeypatch.setattr(tables, "Feed", Unreadable)
+    monkeypatch.setattr(tables, "FleetConsumer", Unreadable)
     view = FleetView(Config(bootstrap_servers="none:1", read_timeout=timedelta(seconds=0.2)))
     try:
         with pytest.raises(Unavailable, match="routes: not read to the end"):

@@ -130,7 +130,7 @@ class FakeFeed:
 def test_a_heartbeat_of_a_newer_release_renews_the_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     """During a rolling upgrade no old process takes the agents of a new one over."""
     newer = of_a_newer_release(fleetlings.beat(incarnation=X))
-    monkeypatch.setattr(nodes, "Feed", lambda *_: FakeFeed(newer))
+    monkeypatch.setattr(nodes, "FleetConsumer", lambda *_: FakeFeed(newer))
     monkeypatch.setattr(heartbeats, "ends_of", lambda *_: {0: 0})
     clock = FakeClock()
     made = HeartbeatReader(Config(bootstrap_servers="none:1"), clock, None)
