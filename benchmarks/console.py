@@ -22,7 +22,7 @@ from benchmarks.report import Report, Target, say
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.console.access import TOKEN_VARIABLE, listen
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.records import Metric, Route
 from headwater.fleet.routes.derivation import status_note
 from headwater.fleet.routes.directory import NoteWriter
@@ -140,7 +140,7 @@ def _events(chains: list[Chain]) -> Iterator[Event]:
 
 def _write_fleet(config: Config, chains: list[Chain]) -> None:
     rng, now = random.Random(1), wall_ms()
-    with closing(Sender(config, linger_ms=20)) as sender:
+    with closing(FleetProducer(config, linger_ms=20)) as sender:
         sent, notes = [], NoteWriter(DEFAULT_PARTITIONS, config.node_id)
         for number, chain in enumerate(chains):
             name, node_id = chain.key.decode(), f"n{number % NODES}"

@@ -14,7 +14,7 @@ from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Sender, partition_for
+from headwater.fleet.clients import FleetProducer, partition_for
 from headwater.fleet.failures.audit import audit
 from headwater.fleet.records import FailureEvent, FailureType, Severity
 from headwater.fleet.tables import TableUpdate, TopicTables
@@ -103,7 +103,7 @@ class FailureLog:
         self._actor = f"detector:{config.node_id}"
         self._tables = TopicTables({"recovery": self._take}, keep_records=False)
         self._tables.follow(config, {"recovery": "beginning"}, via)
-        self.sender = Sender(config)
+        self.sender = FleetProducer(config)
         with suppress(HeadwaterError):  # then the first report looks them up
             self.sender.warm("recovery", "audit")
         self._table = FailureTable(is_own)

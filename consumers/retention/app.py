@@ -11,7 +11,7 @@ from datetime import timedelta
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import ConfigError, Fenced, HeadwaterError, RetryableError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import audit
 from headwater.fleet.records import ProcessRole
 from headwater.kafka.health.broker_clock import deletion_time_ms
@@ -134,7 +134,7 @@ def record_pass(config: Config, done: PassResult, by: str, reason: str = "") -> 
         "events_start": {str(partition): offset for partition, offset in moved.items()},
         "kept_for": done.plan.reasons,
     }
-    sender = Sender(config)
+    sender = FleetProducer(config)
     try:
         sent = audit(
             sender, by, "pruned", "fleet",

@@ -12,7 +12,7 @@ from functools import partial
 from headwater.concurrency.clock import suspended_clock
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.conditions import Condition
 from headwater.fleet.failures.audit import audit
 from headwater.fleet.failures.slow_brokers import SlowBrokers
@@ -102,7 +102,7 @@ def _slowness(config: Config, monitor: Monitor, brokers: SlowBrokers) -> list[Co
 
 
 def _audit_outage(config: Config, over: Escalation) -> None:
-    with suppress(HeadwaterError), closing(Sender(config)) as sender:  # the log has it, too
+    with suppress(HeadwaterError), closing(FleetProducer(config)) as sender:  # the log has it, too
         audit(
             sender, f"strategy:{config.node_id}", "alert.resolved", over.component,
             failure_id=over.failure_id, message=over.message, detail={"fired_at": over.opened_at},

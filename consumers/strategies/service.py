@@ -20,7 +20,7 @@ from headwater.concurrency.loops import LoopThreads, Restart
 from headwater.config import Config
 from headwater.diagnostics.text import Content
 from headwater.errors import HeadwaterError, RetryableError
-from headwater.fleet.clients import Sender, decoded, partition_for, partitions_of
+from headwater.fleet.clients import FleetProducer, decoded, partition_for, partitions_of
 from headwater.fleet.commands import new_command
 from headwater.fleet.failures.alerts import firing
 from headwater.fleet.nodes import NodeProcess
@@ -181,7 +181,7 @@ class RecoveryService:
         Raises terminal errors: wrong settings, topics or access rights.
         """
         partitions = connect_fleet(self._config)
-        self._sender = Sender(self._config)
+        self._sender = FleetProducer(self._config)
         self._fleet = FleetView(self._config, partitions)
         self._shared = ServiceContext(
             self._config, self._sender, self._fleet, lambda: Client(self._config)

@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 import headwater
 from headwater import Client, Config, Fenced
 from headwater.cli import cli
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import audit
 from tests.support.processes import environment, eventually, programs
 from tests.support.rivals import encoder, inject
@@ -37,12 +37,12 @@ def shown(config: Config, *arguments: str) -> list[dict[str, Any]]:
 
 
 @pytest.fixture(scope="module")
-def sender(hw: Client) -> Sender:
+def sender(hw: Client) -> FleetProducer:
     """Writes audit records as services do."""
-    return Sender(hw.config)
+    return FleetProducer(hw.config)
 
 
-def put(sender: Sender, action: str, component: str, **fields: Any) -> None:
+def put(sender: FleetProducer, action: str, component: str, **fields: Any) -> None:
     sender.settle(audit(sender, "tester", action, component, **fields))
 
 
@@ -69,7 +69,7 @@ def test_a_fenced_session_and_a_restore_are_in_the_audit(hw: Client) -> None:
     assert "(reason: a bad prompt), by user:" in run(hw.config, "--agent", "restored").stdout
 
 
-def test_filters_and_times(hw: Client, sender: Sender) -> None:
+def test_filters_and_times(hw: Client, sender: FleetProducer) -> None:
     """By component, failure, agents in the details, and the time in the log."""
     put(sender, "step.done", "node:a", failure_id="f-12", detail={"failed": {"w-1": "no"}})
     put(sender, "step.done", "node:b", failure_id="f-34", detail={"agents": ["w-2"]})
@@ -86,7 +86,7 @@ def test_filters_and_times(hw: Client, sender: Sender) -> None:
 
 
 def test_following_prints_new_records_until_it_is_interrupted(
-    hw: Client, sender: Sender, tmp_path: Path
+    hw: Client, sender: FleetProducer, tmp_path: Path
 ) -> None:
     """One JSON object a line, at once; Ctrl-C ends it without a traceback."""
     put(sender, "before", "node:follow")

@@ -8,7 +8,7 @@ import pytest
 import headwater
 from headwater.backup import Archive
 from headwater.backup.hosted_routes import load_hosted
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.derivation import labels_record, route_without_node
 from headwater.log.lifecycle.causes import PERSON, UNKNOWN_EFFECT
@@ -39,7 +39,7 @@ def test_acts_of_format_3_are_saved_until_the_log_has_them(hw, config, headwater
 
     hw.start("new", kind="K", labels={"user": "a"})
     hw.start("old", kind="K", labels={"user": "b"})
-    with closing(Sender(config)) as older:
+    with closing(FleetProducer(config)) as older:
         older.put("routes", "old", route_without_node("old", "K", RouteStatus.STOPPED, 0, ""))
         older.put("routes", "!labels/old", labels_record("old", {"user": "c"}))
     assert saved() >= {"old", "!labels/old"}

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 import headwater
 from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.conditions import Condition
 from headwater.fleet.failures.alerts import escalation_of
 from headwater.fleet.failures.audit import read_audit
@@ -129,7 +129,7 @@ def test_markup_stays_text(hw, config, url, page):
     alert = escalation_of(Condition("AgentPaused", f"agent:{MARKUP}", MARKUP), "", wall_ms())
     page.set_viewport_size({"width": 360, "height": 700})
     page.goto(url)
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         sender.put("escalations", alert.failure_id, alert)
     sees(page, "#health", "Needs attention")
     assert shlex.split(page.text_content("#open code")) == ["headwater", "resume", MARKUP]

@@ -24,7 +24,7 @@ from headwater.console.census import AgentCensus
 from headwater.console.markup import PageAddress
 from headwater.console.tables import FleetTables
 from headwater.errors import Unavailable
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.conditions import Condition
 from headwater.fleet.failures.alerts import escalation_of, resolved
 from headwater.fleet.records import ProcessRole
@@ -166,7 +166,7 @@ def test_a_closed_alert_is_green_only_if_its_agent_works(fleet):
         "without-a-route": ' ">Ended<',
         "found": 'good">Resolved<',
     }
-    with closing(Sender(fleet.config)) as sender:
+    with closing(FleetProducer(fleet.config)) as sender:
         for name, badge in badges.items():
             alert = escalation_of(
                 Condition("AgentFailing", f"agent:{name}", "fails"), "", wall_ms()
@@ -180,7 +180,7 @@ def test_a_closed_alert_is_green_only_if_its_agent_works(fleet):
 def test_the_alert_of_a_kind_leads_to_its_agents(fleet, page):
     condition = Condition("NoNodeForKind", "kind:Unhosted", "1 agent waits, such as helper")
     alert = escalation_of(condition, "", wall_ms())
-    with closing(Sender(fleet.config)) as sender:
+    with closing(FleetProducer(fleet.config)) as sender:
         sender.put("escalations", alert.failure_id, alert)
     for path, link in [("", "#open .label"), (f"incidents/{alert.failure_id}", "h1 a")]:
         page.goto(f"{fleet.url}/{path}")

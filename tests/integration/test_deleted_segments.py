@@ -14,7 +14,7 @@ import headwater
 from consumers.retention import Retention
 from consumers.retention.kafka import RetentionClient
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import audit, read_audit
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import Reader
@@ -91,7 +91,7 @@ def test_the_audit_is_read_from_an_old_time(config, broker, began_ms):
         sender.settle(audit(sender, "test", "agent.restarted", "agent:a", message=text))
 
     connect_fleet(config)
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         write_and_delete(broker, config, "audit", write_one)
     assert [each.message for each in read_audit(config, began_ms)] == ["new"]
     assert list(read_audit(config, wall_ms())) == []

@@ -15,7 +15,7 @@ import headwater
 from consumers.detectors import FailureEvent, FailureType, Finding, service
 from headwater import Config
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.processes import read_processes
 from headwater.fleet.records import ProcessRole, Route, RouteStatus, Severity
@@ -83,7 +83,7 @@ def test_failures_of_other_detectors_stay_open_and_hide_none(
         for name in ("agent:a", "node:ada", "node:gone", "partition:gone", "client:c")
         for subject in ("", "no-progress", "step", "memory")
     ]
-    with closing(Sender(fleet)) as sender:
+    with closing(FleetProducer(fleet)) as sender:
         events = (each.event(1, "mine") for each in foreign)
         sender.settle(*(sender.send("recovery", e.failure_id, e, by=e.component) for e in events))
     program = detector(started)
@@ -198,7 +198,7 @@ def test_a_node_that_failed_while_no_detector_ran_is_found(
     started: Programs, reports: Reports, heart: Heart, fleet: Config
 ) -> None:
     """From its routes, and again if they show that it has restarted or run since."""
-    sender = Sender(fleet)
+    sender = FleetProducer(fleet)
     for agent_id, node_id in (("a", "gone"), ("b", "gone"), ("c", "ada")):
         route = Route(agent_id=agent_id, kind="K", node_id=node_id, incarnation=b"x" * 16, epoch=1)
         sender.put("routes", agent_id, route)
@@ -265,7 +265,7 @@ def test_states_are_audited(
     heart.says["ada"] = {"agents_complete": True, "kinds": kinds}
     before = heart.sequence("ada")
     eventually(lambda: heart.sequence("ada") > before + 1, 30, "the transitions are declared")
-    sender = Sender(fleet)
+    sender = FleetProducer(fleet)
     with headwater.connect(fleet) as client, compacting(fleet):
         for name, statuses in {
             "fine": ("thinking", "acting", "thinking", "done"),

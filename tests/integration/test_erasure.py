@@ -17,7 +17,7 @@ from headwater.backup import Archive
 from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
 from headwater.errors import AgentNotFound, AgentOwned, PointNotFound, Unavailable
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.records import Escalation, FailureType, RecoveryResult
 from headwater.local import LocalKafka
@@ -241,7 +241,7 @@ def unavailable(*_):
 
 @pytest.mark.long
 def test_rewritten_topics_keep_all_other_records_once_and_in_order(hw, config, monkeypatch):
-    with closing(Sender(config)) as sender, closing(Stage(config)) as stage:
+    with closing(FleetProducer(config)) as sender, closing(Stage(config)) as stage:
         for name, text in (("x", "first"), ("gone", SECRET), ("y", "last")):
             sender.settle(audit(sender, "test", "agent.restarted", f"agent:{name}", message=text))
             stage.write(name, text.encode())
@@ -269,7 +269,7 @@ def report_failure(config, name):
         "outcomes": RecoveryResult(**same, error=SECRET, started_at=wall_ms()),
         "escalations": Escalation(**same, message=SECRET, opened_at=wall_ms()),
     }
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         for topic, record in records.items():
             sender.put(topic, event.failure_id, record, by=event.component)
 

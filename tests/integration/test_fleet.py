@@ -10,7 +10,7 @@ import pytest
 
 from headwater import AgentNotFound, Client, Config
 from headwater.errors import ConfigError
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.nodes import HeartbeatFeed
@@ -32,7 +32,7 @@ def fleet(hw: Client, config: Config) -> Config:
 
 def test_a_feed_starts_where_it_is_told(fleet: Config) -> None:
     """At the beginning, at the end, or at a time; what no release can read is passed over."""
-    sender = Sender(fleet)
+    sender = FleetProducer(fleet)
     first = Route(agent_id="early", kind="K", node_id="n", epoch=1)
     sender.put("routes", "early", first)
     end = FleetConsumer(fleet, "routes", "end")
@@ -60,7 +60,7 @@ def test_a_feed_that_is_not_read_delays_no_other_and_loses_nothing(fleet):
 
     with (
         closing(SharedConsumer(fleet, clients.FOLLOWING, queued_bytes=1)) as via,
-        closing(Sender(fleet)) as sender,
+        closing(FleetProducer(fleet)) as sender,
     ):
         slow = FleetConsumer(fleet, "escalations", "end", via)
         via.start()
@@ -90,7 +90,7 @@ def test_commands_are_answered(fleet: Config) -> None:
     feed, control, sender = (
         FleetConsumer(fleet, "commands", "end"),
         CommandClient(fleet, "test"),
-        Sender(fleet),
+        FleetProducer(fleet),
     )
 
     def obey() -> None:
@@ -120,7 +120,7 @@ def test_commands_are_answered(fleet: Config) -> None:
 
 def test_the_audit_is_read_in_order(fleet: Config) -> None:
     """What was written comes back in the order in which it was, with its details."""
-    sender = Sender(fleet)
+    sender = FleetProducer(fleet)
     for number in range(5):
         audit(sender, "user:me", "acknowledged", "node:n", failure_id="f", detail={"n": number})
     sender.close()
@@ -133,7 +133,7 @@ def test_where_an_agent_is(fleet: Config, hw: Client) -> None:
     """A node's route is found as soon as it is there, and changes are told to who follows."""
     with pytest.raises(AgentNotFound, match="no node"):
         hw.locate("located")
-    sender = Sender(fleet)
+    sender = FleetProducer(fleet)
     for epoch, node in ((1, "n1"), (2, "n2")):
         route = Route(agent_id="located", kind="K", node_id=node, epoch=epoch)
         sender.put("routes", "located", route)

@@ -281,7 +281,7 @@ def intermittent_stop(t, bug):
 @loop("src/headwater/drill/recording.py", "renewal", "DrillRecorder._renew", "drill-renewal")
 def drill_renewal(t, bug):
     t.monkeypatch.setattr(recording, "_RENEW_S", 0.05)
-    t.monkeypatch.setattr(recording, "Sender", Mock())
+    t.monkeypatch.setattr(recording, "FleetProducer", Mock())
     report = DrillReport(
         drill_id="1", kind="layers", shadow=True, node_id="", agents=0, started_at=1,
         targets=default_targets("layers", 1),

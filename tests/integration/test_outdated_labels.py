@@ -10,7 +10,7 @@ from msgspec.structs import replace
 import headwater
 from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.routes.derivation import DERIVED_HEADERS, labels_record
 from headwater.fleet.routes.table import LABELS
 from headwater.process.supervise import child_environment
@@ -40,7 +40,7 @@ def settings(kafka):
 
 def put_record(hw, name, labels, at, headers=None):
     record = replace(labels_record(name, labels), updated_at=at)
-    with closing(Sender(hw.config)) as sender:
+    with closing(FleetProducer(hw.config)) as sender:
         sender.settle(sender.send("routes", LABELS + name, record, headers=headers))
 
 

@@ -15,7 +15,7 @@ from confluent_kafka import Consumer, Message, TopicPartition
 import headwater
 from consumers.retention import Retention
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender, partition_for
+from headwater.fleet.clients import FleetProducer, partition_for
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.derivation import route_without_node
 from headwater.kafka import clients
@@ -295,7 +295,7 @@ def test_a_life_note_without_an_offset_is_not_repeated(relay, config):
 def test_a_lost_route_is_sent_again_unless_its_key_was_written(config, monkeypatch, is_overtaken):
     ours, newer = (route_without_node("job-1", "Job", RouteStatus.RUNNING, n, "") for n in (1, 2))
 
-    send, lost = Sender.send, []
+    send, lost = FleetProducer.send, []
 
     def lose(sender, topic, key, record, **options):
         if record is not ours or lost:
@@ -309,7 +309,7 @@ def test_a_lost_route_is_sent_again_unless_its_key_was_written(config, monkeypat
         return sent
 
     with headwater.connect(config) as hw:
-        monkeypatch.setattr(Sender, "send", lose)
+        monkeypatch.setattr(FleetProducer, "send", lose)
         with pytest.raises(UnprovenDelivery) if is_overtaken else nullcontext():
             hw._directory.derive({"job-1": ours})
     stored = [each.value() for each in records_of(config, "routes", 4)]

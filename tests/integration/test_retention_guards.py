@@ -11,7 +11,7 @@ from consumers.retention import Retention, RetentionPolicy, erasure_traces, hold
 from consumers.retention.kafka import RetentionClient
 from headwater import Conflict, Unavailable
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender, partitions_of
+from headwater.fleet.clients import FleetProducer, partitions_of
 from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.records import Escalation, FailureType
 from headwater.kafka import clients
@@ -169,7 +169,7 @@ def test_the_audit_is_not_deleted_until_its_copy_is_acknowledged(hw, config, mon
     def texts():
         return [each.message for each in read_audit(config) if each.actor == "test"]
 
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         for name in ("gone", "stays"):
             sender.settle(audit(sender, "test", "agent.restarted", f"agent:{name}", message=name))
     later_ms = wall_ms() + TWO_DAYS_MS
@@ -186,7 +186,7 @@ def test_the_audit_is_not_deleted_until_its_copy_is_acknowledged(hw, config, mon
 
 def test_an_erasure_keeps_the_failures_of_other_agents_and_of_a_successor(config):
     connect_fleet(config)
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         for key, name, at in (("own", "a", 10), ("successor", "a", 11), ("other", "b", 10)):
             event = failure(FailureType.TIMEOUT, f"agent:{name}")
             event = replace(event, failure_id=key, first_symptom_at=at)

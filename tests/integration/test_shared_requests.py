@@ -13,7 +13,7 @@ from consumers.backup.source_cluster import SourceCluster
 from consumers.detectors.audit import auditor, index_cursors, shared_rounds
 from consumers.detectors.data_inconsistency import AuditScope
 from headwater.errors import CorruptData, TopicsReplaced, Unavailable
-from headwater.fleet.clients import FleetConsumer, Sender, shared_consumer
+from headwater.fleet.clients import FleetConsumer, FleetProducer, shared_consumer
 from headwater.fleet.nodes import HeartbeatFeed
 from headwater.fleet.records import ProcessRole, Route
 from headwater.kafka import clients
@@ -54,7 +54,7 @@ def test_a_feed_returns_each_record_once_while_its_consumer_changes(config):
 
     with (
         closing(shared_consumer(config)) as via,
-        closing(Sender(config)) as sender,
+        closing(FleetProducer(config)) as sender,
         closing(FleetConsumer(config, "metrics", "end")) as feed,
     ):
         feed.share(via)
@@ -232,7 +232,7 @@ def test_a_pass_of_the_backup_reads_no_partition_alone(stage, monkeypatch, looku
         eventually(lambda: len(backup._copiers) == 2, 60, "partitions")
         backup._pass(stop)
         change_all(stage)
-        with closing(Sender(stage.config)) as sender:
+        with closing(FleetProducer(stage.config)) as sender:
             for name in "abcdef":
                 stage.say(name, "3")
                 sender.put("routes", name, Route(agent_id=name, kind="K", node_id="n"))

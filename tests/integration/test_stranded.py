@@ -7,7 +7,7 @@ import pytest
 
 import headwater
 from headwater.errors import InDoubt, RetryableError
-from headwater.fleet.clients import FleetConsumer, Sender, shared_consumer
+from headwater.fleet.clients import FleetConsumer, FleetProducer, shared_consumer
 from headwater.kafka.groups.membership import Membership
 from headwater.kafka.health import stranded
 from headwater.kafka.topics.setup import connect_fleet
@@ -60,7 +60,10 @@ def test_each_kind_of_client_continues(protocol, tmp_path, monkeypatch):
             kafka={"metadata.recovery.strategy": "none", "group.protocol": protocol},
         )
         connect_fleet(config)
-        sender, shared = Sender(config), stack.enter_context(closing(shared_consumer(config)))
+        sender, shared = (
+            FleetProducer(config),
+            stack.enter_context(closing(shared_consumer(config))),
+        )
         stack.callback(sender.disconnect)
         feeds = [
             stack.enter_context(closing(FleetConsumer(config, "audit", via=v)))

@@ -11,7 +11,7 @@ from consumers.strategies.fleet_view import FleetView
 from consumers.strategies.runs.journal import first_result
 from headwater.console.tables import FleetTables
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.incidents import INCIDENT_TOPICS, read_incidents
 from headwater.fleet.records import Escalation, FailureEvent, FailureType, Route, Severity
 from headwater.fleet.routes.table import Routes
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.kafka
 
 def test_every_reader_forgets_a_failure_at_its_tombstones(headwater_kafka):
     config, kind = fleet_topics(headwater_kafka, partitions=1), FailureType.RESOURCE_EXHAUSTION
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         for name in ("kept", "erased"):
             about = {"type": kind, "severity": Severity.HIGH, "component": f"node:{name}"}
             failure = FailureEvent(
@@ -74,7 +74,7 @@ def test_followers_read_a_new_topic_of_routes_from_its_beginning(headwater_kafka
         return ["".join(route.agent_id for route in t.all()) for t in (own, shared.routes)]
 
     with ExitStack() as stack:
-        sender = stack.enter_context(closing(Sender(config)))
+        sender = stack.enter_context(closing(FleetProducer(config)))
         assert put("a") and put("b")
         own = stack.enter_context(closing(Routes(config)))
         starts = {"routes": "beginning", "escalations": "beginning"}

@@ -21,7 +21,7 @@ from headwater import AgentCancelled, AuthenticationFailed, Config, Done, Hosted
 from headwater.concurrency.clock import wall_ms
 from headwater.encryption import new_key
 from headwater.errors import AgentOwned, KeyUnavailable
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.conditions import Condition
 from headwater.fleet.failures.alerts import escalation_of
 from headwater.fleet.failures.audit import read_audit
@@ -138,7 +138,7 @@ def test_a_reader_sees_every_page_and_runs_the_reading_commands(bolt, tmp_path):
         hw.result("done", timeout=PATIENCE_S)
         checkpoint = hw.checkpoints("own")[0].checkpoint_id
     alert = escalation_of(Condition("BackupStale", "backup", "an old alert"), "", wall_ms())
-    with closing(Sender(bolt.config("operator"))) as sender:
+    with closing(FleetProducer(bolt.config("operator"))) as sender:
         sender.put("escalations", alert.failure_id, alert)
     assert bolt.run("resolve", alert.failure_id, "--yes").exit_code == 0
     assert any(
@@ -258,7 +258,7 @@ def attempts(config, other):
             raise KafkaException(error)
 
     def write():
-        sender = Sender(theirs)
+        sender = FleetProducer(theirs)
         try:
             sender.put("routes", "own", None)
         finally:

@@ -30,7 +30,7 @@ from consumers.strategies import performance_degradation, resource_exhaustion
 from consumers.strategies.app import built_in
 from consumers.strategies.service import RecoveryService
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import Command, CommandKind, FailureEvent, FailureType, Severity
 from headwater.fleet.tables import read_tables
@@ -210,7 +210,7 @@ class PaymentWorld(World):
         self._put(structs.replace(self.failure, resolved=True, resolved_at=wall_ms()))
 
     def _put(self, failure):
-        with closing(Sender(self.hw.config)) as sender:
+        with closing(FleetProducer(self.hw.config)) as sender:
             sender.put("recovery", failure.failure_id, failure, by=failure.component)
 
     def commands(self, agent=None):

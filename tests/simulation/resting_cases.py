@@ -32,7 +32,7 @@ from consumers.strategies.fleet_view import FleetView
 from consumers.strategies.runs.recovery_run import RecoveryRun
 from consumers.strategies.service import RecoveryService
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind, FailureEvent, FailureType, Severity
 from headwater.fleet.tables import read_tables
@@ -142,7 +142,7 @@ class RestingWorld(World):
         self._put(structs.replace(self.failures[0], resolved=True, resolved_at=wall_ms()))
 
     def _put(self, failure):
-        with closing(Sender(self.hw.config)) as sender:
+        with closing(FleetProducer(self.hw.config)) as sender:
             sender.put("recovery", failure.failure_id, failure, by=failure.component)
 
     def hold_at(self, planned):

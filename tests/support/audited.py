@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import msgspec
 
 from headwater import Config
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.records import AgentResult, Command, CommandKind, CommandReply
 from headwater.kafka import clients
 from headwater.log.snapshots.proof import encode_entry
@@ -55,7 +55,7 @@ def answering(
     """A node that answers VERIFY by what the log says, but for agents in ``wrong`` with the hash
     that is there.
     """
-    sender, feed = Sender(config), FleetConsumer(config, "commands", "end")
+    sender, feed = FleetProducer(config), FleetConsumer(config, "commands", "end")
     recovery, stop = Recovery(config, partitions), threading.Event()
 
     def result(agent_id: str) -> AgentResult:

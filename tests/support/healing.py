@@ -12,7 +12,7 @@ from consumers.strategies import RecoveryService, ServiceSettings, Strategy
 from consumers.strategies.runs.recovery_run import RetryPolicy
 from headwater import Config
 from headwater.concurrency.clock import wall_ms
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.failures.audit import read_audit
 from headwater.fleet.records import (
     DEFAULT_SEVERITY,
@@ -80,7 +80,7 @@ class Detector:
     """Reports failures, and reads their outcomes."""
 
     def __init__(self, config: Config) -> None:
-        self._sender = Sender(config)
+        self._sender = FleetProducer(config)
         self._feed = FleetConsumer(config, "outcomes")
         self.outcomes: dict[str, RecoveryResult] = {}
 

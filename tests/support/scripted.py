@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from headwater import Config
 from headwater.concurrency.clock import suspended_clock, wall_ms
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.records import (
     AgentReport,
     AgentResult,
@@ -77,7 +77,7 @@ class ScriptedNode:
         self.obeyed: list[Command] = []
         self.received: list[tuple[float, Command]] = []
         self._seen: dict[str, CommandReply] = {}
-        self._sender = Sender(config)
+        self._sender = FleetProducer(config)
         self._feed = FleetConsumer(config, "commands", "end")
         self._closed = False
         self._stop = threading.Event()

@@ -35,7 +35,7 @@ from headwater.errors import (
     TerminalError,
     UndecodableRecord,
 )
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.components import agent_component, events_component
 from headwater.fleet.records import FailureEvent, FailureType, Route
@@ -105,7 +105,7 @@ class StateAuditor:
         route: Callable[[str], Route | None],
         first: timedelta = FIRST,
         *,
-        sender: Sender | None = None,
+        sender: FleetProducer | None = None,
         via: SharedConsumer | None = None,
     ) -> None:
         self._connect = partial(CommandClient, config, f"detector:{config.node_id}", sender, via)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.alerts import Alert, firing
 from headwater.fleet.failures.audit import audit
 from headwater.fleet.failures.drills import SHADOW_KIND, is_of_drill
@@ -41,7 +41,7 @@ class Escalator:
 
     def __init__(
         self,
-        sender: Sender,
+        sender: FleetProducer,
         fleet: FleetView,
         notifiers: Sequence[Notifier],
         node_id: str,

@@ -15,7 +15,7 @@ import msgspec
 
 from headwater.concurrency.clock import wall_ms
 from headwater.errors import RetryableError, Unavailable
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import audit
 from headwater.fleet.records import (
     FailureEvent,
@@ -45,7 +45,7 @@ class RecoveryJournal:
 
     def __init__(
         self,
-        sender: Sender,
+        sender: FleetProducer,
         result: RecoveryResult,
         *,
         node_id: str,

@@ -236,7 +236,7 @@ def record_in_audit(
     The action has taken place: if this fails, the command has succeeded nevertheless. A command
     that ``is_connected`` has checked the topics.
     """
-    from headwater.fleet.clients import Sender
+    from headwater.fleet.clients import FleetProducer
     from headwater.fleet.failures.audit import audit
     from headwater.kafka.topics.setup import connect_topics
 
@@ -246,7 +246,7 @@ def record_in_audit(
         except TopicMismatch as error:  # a rebuild, say, comes before `doctor --fix` can run
             say(f"not recorded in the audit log: {error}")
             return
-    sender = Sender(config)
+    sender = FleetProducer(config)
     try:
         sender.warm("audit")
         record = audit(

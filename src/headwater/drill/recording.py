@@ -14,7 +14,7 @@ from headwater.drill.model import DrillReport
 from headwater.drill.records import save_abandoned, save_report
 from headwater.drill.standing import StandingWriter
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.drills import ABANDONED, DrillRun
 
 log = logging.getLogger("headwater.drill")
@@ -54,7 +54,7 @@ class DrillRecorder:
     def _renew(self) -> None:
         assert self._run is not None
         run = msgspec.structs.replace(self._run, expires_at=wall_ms() + _EXPIRES_MS)
-        with closing(Sender(self._config)) as sender:
+        with closing(FleetProducer(self._config)) as sender:
             sender.put("routes", run.key, run.record())
 
     def finish(self, report: DrillReport) -> None:
@@ -76,5 +76,5 @@ class DrillRecorder:
         """Remove the record of the run, which then needs no result."""
         self._renewals.stop(None)
         if self._run is not None:
-            with closing(Sender(self._config)) as sender:
+            with closing(FleetProducer(self._config)) as sender:
                 sender.put("routes", self._run.key, None)

@@ -7,7 +7,7 @@ from contextlib import closing
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
 from headwater.drill.model import DrillReport
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.audit import audit, read_audit
 from headwater.fleet.failures.drills import abandoned_runs
 from headwater.fleet.routes.table import read_routes
@@ -17,7 +17,7 @@ FINISHED = "drill.finished"
 
 def save_report(config: Config, report: DrillReport, actor: str, reason: str = "") -> None:
     """Write a report to the audit, and wait until it is there."""
-    sender = Sender(config)
+    sender = FleetProducer(config)
     try:
         sender.settle(
             audit(
@@ -43,7 +43,7 @@ def save_abandoned(config: Config, kind: str, actor: str, *, but: str = "") -> N
         if run.kind == kind and run.drill_id != but:
             if (report := DrillReport.from_json(run.report)) is not None:
                 save_report(config, report, actor)
-            with closing(Sender(config)) as sender:
+            with closing(FleetProducer(config)) as sender:
                 sender.put("routes", run.key, None)
 
 

@@ -39,7 +39,7 @@ from headwater.drill.shadow_agent import (
 from headwater.drill.step_log import DONE, StepRecord, read_step_log
 from headwater.drill.tcp_proxy import TcpProxy
 from headwater.errors import AgentNotFound, DrillNotHeld, HeadwaterError, TerminalError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.commands import AgentReplies, CommandClient
 from headwater.fleet.components import agent_named
 from headwater.fleet.records import (
@@ -239,7 +239,7 @@ class DrillSandbox:
 
     def report(self, failure: FailureEvent) -> None:
         """Report a failure as a detector does."""
-        with closing(Sender(self.config)) as sender:
+        with closing(FleetProducer(self.config)) as sender:
             sender.put("recovery", failure.failure_id, failure, by=failure.component)
 
     def acknowledge(self, failure_id: str) -> bool:
@@ -256,7 +256,7 @@ class DrillSandbox:
             by=f"user:drill-{self.drill_id}",
             updated_at=wall_ms(),
         )
-        with closing(Sender(self.config)) as sender:
+        with closing(FleetProducer(self.config)) as sender:
             sender.put("escalations", escalation.failure_id, closed)
 
     def wait_for(
@@ -339,12 +339,12 @@ class DrillSandbox:
 def delete_shadows(client: Client, agents: Iterable[str]) -> None:
     """Delete shadows and their routes, side by side: each may wait for a killed node's lease."""
     threads = ElasticThreads(_DELETING_THREADS, "drill-delete")
-    with closing(Sender(client.config)) as sender:
+    with closing(FleetProducer(client.config)) as sender:
         list(threads.map(partial(_delete_shadow, client, sender), agents))
     threads.retire()
 
 
-def _delete_shadow(client: Client, sender: Sender, agent_id: str) -> None:
+def _delete_shadow(client: Client, sender: FleetProducer, agent_id: str) -> None:
     try:
         with suppress(AgentNotFound):  # deleted before
             client.delete(agent_id)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.drills import DrillStanding, standings_in
 from headwater.fleet.routes.table import DRILLS, read_routes
 
@@ -59,5 +59,5 @@ def forget_drill(config: Config, kind: str) -> None:
 
 
 def _write(config: Config, kind: str, standing: DrillStanding | None) -> None:
-    with closing(Sender(config)) as sender:
+    with closing(FleetProducer(config)) as sender:
         sender.put("routes", DRILLS + kind, None if standing is None else standing.record(kind))

@@ -258,7 +258,7 @@ class FleetConsumer:
             self._consumer.close()
 
 
-class Sender:
+class FleetProducer:
     """Writes the fleet's records. Thread-safe. ``linger_ms`` is how long a record may wait to be
     sent in a batch.
     """

@@ -14,7 +14,7 @@ from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.errors import HeadwaterError
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.records import Command, CommandAgent, CommandKind, CommandReply, Route
 from headwater.fleet.sizes import pieces
 from headwater.kafka.consume.shared_consumer import SharedConsumer
@@ -189,10 +189,10 @@ class CommandClient:
         self,
         config: Config,
         issued_by: str,
-        sender: Sender | None = None,
+        sender: FleetProducer | None = None,
         via: SharedConsumer | None = None,
     ) -> None:
-        self._sender = sender or Sender(config)
+        self._sender = sender or FleetProducer(config)
         self._owns_sender = sender is None
         self._issued_by = issued_by
         replies = partial(FleetConsumer, config, "replies", "end", via)

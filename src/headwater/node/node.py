@@ -41,7 +41,7 @@ from headwater.concurrency.loops import LoopThreads
 from headwater.config import Config
 from headwater.diagnostics.text import Content, error_text
 from headwater.errors import HeadwaterError, RetryableError, SessionClosed
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.conditions import condition_headers
 from headwater.fleet.records import Command, Route
 from headwater.fleet.usage import SourceReport
@@ -139,7 +139,7 @@ class Node:
         types = [*settings.types, *(each for kind in kinds.values() for each in kind.cls.types)]
         # These may fail, so they come before the client, whose threads nothing would stop.
         self._store = None if settings.data_dir is None else open_files(str(settings.data_dir))
-        self._sender = Sender(config, linger_ms=_LINGER_MS)
+        self._sender = FleetProducer(config, linger_ms=_LINGER_MS)
         # With an index in memory: a takeover must not read it first.
         self.client = Client(config, follow_index=True, types=types)
         self.lease = self.client.lease

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics.text import suggested
 from headwater.errors import EffectUnknown, HeadwaterError, RetryableError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.components import agent_component, node_component
 from headwater.fleet.failures.audit import audit_record
 from headwater.fleet.failures.unknown_effects import unknown_effects_failure
@@ -47,7 +47,7 @@ class Outbox:
     is complete after an outage of the brokers.
     """
 
-    def __init__(self, sender: Sender, lease: Lease, partitions: int = 1) -> None:
+    def __init__(self, sender: FleetProducer, lease: Lease, partitions: int = 1) -> None:
         self._notes = NoteWriter(partitions, lease.node_id, lease.incarnation)
         self._sender = sender
         self._failures = FailureNotes()

@@ -12,7 +12,7 @@ import headwater
 from headwater import AgentNotFound, Done
 from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics import crash_points
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.records import RouteStatus
 from headwater.fleet.routes.derivation import (
     FAILED_REASON,
@@ -111,7 +111,7 @@ def reports(hw, name):
 
 
 def as_format_3(hw, key, record):
-    sender = Sender(hw.config)
+    sender = FleetProducer(hw.config)
     sender.warm("routes")
     sender.put("routes", key, record)
     sender.disconnect()

@@ -17,7 +17,7 @@ from headwater.backup.live import Live, values
 from headwater.backup.verify import states_of
 from headwater.config import Config
 from headwater.errors import UndecodableRecord
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.unknown_effects import restored_failure
 from headwater.fleet.records import Route, RouteStatus
 from headwater.fleet.routes.derivation import (
@@ -175,7 +175,7 @@ def has_fleet(archive: Archive, part: Live) -> bool:
 def write_routes(config: Config, archive: Archive, parts: Sequence[Live]) -> None:
     """Create the fleet's topics in a restored cluster, and write its routes and their reports."""
     connect_fleet(config.with_(create_topics=True))
-    with closing(Sender(config, linger_ms=20)) as sender:
+    with closing(FleetProducer(config, linger_ms=20)) as sender:
         sent = []
         for route in (route for part in parts for route in routes_of(archive, part)):
             sent.append(sender.send("routes", route.agent_id, route, headers=DERIVED_HEADERS))

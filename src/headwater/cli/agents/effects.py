@@ -290,14 +290,14 @@ def _close_reports(agent_id: str) -> None:
     """End the failures that asked a person to decide the agent's effects."""
     import msgspec
 
-    from headwater.fleet.clients import Sender
+    from headwater.fleet.clients import FleetProducer
     from headwater.fleet.components import effects_component
 
     try:
         config = fleet_config()
     except NoTopics:
         return  # no node has reported any
-    component, sender = effects_component(agent_id), Sender(config)
+    component, sender = effects_component(agent_id), FleetProducer(config)
     try:
         for each in read_incidents(config):
             failure = each.failure

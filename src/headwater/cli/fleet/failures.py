@@ -325,7 +325,7 @@ def _write(
 ) -> Escalation:
     import msgspec
 
-    from headwater.fleet.clients import Sender
+    from headwater.fleet.clients import FleetProducer
 
     # The audit record comes first: an update without one must not exist.
     done = status.value.lower()
@@ -340,7 +340,7 @@ def _write(
         note=reason or escalation.note,
         updated_at=wall_ms(),
     )
-    sender = Sender(config)
+    sender = FleetProducer(config)
     try:
         sender.put("escalations", escalation.failure_id, updated)
     finally:

@@ -10,7 +10,7 @@ from confluent_kafka import Message
 
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
-from headwater.fleet.clients import FleetConsumer, Sender, decoded
+from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.components import agent_component
 from headwater.fleet.records import AuditRecord
 from headwater.kafka.produce.delivery import DeliveryReport
@@ -42,7 +42,9 @@ def audit_record(
     )
 
 
-def audit(sender: Sender, actor: str, action: str, component: str, **fields: Any) -> DeliveryReport:
+def audit(
+    sender: FleetProducer, actor: str, action: str, component: str, **fields: Any
+) -> DeliveryReport:
     """Send an :func:`audit_record` without waiting for its acknowledgement."""
     record = audit_record(actor, action, component, **fields)
     return sender.send("audit", record.failure_id or component, record)

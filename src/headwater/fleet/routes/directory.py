@@ -20,7 +20,7 @@ from headwater.concurrency.threads import together
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AuthenticationFailed, HeadwaterError, Unavailable
-from headwater.fleet.clients import Sender, partition_for, partitions_of
+from headwater.fleet.clients import FleetProducer, partition_for, partitions_of
 from headwater.fleet.records import Command, Route, RouteStatus
 from headwater.fleet.routes.derivation import (
     DERIVED_HEADERS,
@@ -73,12 +73,12 @@ class NoteWriter:
     node_id: str
     incarnation: bytes = bytes(16)
 
-    def send(self, sender: Sender, agent_id: str, note: LifeNote) -> DeliveryReport:
+    def send(self, sender: FleetProducer, agent_id: str, note: LifeNote) -> DeliveryReport:
         """Send a note without waiting."""
         return self.send_header(sender, agent_id, (LIFE_HEADER, encode_life(note)), note.at)
 
     def send_header(
-        self, sender: Sender, agent_id: str, header: tuple[str, bytes], at: int
+        self, sender: FleetProducer, agent_id: str, header: tuple[str, bytes], at: int
     ) -> DeliveryReport:
         """Send an empty BARRIER of the time ``at`` with a header, without waiting."""
         value = encode_outside(
@@ -206,7 +206,7 @@ class AgentDirectory:
         self._partitions = partitions
         self._copies = [_PartitionCopy() for _ in range(partitions_of(_TOPIC))]
         self._topic = RoutesTopic(readers)
-        self._sender: Sender | None = None
+        self._sender: FleetProducer | None = None
         self._check_clock: Callable[[], object] = lambda: None
         """That of the sender, once there is one."""
         self._warm: set[tuple[str, str | None]] = set()
@@ -399,7 +399,7 @@ class AgentDirectory:
         if self._sender is not None:
             self._sender.disconnect()
 
-    def _store(self, sender: Sender, topic: str, writes: Sequence[_Write]) -> dict[int, int]:
+    def _store(self, sender: FleetProducer, topic: str, writes: Sequence[_Write]) -> dict[int, int]:
         """Send records, and wait until they are stored. One that is reported without an offset is
         looked up, and sent again only if its key has had no record since: that may be newer.
         """
@@ -427,10 +427,10 @@ class AgentDirectory:
             later = () if start is None else topic.scan(partition, start)
             return [each for each in later if each.key() == sent.key()]
 
-    def _sender_for(self, topic: str, identity: str | None) -> Sender:
+    def _sender_for(self, topic: str, identity: str | None) -> FleetProducer:
         with self._lock:
             if self._sender is None:
-                sender = Sender(self._config, linger_ms=_LINGER_MS)
+                sender = FleetProducer(self._config, linger_ms=_LINGER_MS)
                 self._check_clock, self._sender = sender.clock.check, sender
             if (topic, identity) not in self._warm:
                 self._sender.warm(topic)

@@ -27,7 +27,7 @@ from headwater.concurrency.threads import ElasticThreads, check_cancelled, pause
 from headwater.config import Config
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import AgentOwned, HeadwaterError, RetryableError
-from headwater.fleet.clients import Sender
+from headwater.fleet.clients import FleetProducer
 from headwater.fleet.commands import new_command
 from headwater.fleet.records import AgentReport, Command, CommandKind
 from headwater.kafka.health.broker_clock import broker_clock
@@ -238,7 +238,7 @@ def ask_for_release(config: Config, agent_id: str, node_id: str, epoch: int = 0)
     ignores this: its session has to end, or its lease to expire.
     """
     setup.connect_fleet(config)
-    sender = Sender(config)
+    sender = FleetProducer(config)
     try:
         command = release_command(config, agent_id, node_id, epoch)
         sender.warm("commands")  # else the client looks the topic up only a second later

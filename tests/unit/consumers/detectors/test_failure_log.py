@@ -29,7 +29,7 @@ def brokers():
 @pytest.fixture
 def failures(brokers, monkeypatch):
     monkeypatch.setattr(failure_log, "TopicTables", MagicMock())
-    monkeypatch.setattr(failure_log, "Sender", lambda _: MagicMock(send=brokers.send))
+    monkeypatch.setattr(failure_log, "FleetProducer", lambda _: MagicMock(send=brokers.send))
     monkeypatch.setattr(failure_log, "suspended_clock", lambda: brokers.now_s)
     return failure_log.FailureLog(Config(bootstrap_servers="none:1"))
 
