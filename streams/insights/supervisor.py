@@ -22,13 +22,13 @@ from headwater.kafka.topics.setup import connect_fleet
 from headwater.process.endpoint import Monitor
 from headwater.process.program import heartbeats_of, outlast, stop_on_signal
 from headwater.process.services import is_installed
-from headwater.process.supervise import Patience, Supervisor
+from headwater.process.supervise import LivenessTimeouts, Supervisor
 
 from .board import Windows
 
 log = logging.getLogger("headwater.insights")
 
-_PATIENCE = Patience(first_s=90.0, silence_s=15.0, orderly_s=8.0)
+_PATIENCE = LivenessTimeouts(first_s=90.0, silence_s=15.0, orderly_s=8.0)
 
 
 def run(

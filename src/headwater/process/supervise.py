@@ -138,7 +138,7 @@ class ChildProcesses:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Patience:
+class LivenessTimeouts:
     """Seconds. ``first_s``: how long a process may take until its first sign of life, and
     ``silence_s`` until each further one; by default it need not give any. ``orderly_s``: how long
     it may take to end. ``again_s``: before it is started again, doubled each time up to
@@ -165,7 +165,7 @@ class Worker:
         command: Sequence[str],
         environment: Mapping[str, str],
         children: ChildProcesses,
-        patience: Patience,
+        patience: LivenessTimeouts,
         pass_fds: Sequence[int] = (),
     ) -> None:
         self.name = name
@@ -322,12 +322,12 @@ class Supervisor:
         name: str,
         command: Sequence[str],
         environment: Mapping[str, str],
-        patience: Patience | None = None,
+        patience: LivenessTimeouts | None = None,
         pass_fds: Sequence[int] = (),
     ) -> Worker:
         """Start a process and keep it running. Each start inherits ``pass_fds``."""
         worker = Worker(
-            name, command, environment, self._children, patience or Patience(), pass_fds
+            name, command, environment, self._children, patience or LivenessTimeouts(), pass_fds
         )
         self._workers.append(worker)
         return worker
@@ -354,7 +354,7 @@ def run_supervised(
     name: str,
     command: Sequence[str],
     environment: Mapping[str, str],
-    patience: Patience,
+    patience: LivenessTimeouts,
     report: Callable[[str], None],
 ) -> int:
     """Run a command in a process of its own until that ends by itself with 0, or after a signal to

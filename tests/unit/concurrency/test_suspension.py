@@ -17,7 +17,7 @@ from headwater.concurrency.clock import ClockReading, PolledTimeout
 from headwater.config import Config
 from headwater.node.steps.agent_slot import NEVER
 from headwater.node.steps.watchdog import NodeWatchdog
-from headwater.process.supervise import Patience, Supervisor
+from headwater.process.supervise import LivenessTimeouts, Supervisor
 from headwater.producer.ownership.lease import Lease, LeaseClock
 from headwater.upgrade.lock import UpgradeLock
 from tests.unit.node.ownership.test_fencing import Stage
@@ -122,7 +122,7 @@ def test_a_timeout_outlasts_a_suspension_and_still_expires(clocks: SimpleNamespa
 def test_a_supervisor_kills_nothing_after_a_suspension(clocks: SimpleNamespace) -> None:
     command = [sys.executable, "-S", "-c", "import time; time.sleep(600)"]
     with Supervisor(pytest.fail) as supervisor:
-        worker = supervisor.add("it", command, os.environ, Patience(first_s=60.0))
+        worker = supervisor.add("it", command, os.environ, LivenessTimeouts(first_s=60.0))
         clocks.steady_s += 3600
         supervisor.tend()
         assert not worker._hangs

@@ -18,14 +18,14 @@ import pytest
 from headwater import Config
 from headwater.process.supervise import (
     ChildProcesses,
-    Patience,
+    LivenessTimeouts,
     Supervisor,
     child_environment,
     headwater_command,
 )
 from tests.support.processes import ROOT, eventually
 
-QUICK = Patience(first_s=20.0, silence_s=0.5, orderly_s=0.2, again_s=0.05, longest_s=0.1)
+QUICK = LivenessTimeouts(first_s=20.0, silence_s=0.5, orderly_s=0.2, again_s=0.05, longest_s=0.1)
 
 NOTE = """
 import os, pathlib, signal, sys, time

@@ -55,14 +55,14 @@ class AppProcess:
         self._start()
 
     def _start(self, *flags: str) -> None:
-        from headwater.process.supervise import Patience, Supervisor
+        from headwater.process.supervise import LivenessTimeouts, Supervisor
 
         keyboard = self._running.enter_context(_lent_input())
         port = self._web_port.fileno()
         files = f"--input-fd={keyboard}", f"--port-fd={port}"
         command = child_command("node", "develop", *files, *flags, *self._words)
         self._worker = self._running.enter_context(Supervisor(say)).add(
-            "node", command, self._environ, Patience(silence_s=SILENCE_S), [keyboard, port]
+            "node", command, self._environ, LivenessTimeouts(silence_s=SILENCE_S), [keyboard, port]
         )
 
     def tend(self) -> None:

@@ -345,7 +345,7 @@ def _add_services(
     supervisor: Supervisor, config: Config, names: list[str], console: socket.socket | None
 ) -> None:
     """One process for all, apart from this one: its crash must not end the brokers."""
-    from headwater.process.supervise import Patience
+    from headwater.process.supervise import LivenessTimeouts
 
     words = names if console is None else [*names, "console", f"--socket-fd={console.fileno()}"]
     if words:
@@ -353,7 +353,7 @@ def _add_services(
             "services",
             child_command("services", *words),
             _service_environment(config, config.node_id),
-            Patience(silence_s=_SILENCE_S),
+            LivenessTimeouts(silence_s=_SILENCE_S),
             [] if console is None else [console.fileno()],
         )
 

@@ -146,7 +146,7 @@ def _supervise(
 ) -> int:
     """Run this command in a supervised child process, and return its exit code."""
     from headwater.node import SHUTDOWN_S
-    from headwater.process.supervise import Patience, run_supervised
+    from headwater.process.supervise import LivenessTimeouts, run_supervised
 
     # The default name contains the process id: a restarted node must keep the first one.
     words = ["node", "run", *classes, "--node-id", node_id, "--grace", f"{grace_s}s"]
@@ -161,7 +161,7 @@ def _supervise(
         f"node {node_id}",
         child_command(*words),
         environment(),
-        Patience(
+        LivenessTimeouts(
             first_s=_FIRST_SIGN_S, silence_s=SILENCE_S, orderly_s=grace_s + SHUTDOWN_S + _MARGIN_S
         ),
         say,
