@@ -52,7 +52,7 @@ __all__ = [
     "Copies",
     "OtherTopics",
     "PartitionStatus",
-    "Source",
+    "SourceCluster",
     "cluster_versions",
     "local_place",
     "location_conflict",

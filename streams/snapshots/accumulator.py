@@ -1,8 +1,8 @@
 """Admits the records of one events partition, and collects the changes for the next commit.
 
-Holds the heads of recent agents, not their states. :meth:`ChangeAccumulator.take` is given the records, and
-:meth:`ChangeAccumulator.harvest` returns what to commit. Its only I/O is to look up older agents and
-checkpoints.
+Holds the heads of recent agents, not their states. :meth:`ChangeAccumulator.take` is given the
+records, and :meth:`ChangeAccumulator.harvest` returns what to commit. Its only I/O is to look up
+older agents and checkpoints.
 """
 
 from __future__ import annotations

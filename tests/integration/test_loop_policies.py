@@ -165,7 +165,7 @@ def index(t, bug):
     fails_until_restart(bug, lambda: follower.lookup(0, [b"a"]))
 
 
-@loop("src/headwater/kafka/consume/follower.py", "follower", "Follower._step")
+@loop("src/headwater/kafka/consume/follower.py", "follower", "EventFollower._step")
 def follower(t, bug):
     follower, notified = t.closing(EventFollower(t.config)), threading.Event()
     with closing(follower.subscribe(0, b"none", 0, notified.set)):
@@ -229,7 +229,7 @@ def pool(t, bug):
     bug.await_restart()
 
 
-@loop("src/headwater/recovery/followers/replicas.py", "replica", "Replica._advance")
+@loop("src/headwater/recovery/followers/replicas.py", "replica", "StateReplicas._advance")
 def replica(t, bug):
     hw = t.connect()
     replica = t.closing(StateReplicas(hw._recovery))

@@ -80,8 +80,8 @@ def test_the_main_job(containers: Fleet) -> None:
 def metrics(made: Fleet) -> str:
     """The keys of the metrics that were published."""
     code = (
-        "from headwater import Config; from headwater.fleet.clients import Feed;"
-        "print(*{m.key() for m in Feed(Config.load(), 'metrics').read_all()})"
+        "from headwater import Config; from headwater.fleet.clients import FleetConsumer;"
+        "print(*{m.key() for m in FleetConsumer(Config.load(), 'metrics').read_all()})"
     )
     return made.run("node-1", "python", "-c", code)[1]
 

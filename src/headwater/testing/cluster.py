@@ -148,17 +148,17 @@ class MemoryCluster:
     def subscribe(
         self, partition: int, key: bytes, start: int, notify: Notify | None = None, **_: object
     ) -> _MemorySubscription:
-        """As ``Follower.subscribe``."""
+        """As ``EventFollower.subscribe``."""
         with self.lock:
             self._subscriptions[key].add(made := _MemorySubscription(self, key, start, notify))
         return made
 
     def position(self, partition: int) -> int:
-        """As ``Follower.position``."""
+        """As ``EventFollower.position``."""
         return len(self.records)
 
     def check(self) -> None:
-        """As ``Follower.check``; this one never fails."""
+        """As ``EventFollower.check``; this one never fails."""
 
 
 class _LifeValues:

@@ -165,7 +165,7 @@ class MemoryOutcomes(LocalOutcomes):
 
 
 class MemorySender:
-    """Stands in for ``Sender``. It drops replies, failures and the audit."""
+    """Stands in for ``FleetProducer``. It drops replies, failures and the audit."""
 
     def __init__(self, process: MemoryProcess) -> None:
         self._process = process

@@ -79,7 +79,8 @@ class Prefetch:
 
     def fix_ranges(self, topic: TopicReader, ranges: Spans) -> None:
         """Let partitions begin and end where they did just now, until a read fails or their
-        leaders are doubted. :meth:`TopicReader.end` still asks, because the check of positions uses it.
+        leaders are doubted. :meth:`TopicReader.end` still asks, because the check of positions uses
+        it.
         """
         self.ranges |= {_view(topic, p): each for p, each in ranges.items()}
 

@@ -46,14 +46,14 @@ __all__ = [
     "LogEndsEarlier",
     "Reader",
     "ReaderPool",
-    "Topic",
+    "TopicReader",
     "read_batch",
     "runs",
 ]
 
 T = TypeVar("T")
 _Spans = Mapping[int, tuple[int, int]]
-_Read = Callable[["Topic", "Reader", Any], dict[int, T]]
+_Read = Callable[["TopicReader", "Reader", Any], dict[int, T]]
 
 _USUAL_READERS, _MOST_READERS = 3, 16
 _STALLED_S, _CLOSED_S = 0.2, 3.0
