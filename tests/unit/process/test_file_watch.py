@@ -71,7 +71,7 @@ def test_a_node_without_input_skips_breakpoints(monkeypatch, caplog):
     monkeypatch.delenv("PYTHONBREAKPOINT", raising=False)
     skip_breakpoints()
     breakpoint()
-    assert "test_reloading.py, line" in caplog.text and "--no-supervise" in caplog.text
+    assert "test_file_watch.py, line" in caplog.text and "--no-supervise" in caplog.text
 
 
 def test_only_a_save_of_an_imported_file_counts():

@@ -110,8 +110,8 @@ def test_one_that_crashes_is_followed_by_one_that_knows(tmp_path: Path) -> None:
 
 SUPERVISED = """
 import os, sys
-from headwater.process.supervise import Patience, run_supervised
-patience = Patience(orderly_s=1.0, again_s=0.05, longest_s=0.1)
+from headwater.process.supervise import LivenessTimeouts, run_supervised
+patience = LivenessTimeouts(orderly_s=1.0, again_s=0.05, longest_s=0.1)
 sys.exit(run_supervised("it", sys.argv[1:], os.environ, patience, print))
 """
 
