@@ -6,8 +6,8 @@ import hashlib
 import subprocess
 from pathlib import Path
 
-from headwater.local.install.jars import Jar, fetch_jar
-from headwater.local.install.java import find_java
+from headwater.local.jars import Jar, fetch_jar
+from headwater.local.java import find_java
 from headwater.local.lock import file_lock
 from headwater.machine.paths import cache_dir
 

@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from headwater.local.brokers import prepare
+from headwater.local.class_archive import broker_command, broker_environment
 from headwater.local.cluster import configured_properties
-from headwater.local.install.class_archive import broker_command, broker_environment
 from headwater.local.layout import write_node
 from headwater.local.settings import SYNC, server_properties
 from headwater.machine.kafka_clusters import LOOPBACK, BrokerNode

@@ -13,8 +13,8 @@ from typing import Any
 
 from benchmarks.javac import compiled
 from benchmarks.measure import per_event
-from headwater.local.install.jars import Jar, ensure_kafka, fetch_jar
-from headwater.local.install.java import find_java
+from headwater.local.jars import Jar, ensure_kafka, fetch_jar
+from headwater.local.java import find_java
 from headwater.machine.paths import cache_dir
 
 VERSION = "4.3.1"

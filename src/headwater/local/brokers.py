@@ -11,10 +11,10 @@ from pathlib import Path
 from headwater.concurrency.clock import PolledTimeout
 from headwater.errors import LocalKafkaError
 from headwater.local import layout
+from headwater.local.class_archive import broker_command, broker_environment, ensure_archive
 from headwater.local.diagnose import diagnose, read_tail
-from headwater.local.install.class_archive import broker_command, broker_environment, ensure_archive
-from headwater.local.install.jars import Distribution, ensure_kafka
-from headwater.local.install.java import Java, find_java
+from headwater.local.jars import Distribution, ensure_kafka
+from headwater.local.java import Java, find_java
 from headwater.local.probe import live_brokers, warm_up
 from headwater.machine.kafka_clusters import Cluster, write_running
 from headwater.machine.kafka_releases import VERSION, choose_version

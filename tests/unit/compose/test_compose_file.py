@@ -217,8 +217,8 @@ def test_the_image_can_fetch_kafka(tmp_path: Path) -> None:
         copy(ROOT / source, tmp_path / target)
     code = (
         "import sys; sys.path = ['.', *(p for p in sys.path if not p.endswith('/src'))]\n"
-        "import headwater.local.brokers, headwater.local.install.jars\n"
-        "print(headwater.local.install.jars.__file__)"
+        "import headwater.local.brokers, headwater.local.jars\n"
+        "print(headwater.local.jars.__file__)"
     )
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False

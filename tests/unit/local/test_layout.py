@@ -9,7 +9,7 @@ import pytest
 
 from headwater.errors import LocalKafkaError
 from headwater.local import layout
-from headwater.local.install.jars import VERSION
+from headwater.local.jars import VERSION
 from headwater.local.layout import open_directory, write_cluster
 from headwater.machine.kafka_clusters import (
     BrokerNode,

@@ -11,9 +11,9 @@ import pytest
 
 from headwater.errors import LocalKafkaError
 from headwater.local import ExistingKafka, LocalKafka, cache_dir, data_dir, kafka_or_existing
-from headwater.local.install.class_archive import broker_environment
-from headwater.local.install.progress import Progress
+from headwater.local.class_archive import broker_environment
 from headwater.local.lock import file_lock
+from headwater.local.progress import Progress
 
 
 def test_directories_follow_the_xdg_variables(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ from click.testing import CliRunner
 from headwater.cli.run.local import kafka
 from headwater.errors import LocalKafkaError
 from headwater.local import VERSION, VERSIONS, data_dir
-from headwater.local.install.jars import locked_jars
+from headwater.local.jars import locked_jars
 from headwater.machine.kafka_releases import choose_version
 
 

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from headwater.errors import LocalKafkaError
-from headwater.local.install import jars
-from headwater.local.install.jars import (
+from headwater.local import jars
+from headwater.local.jars import (
     Jar,
     check_jar,
     ensure_kafka,

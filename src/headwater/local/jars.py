@@ -5,7 +5,7 @@ second root coordinate made the resolver pick an old kafka-clients), plus one ja
 slf4j-simple, without which a broker that cannot start dies in silence. Downloading goes by the
 lock, jar by jar, so the dependency tree is resolved when the lock is made and never again.
 
-Older releases have ``kafka-VERSION.lock``. ``python -m headwater.local.install.jars [VERSION]``
+Older releases have ``kafka-VERSION.lock``. ``python -m headwater.local.jars [VERSION]``
 prints a new lock.
 """
 
@@ -27,10 +27,10 @@ from typing import Any
 
 from headwater.concurrency.clock import back_off
 from headwater.errors import LocalKafkaError
-from headwater.local.install.java import INSTALL_HINT
-from headwater.local.install.maven import MIRROR, MavenRepository, RepositoryBusy
-from headwater.local.install.progress import Progress
+from headwater.local.java import INSTALL_HINT
 from headwater.local.lock import file_lock
+from headwater.local.maven import MIRROR, MavenRepository, RepositoryBusy
+from headwater.local.progress import Progress
 from headwater.machine.kafka_releases import VERSION
 from headwater.machine.paths import cache_dir
 
@@ -245,7 +245,7 @@ def make_lock(repository: Path, version: str = VERSION) -> str:
 def _format_lock(jars: Iterable[tuple[str, Path]], version: str) -> str:
     lines = [
         "# The jars of Apache Kafka: SHA-256, size in bytes, Maven coordinate.",
-        f"# Made by `python -m headwater.local.install.jars {version}` from {_KAFKA}:{version}",
+        f"# Made by `python -m headwater.local.jars {version}` from {_KAFKA}:{version}",
         f"# and {_LOGGER}; sorted by file name, which is the class path's order.",
     ]
     for coordinate, path in sorted(jars, key=lambda jar: jar[1].name):

@@ -18,13 +18,13 @@ from pathlib import Path
 
 from headwater.concurrency.clock import PolledTimeout
 from headwater.errors import LocalKafkaError
-from headwater.local.install.jars import Distribution
-from headwater.local.install.java import Java
-from headwater.local.install.progress import Progress
+from headwater.local.jars import Distribution
+from headwater.local.java import Java
 from headwater.local.layout import write_node
 from headwater.local.lock import file_lock
 from headwater.local.ports import choose_nodes
 from headwater.local.probe import live_brokers
+from headwater.local.progress import Progress
 from headwater.machine.process import Child, Watchdog, spawn
 
 logger = logging.getLogger(__name__)

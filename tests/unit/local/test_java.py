@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from headwater.errors import LocalKafkaError
-from headwater.local.install.java import find_java, parse_version
+from headwater.local.java import find_java, parse_version
 
 
 def fake_java(directory: Path, version: str, *, release: bool = False) -> Path:

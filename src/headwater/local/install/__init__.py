@@ -1,1 +1,0 @@
-"""Fetches Kafka's jars, and finds a Java that runs them."""
