@@ -1,4 +1,4 @@
-"""Stream apps over the log: the compactor (`snapshots`) and metrics (`insights`)."""
+"""Stream apps over the log: the compactor (`snapshots`), `rebuild`, and metrics (`insights`)."""
 
 from headwater._checkout import alias_folder
 

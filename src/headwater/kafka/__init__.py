@@ -1,1 +1,1 @@
-"""The edge to Kafka: clients, readers, and the one place where Kafka's errors become ours."""
+"""The edge to Kafka: creates the clients, and turns Kafka's errors into Headwater's."""

@@ -1,1 +1,1 @@
-"""The life of an agent: its acts and their rules, for clients, nodes, services and the Harness."""
+"""Starts, stops, cancels, restores and deletes agents, for clients, nodes, services and tests."""

@@ -1,1 +1,1 @@
-"""Agent sessions: claiming, leases, changes and what is known of each once it was sent."""
+"""The producer library: sessions that own agents, and publish their changes to `events`."""

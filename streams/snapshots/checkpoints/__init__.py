@@ -1,1 +1,1 @@
-"""Automatic checkpoints."""
+"""The compactor makes automatic checkpoints, by each agent's policy."""
