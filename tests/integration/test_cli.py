@@ -24,7 +24,7 @@ from headwater.log.snapshots.proof import IndexEntry, Snapshot, encode_entry, fu
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.state.patch import encode_patch
-from headwater.state.values.tagged_json import from_tagged
+from headwater.state.tagged import from_tagged
 from streams.snapshots import Compactor
 from tests.support.processes import eventually
 from tests.support.rivals import encoder, inject

@@ -14,7 +14,7 @@ import pytest
 import headwater
 from headwater import WEAK, AgentNotFound, ConfigError, Conflict, SessionClosed
 from headwater.client.aio import AsyncClient
-from headwater.state.values.tagged_json import to_tagged
+from headwater.state.tagged import to_tagged
 from tests.support.clusters import fresh_config
 from tests.support.pages import applied
 from tests.support.sessions import append

@@ -40,7 +40,7 @@ def parse_value(text: str, name: str, *, tagged: bool, for_text: str | None = No
     """The value of the argument ``name``. Plain text is allowed if ``for_text`` says how to pass
     text that looks like JSON. Keys that start with ``$`` are types only if ``tagged``.
     """
-    from headwater.state.values.tagged_json import from_tagged
+    from headwater.state.tagged import from_tagged
 
     if _RAW_BYTE.search(text):
         raise click.UsageError(f"{name} is not UTF-8; if it is from a file, save that as UTF-8")
@@ -80,7 +80,7 @@ def parse_typed(text: str, name: str) -> Any:
 
 
 def _has_other_keys(value: Any) -> bool:
-    from headwater.state.values.tagged_json import is_tag
+    from headwater.state.tagged import is_tag
 
     if isinstance(value, dict):
         first = next(iter(value), "")
@@ -122,7 +122,7 @@ def _cause(text: str, error: Exception) -> str:
 
 def _has_tags(text: str, value: Any) -> bool:
     """Whether it is exactly what ``--json`` prints for another value."""
-    from headwater.state.values.tagged_json import from_tagged, to_tagged
+    from headwater.state.tagged import from_tagged, to_tagged
 
     if '"$' in text:
         with suppress(Exception):  # any other JSON, on which a tag's reader may fail in any way

@@ -12,8 +12,8 @@ from typing import Any
 from headwater.errors import PathItem
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op
+from headwater.state.tagged import to_tagged
 from headwater.state.values.conversion import NO_TYPES
-from headwater.state.values.tagged_json import to_tagged
 from headwater.state.values.tags import MARK
 
 

@@ -547,7 +547,7 @@ def _checked(agent_id: str) -> str:
 
 
 def _checkpoint_json(found: Checkpoint) -> dict[str, Any]:
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     names = "checkpoint_id agent_id type label version sequence hash state_hash"
     return {

@@ -93,7 +93,7 @@ def _effects_of(document: Document, *, finished: bool = True) -> list[RecordedEf
 
 def _to_json(agent_id: str, effect: RecordedEffect, status: str) -> dict[str, Any]:
     from headwater.state.runtime.journal import is_refusal
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     return {
         "agent_id": agent_id,

@@ -185,7 +185,7 @@ def _print_redelivered(delivered: dict[str, list[int]], as_json: bool) -> None:
 
 
 def _to_json(message: Message) -> dict[str, Any]:
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     fields = record_json(message, "id topic key sender sent_at attempts set_aside")
     return {**fields, "payload": to_tagged(message.payload)}

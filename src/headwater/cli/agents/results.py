@@ -70,7 +70,7 @@ def result(agent_id: str, timeout: timedelta | None, as_json: bool) -> None:
 
     Exits with 1 if the agent has failed, and with 5 if it has not finished in time.
     """
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     with connected() as client:
         value = client.result(agent_id, timeout=timeout)

@@ -138,7 +138,7 @@ def _change(
 
 
 def _to_json(schedule: Schedule) -> dict[str, Any]:
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     times = {"next_run": schedule.next_run, "last_run": schedule.last_run}
     return {

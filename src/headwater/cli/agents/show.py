@@ -253,8 +253,8 @@ def show(agent_id: str, field: str | None, moment: Any, as_json: bool) -> None:
     from headwater.state.runtime.chat_messages import turn_messages
     from headwater.state.runtime.journal import is_function
     from headwater.state.runtime.lifecycle import wait_of
+    from headwater.state.tagged import to_tagged
     from headwater.state.values.conversion import NO_TYPES
-    from headwater.state.values.tagged_json import to_tagged
 
     found = _recover(agent_id, moment)
     document = NO_TYPES.load(found.agent.document)
@@ -538,7 +538,7 @@ def _short(value: Any, width: int | None) -> str:
 
 
 def _difference_json(found: Difference) -> dict[str, Any]:
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     return {
         "before": found.before,
@@ -552,7 +552,7 @@ def _difference_json(found: Difference) -> dict[str, Any]:
 
 def places_json(found: Difference) -> list[dict[str, Any]]:
     """The places that differ as JSON, values tagged as in ``show --json``."""
-    from headwater.state.values.tagged_json import to_tagged
+    from headwater.state.tagged import to_tagged
 
     return [
         {

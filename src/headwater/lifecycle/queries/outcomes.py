@@ -18,8 +18,8 @@ from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
 from headwater.state.model import Document
 from headwater.state.runtime.lifecycle import outcome_of
+from headwater.state.tagged import to_tagged
 from headwater.state.values.conversion import NO_TYPES, Types
-from headwater.state.values.tagged_json import to_tagged
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,11 +27,11 @@ from headwater.state.diff import diff
 from headwater.state.drafts.draft import Recorder, plain, read_only
 from headwater.state.model import AgentState, document_of, new_document
 from headwater.state.patch import apply_patch, decode_patch
+from headwater.state.tagged import from_tagged, to_tagged
 from headwater.state.values import tags
 from headwater.state.values.codec import copy_value, pack, unpack
 from headwater.state.values.conversion import NO_TYPES, Types
 from headwater.state.values.objects import StoredObject, name_of
-from headwater.state.values.tagged_json import from_tagged, to_tagged
 from tests.support.typed_values import TYPES, VALUES, Phase, Plan, Point, Priority, Span, Ticket
 
 NAMED = Types(TYPES)

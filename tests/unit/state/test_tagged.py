@@ -15,9 +15,9 @@ import pytest
 from hypothesis import given
 
 from headwater.errors import UndecodableRecord
+from headwater.state.tagged import from_tagged, to_tagged
 from headwater.state.values.codec import same
 from headwater.state.values.scalars import RecordedZone
-from headwater.state.values.tagged_json import from_tagged, to_tagged
 from tests.property.strategies import values
 
 ODD_NAN = struct.unpack(">d", bytes.fromhex("7ff8000000000001"))[0]
