@@ -9,7 +9,7 @@ from pathlib import Path
 from headwater.local.jars import Jar, fetch_jar
 from headwater.local.java import find_java
 from headwater.local.lock import file_lock
-from headwater.machine.paths import cache_dir
+from headwater.local_machine.paths import cache_dir
 
 _COMPILER = Jar(
     sha256="c786468c65e906498e7e36ece4e0d04c6d3dd34c9a61b34a3a5b512801911a82",

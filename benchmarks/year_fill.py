@@ -39,7 +39,7 @@ from headwater.log.lifecycle.waits import wait_names
 from headwater.log.messages.inboxes import inbox_id
 from headwater.log.snapshots.chunks import seal
 from headwater.log.snapshots.index_lists import ADDED, Rows, rows_of
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     OWNER_KEY,
     POSITION_KEY,
     IndexEntry,

@@ -17,7 +17,7 @@ from headwater.local.class_archive import broker_command, broker_environment
 from headwater.local.cluster import configured_properties
 from headwater.local.layout import write_node
 from headwater.local.settings import SYNC, server_properties
-from headwater.machine.kafka_clusters import LOOPBACK, BrokerNode
+from headwater.local_machine.kafka_clusters import LOOPBACK, BrokerNode
 
 DATA = Path("/data")
 PORT, CONTROLLER_PORT = 9092, 9093

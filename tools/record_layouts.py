@@ -13,7 +13,7 @@ from headwater.log.messages.limits import QueueEntry
 from headwater.log.messages.source_progress import SourceProgress
 from headwater.state.runtime.inbox import WakeRequest
 from headwater.wire import codec
-from headwater.wire.added import _shape
+from headwater.wire.added_fields import _shape
 
 
 def about(type_: Any, description: str) -> Any:

@@ -15,7 +15,7 @@ from benchmarks.javac import compiled
 from benchmarks.measure import per_event
 from headwater.local.jars import Jar, ensure_kafka, fetch_jar
 from headwater.local.java import find_java
-from headwater.machine.paths import cache_dir
+from headwater.local_machine.paths import cache_dir
 
 VERSION = "4.3.1"
 _SOURCE = Path(__file__).with_name("KafkaStreamsApp.java")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.report import say
 from headwater.local.lock import file_lock
-from headwater.machine.paths import cache_dir
+from headwater.local_machine.paths import cache_dir
 
 RESTATE_VERSION = "1.8.1"
 TEMPORAL_VERSION = "1.7.0"

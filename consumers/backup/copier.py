@@ -41,7 +41,7 @@ from headwater.errors import ConfigError, CorruptData, TooLarge, Unavailable, Un
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
 from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     FULL,
     POSITION_KEY,
     PROOF_ERRORS,

@@ -27,7 +27,7 @@ from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import genesis
 from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, LifeEntry, LifeNote, decode_life
-from headwater.wire.added import FIELDS_HEADER
+from headwater.wire.added_fields import FIELDS_HEADER
 
 from .source_cluster import SourceCluster
 

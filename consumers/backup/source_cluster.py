@@ -29,7 +29,7 @@ from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry
 from headwater.log.snapshots.index_pages import USUAL_TAIL
-from headwater.log.snapshots.proof import POSITION_KEY
+from headwater.log.snapshots.integrity import POSITION_KEY
 from headwater.recovery.log_reader import LogReader
 from headwater.tiers import open_tier
 from headwater.wire import FORMAT

@@ -41,8 +41,8 @@ from headwater.config import Config
 from headwater.encryption import DataKey, Keyring, master_of, open_object
 from headwater.encryption.local import PLAIN, LocalCipher
 from headwater.errors import CorruptData
+from headwater.local_machine.paths import retention_dir
 from headwater.log.messages.inboxes import is_inbox
-from headwater.machine.paths import retention_dir
 from headwater.state.runtime.belongings import PAGE_PREFIX, THREAD_PREFIX
 
 from .due import ExpiryPolicy, forgettable_at, outlook_of

@@ -18,7 +18,7 @@ from headwater.log.checkpoints import (
 )
 from headwater.log.fold import FoldedAgent
 from headwater.log.snapshots.chunks import Sealed, seal
-from headwater.log.snapshots.proof import Pointer, Snapshot, fold_to_version, full_snapshot
+from headwater.log.snapshots.integrity import Pointer, Snapshot, fold_to_version, full_snapshot
 from headwater.recovery import Recovery
 from headwater.recovery.history.time_travel import at
 from headwater.wire import codec

@@ -51,7 +51,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.produce.writer import TransactionalWriter
 from headwater.kafka.topics import setup
 from headwater.log.checkpoints import is_state_key
-from headwater.log.snapshots.proof import PROOF_ERRORS
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.recovery import Recovery
 
 from .agent_expiry import ExpiryRounds

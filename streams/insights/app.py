@@ -38,9 +38,8 @@ from headwater.kafka.topics.acls import INSIGHTS
 from headwater.log.chain import partition_of
 from headwater.wire import codec
 
+from .aggregates import metric_key
 from .batches import SampleBatch, take_samples
-from .board import Board, Windows
-from .cells import metric_key
 from .credentials import credentials
 from .samples import (
     Sample,
@@ -51,6 +50,7 @@ from .samples import (
     sample_outcome,
 )
 from .strategies import PERIODIC
+from .windows import Board, Windows
 
 log = logging.getLogger("headwater.insights")
 

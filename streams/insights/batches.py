@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 
 from headwater.fleet.records import Metric
 
-from .board import Board, Windows
 from .samples import CommitSample, NodeSample, OutcomeSample, Sample, Tick
 from .strategies import PERIODIC
+from .windows import Board, Windows
 
 _MOST_HELD = 100
 _LONGEST_GAP_MS = 5_000

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from .cells import Cell
+from .aggregates import Cell
 from .samples import CommitSample, KindCounts, NodeSample, OutcomeSample
 
 FLEET = "fleet"

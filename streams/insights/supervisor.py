@@ -24,7 +24,7 @@ from headwater.process.program import heartbeats_of, outlast, stop_on_signal
 from headwater.process.services import is_installed
 from headwater.process.supervise import LivenessTimeouts, Supervisor
 
-from .board import Windows
+from .windows import Windows
 
 log = logging.getLogger("headwater.insights")
 

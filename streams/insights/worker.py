@@ -15,7 +15,7 @@ from headwater.kafka.health.client_log import ClientLog
 from headwater.process.startup import prepare_process
 from headwater.process.supervise import connect_to_supervisor
 
-from .board import Windows
+from .windows import Windows
 
 log = logging.getLogger("headwater.insights")
 

@@ -22,8 +22,7 @@ from headwater.log.lifecycle.deletions import DELETED, Deletion, decode_deletion
 from headwater.log.lifecycle.entry import LIFE_KEY, after_missed_deletion, encode_life
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import SKIPPED, StateChange
-from headwater.log.snapshots.life_table import life_in
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
     IndexEntry,
     Pointer,
@@ -32,6 +31,7 @@ from headwater.log.snapshots.proof import (
     encode_entry,
     version_in,
 )
+from headwater.log.snapshots.life_table import life_in
 from headwater.wire import codec
 
 from .junctions import UNKNOWN_VERSION, Junction, PartitionHistory

@@ -20,7 +20,7 @@ from headwater.log.messages.dead_letters import decode_letter
 from headwater.log.records import StateChange
 from headwater.log.skips import Skip
 from headwater.log.snapshots.index_lists import Rows
-from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry, decode_entry
+from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry, decode_entry
 
 from ..snapshots.store import Committed, decode_position
 from ..snapshots.tracked import Position

@@ -20,7 +20,7 @@ from headwater.log.lifecycle.causes import parse_skip
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.records import parse
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
-from headwater.log.snapshots.proof import PROOF_ERRORS, version_in
+from headwater.log.snapshots.integrity import PROOF_ERRORS, version_in
 
 from .scratch import ScratchStore
 

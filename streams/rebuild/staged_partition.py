@@ -30,7 +30,7 @@ from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots.chunks import is_chunk_key
 from headwater.log.snapshots.index_lists import encode_rows
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     POSITION_KEY,
     PROOF_ERRORS,
     IndexEntry,

@@ -75,8 +75,8 @@ from headwater.log.snapshots.index_lists import (
     rows_of,
     wait_rows,
 )
+from headwater.log.snapshots.integrity import IndexEntry, Pointer, decode_entry
 from headwater.log.snapshots.life_table import LifeTable
-from headwater.log.snapshots.proof import IndexEntry, Pointer, decode_entry
 
 from .checkpoints.known_ids import NotedCheckpoints
 from .checkpoints.policy import OFF, CheckpointSchedule, triggered

@@ -17,7 +17,7 @@ from headwater.log.checkpoints import checkpoint_key, encode_checkpoint
 from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
 from headwater.log.messages.dead_letters import encode_letter
 from headwater.log.snapshots.chunks import Sealed, seal
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     FULL,
     INCREMENTAL,
     POSITION_KEY,

@@ -20,7 +20,7 @@ from headwater.errors import (
 )
 from headwater.log.chain import NO_RECORD
 from headwater.log.fold import FoldedAgent, Head, apply_all, decode_stored, restored_agent
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
     Pointer,
     Snapshot,

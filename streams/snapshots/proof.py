@@ -11,7 +11,7 @@ from headwater.kafka.offsets import offset_of
 from headwater.log.fold import FoldedAgent, fold, new_agent, restored_agent
 from headwater.log.large_patches import decode_large, join, joined
 from headwater.log.records import parse
-from headwater.log.snapshots.proof import PROOF_ERRORS, fold_chain
+from headwater.log.snapshots.integrity import PROOF_ERRORS, fold_chain
 from headwater.log.snapshots.reader import SnapshotReader
 
 from .store import SnapshotStore

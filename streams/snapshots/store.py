@@ -54,7 +54,7 @@ from headwater.log.snapshots.index_pages import (
     encode_pointer,
     is_paged,
 )
-from headwater.log.snapshots.proof import OWNER_KEY, POSITION_KEY
+from headwater.log.snapshots.integrity import OWNER_KEY, POSITION_KEY
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.wire import codec
 

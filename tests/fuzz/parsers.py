@@ -24,7 +24,7 @@ from headwater.log.fastpath import MovingHead
 from headwater.log.fold import FoldedAgent, apply_stored, fold, new_agent
 from headwater.log.lifecycle import entry as life_entry
 from headwater.log.records import Encoder, parse
-from headwater.log.snapshots import exports, proof
+from headwater.log.snapshots import exports, integrity
 from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.state.model import new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, decode_patch, encode_patch
@@ -104,30 +104,30 @@ def patch(data):
 
 def snapshot(data):
     for decode in (
-        proof.decode_entry, checkpoints.decode_checkpoint, checkpoints.decode_state,
+        integrity.decode_entry, checkpoints.decode_checkpoint, checkpoints.decode_state,
         life_entry.decode_life,
     ):  # fmt: skip
         typed(decode, data)
     if (found := typed(decode_snapshot, data)) is not None:
         found = msgspec.structs.replace(found, checksum=sha256(found.payload).digest())
-        typed(proof.start_agent, found)
-        typed(proof.extend_agent, FoldedAgent(HEAD, unpack(STATE)), found)
-        typed(proof.extend_partly, FoldedAgent(HEAD, unpack(STATE)), found, 2)
+        typed(integrity.start_agent, found)
+        typed(integrity.extend_agent, FoldedAgent(HEAD, unpack(STATE)), found)
+        typed(integrity.extend_partly, FoldedAgent(HEAD, unpack(STATE)), found, 2)
 
 
 def snapshots_to_begin():
     where = {"events_offset": 7, "node_id": "n", "created_at": 1}
-    full = proof.full_snapshot(an_agent(), **where)
-    more = proof.increment(
+    full = integrity.full_snapshot(an_agent(), **where)
+    more = integrity.increment(
         msgspec.structs.replace(HEAD, version=3), from_version=1, from_hash=HEAD.hash,
-        change_count=2, payload=proof.pack_patches(PATCHES[1:3]), **where,
+        change_count=2, payload=integrity.pack_patches(PATCHES[1:3]), **where,
     )  # fmt: skip
-    entry = proof.IndexEntry(HEAD, HEAD.hash, (proof.Pointer(1, 1, 1, 9),))
+    entry = integrity.IndexEntry(HEAD, HEAD.hash, (integrity.Pointer(1, 1, 1, 9),))
     return [
         *(seal(full, compress_bytes=0, compression=c).value() for c in ("gzip", "lz4", "snappy")),
         seal(full).value(),
         seal(more).value(),
-        proof.encode_entry(entry),
+        integrity.encode_entry(entry),
         checkpoints.encode_checkpoint(
             checkpoints.mark(HEAD, "c", checkpoint_markers.CheckpointType.MANUAL.value)
         ),

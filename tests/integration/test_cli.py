@@ -20,7 +20,7 @@ from headwater.cli.errors import Exit
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.log.snapshots.chunks import decode_snapshot, seal
-from headwater.log.snapshots.proof import IndexEntry, Snapshot, encode_entry, full_snapshot
+from headwater.log.snapshots.integrity import IndexEntry, Snapshot, encode_entry, full_snapshot
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.state.patch import encode_patch

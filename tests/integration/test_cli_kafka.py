@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from headwater.cli.run.local import kafka as command
 from headwater.local import LocalKafka, data_dir, prepare
-from headwater.machine.kafka_clusters import running_bootstrap_servers
+from headwater.local_machine.kafka_clusters import running_bootstrap_servers
 from tests.support.local_kafka import create, read, runs, write
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]

@@ -25,7 +25,7 @@ from headwater import Client, Config
 from headwater.cli import cli
 from headwater.cli.errors import Exit
 from headwater.concurrency.clock import wall_ms
-from headwater.drill import on_shadows, standing, wake
+from headwater.drill import alert_state, shadow_drill, wake
 from headwater.drill.shadow_agent import FIELD, is_shadow
 from headwater.drill.step_log import read_step_log
 from headwater.ext.langgraph import HostedGraph
@@ -268,7 +268,7 @@ def test_a_drill_that_raises_is_recorded_as_failed(headwater_kafka, monkeypatch)
     connect_fleet(own)
     with headwater.connect(own) as client, client.agent("a"):
         pass
-    monkeypatch.setattr(on_shadows, "DrillSandbox", Mock(side_effect=OSError("disk is full")))
+    monkeypatch.setattr(shadow_drill, "DrillSandbox", Mock(side_effect=OSError("disk is full")))
     assert drill(own, "node-failure", "--shadow").exit_code != Exit.OK
     (report,) = shown(drill(own, "history", "--json"))
     assert not report["passed"] and "OSError" in report["problems"][0]
@@ -305,7 +305,7 @@ def test_a_killed_drill_is_recorded_as_failed(hw, config, started, tmp_path, web
 @pytest.mark.long
 def test_a_shadow_starts_empty_if_its_original_is_gone_or_nearly_full(hw, config, monkeypatch):
     monkeypatch.setenv("HEADWATER_MAX_STATE_BYTES", str(2 << 20))
-    monkeypatch.setattr(on_shadows, "sample_agents", lambda *_: ["gone", "full", "large"])
+    monkeypatch.setattr(shadow_drill, "sample_agents", lambda *_: ["gone", "full", "large"])
     for name, size in (("full", 2 << 20), ("large", 3 << 19)):
         with hw.agent(name) as agent, agent.change() as state:
             state.data = {"text": "x" * (size - 200), 7: timedelta(1), FIELD: "its own"}
@@ -319,9 +319,9 @@ def test_a_shadow_starts_empty_if_its_original_is_gone_or_nearly_full(hw, config
 
 @pytest.mark.long
 def test_an_overdue_drill_alerts_until_it_is_forgotten(started, config, webhook, monkeypatch):
-    monkeypatch.setattr(standing, "wall_ms", lambda: wall_ms() - 7_200_000)
+    monkeypatch.setattr(alert_state, "wall_ms", lambda: wall_ms() - 7_200_000)
     every = timedelta(hours=1)
-    standing.StandingWriter(config=config, kind="layers", recover_ms=1, every=every).begin()
+    alert_state.StandingWriter(config=config, kind="layers", recover_ms=1, every=every).begin()
     check_alert(config, webhook, "DrillOverdue", "drill layers is scheduled")
     assert drill(config, "forget", "layers", "--yes").exit_code == Exit.OK
     eventually(lambda: webhook.statuses("DrillOverdue")[-1] == "RESOLVED", 30, "its end")
@@ -432,8 +432,8 @@ def test_only_the_end_of_a_drill_postpones_its_alert(headwater_kafka, monkeypatc
     connect_fleet(empty)
     assert drill(empty, "layers", "--shadow", "--expect-every", "1h").exit_code == Exit.FAILED
     assert alerts_after(empty, hours=1) == ["DrillFailed"]
-    monkeypatch.setattr(standing, "wall_ms", lambda: wall_ms() + 7_200_000)
-    writer = partial(standing.StandingWriter, config=empty, kind="layers", recover_ms=1)
+    monkeypatch.setattr(alert_state, "wall_ms", lambda: wall_ms() + 7_200_000)
+    writer = partial(alert_state.StandingWriter, config=empty, kind="layers", recover_ms=1)
     writer(every=timedelta(hours=1)).begin()
     assert drill(empty, "forget", "layers", "--dry-run").exit_code == Exit.OK
     assert alerts_after(empty, hours=2) == ["DrillFailed", "DrillOverdue"]

@@ -12,8 +12,8 @@ import pytest
 from headwater.errors import LocalKafkaError
 from headwater.local import LocalKafka, cluster, layout, prepare
 from headwater.local.ports import choose_nodes
-from headwater.machine.kafka_clusters import BrokerNode, write_running
-from headwater.machine.process import Identity
+from headwater.local_machine.kafka_clusters import BrokerNode, write_running
+from headwater.local_machine.process import Identity
 
 pytestmark = [pytest.mark.kafka, pytest.mark.timeout(180)]
 

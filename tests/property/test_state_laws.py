@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from headwater.errors import UndecodableRecord, UnsupportedValue
 from headwater.log.fold import FoldedAgent, apply_all, genesis
-from headwater.state.describe import describe
+from headwater.state.change_summary import describe
 from headwater.state.diff import diff
 from headwater.state.drafts.draft import Recorder
 from headwater.state.model import AgentState, Document, new_document, state_hash

@@ -37,7 +37,7 @@ from headwater.log.lifecycle.entry import LIFE_KEY, SLEEPER_KEY, decode_life, en
 from headwater.log.messages.inboxes import inbox_id
 from headwater.log.snapshots.chunks import decode_snapshot, seal
 from headwater.log.snapshots.index_lists import DUE, decode_rows, encode_rows
-from headwater.log.snapshots.proof import full_snapshot, start_agent
+from headwater.log.snapshots.integrity import full_snapshot, start_agent
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of

@@ -36,7 +36,7 @@ from consumers.strategies.service import RecoveryService, ServiceSettings
 from headwater.backup.archive import Archive
 from headwater.backup.restore.cluster import plan_restore, restore
 from headwater.concurrency.clock import wall_ms
-from headwater.drill.standing import StandingWriter
+from headwater.drill.alert_state import StandingWriter
 from headwater.fleet.commands import CommandClient
 from headwater.fleet.records import CommandKind
 from headwater.kafka import clients

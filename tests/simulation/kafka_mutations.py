@@ -29,7 +29,7 @@ OF_KAFKA = (
     Mutation(
         name="resent-end-unnoticed",
         # The delayed original of a commit ends the producer's next transaction halfway.
-        module="headwater.kafka.health.resent_ends",
+        module="headwater.kafka.health.resent_commits",
         replace={"self.was_unanswered = True": "pass"},
         seeds=20,
         found_by=13,

@@ -14,7 +14,7 @@ import pytest
 from msgspec import msgpack
 
 from headwater.kafka.topics.setup import ALL, FLEET
-from streams.insights.cells import metric_key
+from streams.insights.aggregates import metric_key
 from streams.insights.samples import encode_sample
 from tests.support.insights import Player, made_up
 from tests.support.outside_reader import SCHEMAS, OutsideReader, PublishedSchemas, Unpublished

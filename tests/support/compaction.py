@@ -15,7 +15,7 @@ from headwater.log.large_patches import ReadEvents, encode_large, joined
 from headwater.log.records import Encoder, parse
 from headwater.log.snapshots.chunks import Fetch
 from headwater.log.snapshots.index_lists import apply_changes
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     POSITION_KEY,
     IndexEntry,
     Pointer,

@@ -6,8 +6,7 @@ import random
 from collections.abc import Sequence
 
 from headwater.fleet.records import Metric
-from streams.insights.board import Board, Windows
-from streams.insights.cells import metric_key
+from streams.insights.aggregates import metric_key
 from streams.insights.samples import (
     CommitSample,
     KindCounts,
@@ -16,6 +15,7 @@ from streams.insights.samples import (
     Sample,
     Tick,
 )
+from streams.insights.windows import Board, Windows
 
 WINDOWS = Windows(pane_ms=1_000, sliding_ms=4_000, grace_ms=500, keep_ms=60_000)
 T0 = 1_700_000_000_000

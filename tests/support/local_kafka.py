@@ -9,7 +9,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from headwater.local import LocalKafka
-from headwater.machine.process import began_at
+from headwater.local_machine.process import began_at
 
 
 def create(kafka: LocalKafka, topic: str, replicas: int) -> None:

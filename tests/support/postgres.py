@@ -25,8 +25,8 @@ from urllib.parse import urlsplit
 
 import psycopg
 
-from headwater.machine.paths import cache_dir
-from headwater.machine.process import Watchdog
+from headwater.local_machine.paths import cache_dir
+from headwater.local_machine.process import Watchdog
 
 _START_S = 120.0
 _STOP_S = 5.0

@@ -20,7 +20,7 @@ import psutil
 from benchmarks.child import ROOT as ROOT
 from benchmarks.child import checkout_environment
 from headwater import Config
-from headwater.machine.process import Child
+from headwater.local_machine.process import Child
 from headwater.process.supervise import ChildProcesses, child_environment
 from tests.support.progress import note_progress, show_processes
 

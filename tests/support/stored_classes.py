@@ -40,8 +40,8 @@ from headwater.recovery.history.snapshots import SnapshotInfo
 from headwater.recovery.predict import FleetPrediction, Prediction
 from headwater.recovery.rehearse import Rehearsed
 from headwater.shared import Resolution, VersionVector
+from headwater.state.change_summary import Changes
 from headwater.state.compare import Difference, Place
-from headwater.state.describe import Changes
 from headwater.state.runtime.ledger import RecordedEffect
 from headwater.state.values.objects import name_of
 from headwater.streams.snapshots import Decision

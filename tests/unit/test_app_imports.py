@@ -10,7 +10,7 @@ import pytest
 
 from headwater import Config
 from headwater.streams.insights import supervisor
-from headwater.streams.insights.board import Windows
+from headwater.streams.insights.windows import Windows
 from tests.support.processes import ROOT
 
 LIBRARIES = sysconfig.get_path("purelib")
@@ -33,7 +33,7 @@ import pickle, sys
 from importlib import import_module
 
 names = '''consumers.backup.status consumers.strategies consumers.strategies.app consumers.detectors
-    consumers.retention.plan streams.snapshots.offline streams.insights.board streams'''.split()
+    consumers.retention.plan streams.snapshots.offline streams.insights.windows streams'''.split()
 first, second = ([import_module(prefix + name) for name in names] for prefix in sys.argv[1:])
 from headwater.loader import load_app
 assert first == second == [load_app(name) for name in names]

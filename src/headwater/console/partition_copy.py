@@ -26,7 +26,7 @@ from headwater.log.snapshots.index_lists import (
     stage_of,
     stage_prefix,
 )
-from headwater.log.snapshots.proof import decode_entry
+from headwater.log.snapshots.integrity import decode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import next_life
 from headwater.recovery.index import IndexTail

@@ -35,8 +35,8 @@ from headwater.fleet.records import (
     RecoveryStatus,
     Severity,
 )
+from headwater.local_machine.process import Identity
 from headwater.log.chain import partition_of
-from headwater.machine.process import Identity
 from headwater.recovery.fallbacks import BACKUP, LOG, REPLICA
 
 _STOPPED_S, _RUNNING_S = 0.6, 0.02

@@ -10,9 +10,9 @@ import msgspec
 
 from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.loops import LoopThreads, Restart
+from headwater.drill.alert_state import StandingWriter
 from headwater.drill.model import DrillReport
 from headwater.drill.records import save_abandoned, save_report
-from headwater.drill.standing import StandingWriter
 from headwater.errors import HeadwaterError
 from headwater.fleet.clients import FleetProducer
 from headwater.fleet.failures.drills import ABANDONED, DrillRun

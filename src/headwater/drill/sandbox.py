@@ -52,7 +52,7 @@ from headwater.fleet.records import (
 from headwater.fleet.tables import read_tables
 from headwater.lifecycle.queries.finder import Selection
 from headwater.local.ports import choose_nodes
-from headwater.machine.process import Child, Identity
+from headwater.local_machine.process import Child, Identity
 from headwater.process.supervise import ChildProcesses, headwater_command
 from headwater.recovery import Recovered
 from headwater.state.values.codec import pack

@@ -34,7 +34,7 @@ from headwater.kafka.produce.writer import Headers
 from headwater.kafka.topics.identity import TopicWatch
 from headwater.kafka.topics.setup import AUDIT, FLEET, HEARTBEATS, OPERATIONS
 from headwater.log.chain import partition_of
-from headwater.wire.added import FIELDS_HEADER
+from headwater.wire.added_fields import FIELDS_HEADER
 
 log = logging.getLogger("headwater.fleet")
 

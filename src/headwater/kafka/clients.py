@@ -26,7 +26,7 @@ from headwater.kafka.errors import is_refused_login, mapped, to_headwater
 from headwater.kafka.health.client_log import ClientLog
 from headwater.kafka.health.leaders import KnownLeaders, LeaderSearch
 from headwater.kafka.health.quotas import Throttling
-from headwater.kafka.health.resent_ends import EndTxnLog
+from headwater.kafka.health.resent_commits import EndTxnLog
 from headwater.kafka.health.round_trips import REQUEST_TIMEOUT_S, round_trips_of
 from headwater.kafka.health.stranded import StrandedCheck
 from headwater.kafka.login.startup import with_tokens

@@ -11,9 +11,9 @@
 from headwater.local.brokers import prepare
 from headwater.local.cluster import LocalKafka, NodeStatus, Status
 from headwater.local.existing import ExistingKafka, kafka_or_existing
-from headwater.machine.kafka_clusters import SIZES, running_bootstrap_servers
-from headwater.machine.kafka_releases import VERSION, VERSIONS
-from headwater.machine.paths import backup_dir, cache_dir, data_dir
+from headwater.local_machine.kafka_clusters import SIZES, running_bootstrap_servers
+from headwater.local_machine.kafka_releases import VERSION, VERSIONS
+from headwater.local_machine.paths import backup_dir, cache_dir, data_dir
 
 __all__ = [
     "SIZES",

@@ -16,9 +16,9 @@ from headwater.local.diagnose import diagnose, read_tail
 from headwater.local.jars import Distribution, ensure_kafka
 from headwater.local.java import Java, find_java
 from headwater.local.probe import live_brokers, warm_up
-from headwater.machine.kafka_clusters import Cluster, write_running
-from headwater.machine.kafka_releases import VERSION, choose_version
-from headwater.machine.process import Child, Identity, spawn
+from headwater.local_machine.kafka_clusters import Cluster, write_running
+from headwater.local_machine.kafka_releases import VERSION, choose_version
+from headwater.local_machine.process import Child, Identity, spawn
 
 _POLL_S = 0.01
 #: Kafka writes this file last when it has closed a data directory, and removes it on opening.

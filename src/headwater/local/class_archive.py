@@ -25,7 +25,7 @@ from headwater.local.lock import file_lock
 from headwater.local.ports import choose_nodes
 from headwater.local.probe import live_brokers
 from headwater.local.progress import Progress
-from headwater.machine.process import Child, Watchdog, spawn
+from headwater.local_machine.process import Child, Watchdog, spawn
 
 logger = logging.getLogger(__name__)
 

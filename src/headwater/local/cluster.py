@@ -23,7 +23,7 @@ from headwater.local.diagnose import LOCKED
 from headwater.local.lock import file_lock, is_locked
 from headwater.local.ports import choose_nodes, require_free
 from headwater.local.settings import NO_SYNC
-from headwater.machine.kafka_clusters import (
+from headwater.local_machine.kafka_clusters import (
     LOOPBACK,
     SIZES,
     Cluster,
@@ -31,8 +31,8 @@ from headwater.machine.kafka_clusters import (
     live_processes,
     read_cluster,
 )
-from headwater.machine.kafka_releases import choose_version
-from headwater.machine.process import Identity, Watchdog
+from headwater.local_machine.kafka_releases import choose_version
+from headwater.local_machine.process import Identity, Watchdog
 
 logger = logging.getLogger(__name__)
 

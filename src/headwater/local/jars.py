@@ -31,8 +31,8 @@ from headwater.local.java import INSTALL_HINT
 from headwater.local.lock import file_lock
 from headwater.local.maven import MIRROR, MavenRepository, RepositoryBusy
 from headwater.local.progress import Progress
-from headwater.machine.kafka_releases import VERSION
-from headwater.machine.paths import cache_dir
+from headwater.local_machine.kafka_releases import VERSION
+from headwater.local_machine.paths import cache_dir
 
 _KAFKA = "org.apache.kafka:kafka_2.13"
 _LOGGER = "org.slf4j:slf4j-simple:1.7.36"

@@ -28,7 +28,7 @@ from pathlib import Path
 
 from headwater.errors import LocalKafkaError
 from headwater.local.settings import render, server_properties
-from headwater.machine.kafka_clusters import (
+from headwater.local_machine.kafka_clusters import (
     CLUSTER_FILE,
     RUNNING_FILE,
     BrokerNode,
@@ -37,7 +37,7 @@ from headwater.machine.kafka_clusters import (
     write_cluster_file,
     write_synced,
 )
-from headwater.machine.kafka_releases import VERSION
+from headwater.local_machine.kafka_releases import VERSION
 
 _OWNER_ONLY = 0o700
 #: Kafka reserves index files and segments; below this it would fail midway, with its data open.

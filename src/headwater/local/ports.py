@@ -7,7 +7,7 @@ import socket
 from collections.abc import Iterator, Sequence
 
 from headwater.errors import LocalKafkaError
-from headwater.machine.kafka_clusters import LOOPBACK, BrokerNode
+from headwater.local_machine.kafka_clusters import LOOPBACK, BrokerNode
 
 #: Tried first, so that a person can guess it.
 FAVOURITE = 9092

@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import struct
 
-from headwater.machine.kafka_clusters import LOOPBACK
+from headwater.local_machine.kafka_clusters import LOOPBACK
 
 _METADATA, _METADATA_VERSION = 3, 2
 _INIT_PRODUCER_ID, _INIT_PRODUCER_ID_VERSION = 22, 0

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from headwater.machine.kafka_clusters import BrokerNode
+from headwater.local_machine.kafka_clusters import BrokerNode
 
 #: What keeps a broker at about 150 MB and its start under a second.
 _LEAN = {

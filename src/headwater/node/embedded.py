@@ -33,7 +33,7 @@ from headwater.config.convert import DurationLike, as_address, as_count, as_dura
 from headwater.diagnostics.text import install_hint, keep_loggers_enabled
 from headwater.errors import ConfigError, LocalKafkaError, describe
 from headwater.local.lock import file_lock
-from headwater.machine.paths import nodes_dir
+from headwater.local_machine.paths import nodes_dir
 from headwater.node import SHUTDOWN_S
 from headwater.node.debugger import allowing_breakpoints
 from headwater.node.hosted import AgentKind, HostedAgent, by_every_name, kinds_of

@@ -70,7 +70,7 @@ def _backup(environ: Environment, options: Arguments) -> Arguments:
 
 def _insights(environ: Environment, options: Arguments) -> Arguments:
     try:
-        windows = load_app("streams.insights.board").Windows.from_options(**options)
+        windows = load_app("streams.insights.windows").Windows.from_options(**options)
     except ValueError as error:
         raise WrongOptions(str(error)) from None
     return _plain(environ, {"environ": environ, "windows": windows})

@@ -19,7 +19,7 @@ from typing import Self
 from headwater.concurrency.clock import PolledTimeout, back_off
 from headwater.config import Config
 from headwater.config.sources import EMPTY
-from headwater.machine.process import Child, Watchdog, spawn
+from headwater.local_machine.process import Child, Watchdog, spawn
 from headwater.process.signals import STOPS, handling
 
 log = logging.getLogger("headwater")

@@ -44,7 +44,7 @@ from headwater.log.lifecycle.entry import (
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.races import Losers
 from headwater.log.records import parse
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
     IndexEntry,
     check_time,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     INCREMENTAL,
     PROOF_ERRORS,
     IndexEntry,

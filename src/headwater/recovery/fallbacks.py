@@ -33,7 +33,7 @@ from headwater.log.fold import FoldedAgent, Head, fold, genesis, new_agent
 from headwater.log.large_patches import ReadEvents, joined
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     INCREMENTAL,
     PROOF_ERRORS,
     IndexEntry,

@@ -35,7 +35,7 @@ from headwater.log.snapshots.index_pages import (
     decode_root,
     is_paged,
 )
-from headwater.log.snapshots.proof import POSITION_KEY, IndexEntry, decode_entry
+from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.wire import codec
 

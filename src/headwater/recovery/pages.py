@@ -40,7 +40,7 @@ from headwater.log.snapshots.index_pages import (
     offset_in,
     page_number,
 )
-from headwater.log.snapshots.proof import POSITION_KEY
+from headwater.log.snapshots.integrity import POSITION_KEY
 
 _FIRST_LOOK, _FURTHER = 8, 8
 _CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32

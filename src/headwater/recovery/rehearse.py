@@ -27,8 +27,8 @@ from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import StateChange, parse
 from headwater.recovery.recover import Failed, OnProgress, Recovery
 from headwater.recovery.replay import Replay, begin_at_oldest
+from headwater.state.change_summary import describe
 from headwater.state.compare import Difference, compare
-from headwater.state.describe import describe
 from headwater.state.ids import is_built_in
 from headwater.state.model import FIELDS, AgentState, Document, document_of, state_hash
 from headwater.state.patch import Op, apply_patch, decode_patch

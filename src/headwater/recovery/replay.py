@@ -27,7 +27,7 @@ from headwater.log.fold import (
 )
 from headwater.log.lifecycle.deletions import ERASES
 from headwater.log.records import SKIPPED, StateChange, parse
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
     IndexEntry,
     check_head,
@@ -40,7 +40,7 @@ from headwater.recovery.chains import SnapshotChain, walk_back
 from headwater.recovery.fallbacks import head_before
 from headwater.recovery.history.past import Missing
 from headwater.recovery.recover import OnProgress, Recovery
-from headwater.state.describe import describe
+from headwater.state.change_summary import describe
 from headwater.state.patch import decode_patch
 
 NOT_APPLICABLE = "not applicable"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from headwater.errors import PathItem, format_path
-from headwater.state.describe import Changes, describe
+from headwater.state.change_summary import Changes, describe
 from headwater.state.diff import diff
 from headwater.state.model import FIELDS, Document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, Op

@@ -16,7 +16,7 @@ from headwater.errors import InvalidState, UndecodableRecord
 from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import FoldedAgent, apply_stored, new_agent
 from headwater.log.snapshots.chunks import Fetch, decode_snapshot
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     FULL,
     INCREMENTAL,
     Snapshot,

@@ -32,7 +32,7 @@ from headwater.log.checkpoints import (
     is_state_key,
 )
 from headwater.log.snapshots.chunks import is_chunk_key, seal
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     POSITION_KEY,
     PROOF_ERRORS,
     IndexEntry,

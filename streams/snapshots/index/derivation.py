@@ -19,7 +19,7 @@ from headwater.log.lifecycle.entry import (
 )
 from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.snapshots.index_lists import ADDED, AgentFacts, Rows, rows_of
-from headwater.log.snapshots.proof import IndexEntry, decode_entry
+from headwater.log.snapshots.integrity import IndexEntry, decode_entry
 
 UNREADABLE = AgentFacts(exists=True)
 """Of an agent whose entry is undecodable."""

@@ -20,7 +20,7 @@ from headwater.errors import Conflict, UndecodableRecord, Unprovable, Unsupporte
 from headwater.log.chain import NO_RECORD
 from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import PATCHING, Admission, Head, admit, advance, genesis
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     INCREMENTAL,
     PROOF_ERRORS,
     IndexEntry,

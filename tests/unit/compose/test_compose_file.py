@@ -24,8 +24,8 @@ from headwater.config.services import VARIABLES
 from headwater.config.sources import TABLES
 from headwater.demo.auditor import Auditor
 from headwater.local.ports import FAVOURITE
-from headwater.machine.kafka_clusters import BrokerNode
-from headwater.machine.paths import retention_dir
+from headwater.local_machine.kafka_clusters import BrokerNode
+from headwater.local_machine.paths import retention_dir
 from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 

@@ -12,7 +12,7 @@ from headwater.cli import cli
 from headwater.config.services import VARIABLES
 from headwater.console.access import TOKEN_VARIABLE
 from headwater.kafka import clients
-from headwater.machine.paths import retention_dir
+from headwater.local_machine.paths import retention_dir
 from headwater.node import SHUTDOWN_S
 from headwater.node.hosted import load_kinds
 from headwater.process.endpoint import PATHS

@@ -8,8 +8,8 @@ import pytest
 
 from headwater.errors import LocalKafkaError
 from headwater.local import brokers
-from headwater.machine.kafka_clusters import BrokerNode, Cluster
-from headwater.machine.process import spawn
+from headwater.local_machine.kafka_clusters import BrokerNode, Cluster
+from headwater.local_machine.process import spawn
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's process states")
 

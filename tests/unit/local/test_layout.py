@@ -11,14 +11,14 @@ from headwater.errors import LocalKafkaError
 from headwater.local import layout
 from headwater.local.jars import VERSION
 from headwater.local.layout import open_directory, write_cluster
-from headwater.machine.kafka_clusters import (
+from headwater.local_machine.kafka_clusters import (
     BrokerNode,
     Cluster,
     read_cluster,
     read_running,
     write_running,
 )
-from headwater.machine.process import Identity, began_at
+from headwater.local_machine.process import Identity, began_at
 
 NODE = BrokerNode(id=1, port=9092, controller_port=9093)
 

@@ -9,7 +9,7 @@ import pytest
 
 from headwater.errors import LocalKafkaError
 from headwater.local.ports import choose_nodes, is_free
-from headwater.machine.kafka_clusters import BrokerNode
+from headwater.local_machine.kafka_clusters import BrokerNode
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from headwater.local.settings import render, running_properties, server_properties
-from headwater.machine.kafka_clusters import BrokerNode
+from headwater.local_machine.kafka_clusters import BrokerNode
 
 
 def nodes(count: int) -> list[BrokerNode]:

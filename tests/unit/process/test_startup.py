@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from headwater.machine.process import Watchdog
+from headwater.local_machine.process import Watchdog
 from headwater.process import startup
 from headwater.process.supervise import ChildProcesses
 from tests.support.processes import ROOT, eventually

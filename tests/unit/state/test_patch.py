@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from headwater.errors import ChangeRejected, UndecodableRecord, UnsupportedValue
-from headwater.state.describe import Changes, describe, heaviest_change
+from headwater.state.change_summary import Changes, describe, heaviest_change
 from headwater.state.model import Document, new_document
 from headwater.state.patch import (
     APPEND,

@@ -118,9 +118,9 @@ def _run_drill(
     node_id: str | None = None,
     yes: bool = False,
 ) -> Exit:
+    from headwater.drill.alert_state import StandingWriter
     from headwater.drill.observer import DrillStopped
     from headwater.drill.recording import DrillRecorder
-    from headwater.drill.standing import StandingWriter
 
     if shadow == (node_id is not None):
         where = "--shadow, or --node NODE" if kind in ON_REAL_NODES else "--shadow"
@@ -165,7 +165,7 @@ def _run_drill(
 
 def _planned(kind: str, node_id: str | None, targets: DrillTargets) -> DrillReport:
     from headwater.drill.model import DrillReport
-    from headwater.drill.on_shadows import new_drill_id
+    from headwater.drill.shadow_drill import new_drill_id
 
     return DrillReport(
         drill_id=new_drill_id(),
@@ -219,7 +219,7 @@ def _on_shadows(
     stop: threading.Event,
     on_begin: Callable[[DrillReport], None],
 ) -> DrillReport:
-    from headwater.drill.on_shadows import hold_on_shadows
+    from headwater.drill.shadow_drill import hold_on_shadows
 
     with progress() as advance:
         return hold_on_shadows(
@@ -243,7 +243,7 @@ def _on_node(
     stop: threading.Event,
     on_begin: Callable[[DrillReport], None],
 ) -> DrillReport:
-    from headwater.drill.real_node import find_victim, hold_on_node
+    from headwater.drill.node_drill import find_victim, hold_on_node
 
     with stop_signals(Exit.FAILED):  # there is nothing to clean up yet, so a signal ends the prompt
         victim = find_victim(client, node_id)
@@ -314,8 +314,8 @@ def history(last: int, as_json: bool) -> None:
 @change_options
 def forget(kind: str, dry_run: bool, yes: bool, reason: str, as_json: bool) -> None:
     """Stop expecting a drill, and end its alerts."""
+    from headwater.drill.alert_state import forget_drill
     from headwater.drill.records import save_abandoned
-    from headwater.drill.standing import forget_drill
 
     config = fleet_config()
     if is_done := confirm(f"forget drill {kind}, and end its alerts", yes=yes, dry_run=dry_run):

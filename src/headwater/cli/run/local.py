@@ -222,7 +222,7 @@ def existing_kafka(brokers: int | None, temporary: bool, *, from_app: bool = Fal
 
 def _is_vacant(address: str) -> bool:
     """Whether these brokers are all on this machine, and none of them is running."""
-    from headwater.machine.kafka_clusters import LOOPBACK
+    from headwater.local_machine.kafka_clusters import LOOPBACK
 
     local = re.compile(rf"(?:\w+://)?(localhost|{re.escape(LOOPBACK)})(?::(\d{{1,5}}))?")
     for each in address.split(","):
@@ -266,7 +266,7 @@ def backup_address(config: Config, partitions: int, temporary: LocalKafka | None
     """Where the backup goes; None if that has to be configured: processes on other machines could
     not read a directory of this one. That of a ``temporary`` Kafka is deleted with its data.
     """
-    from headwater.machine.kafka_clusters import LOOPBACK
+    from headwater.local_machine.kafka_clusters import LOOPBACK
 
     if config.backup or not is_installed("fsspec"):
         return config.backup
@@ -469,7 +469,7 @@ _data_dir_option = click.option(
 
 
 def _offered_version(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    from headwater.machine.kafka_releases import choose_version
+    from headwater.local_machine.kafka_releases import choose_version
 
     try:
         return choose_version(value) if value else None

@@ -98,7 +98,7 @@ def run(
         return _supervise(classes, node_id, grace.total_seconds(), options)
     try:
         from headwater.kafka.topics.settings_cache import checking_once
-        from headwater.machine.paths import nodes_dir
+        from headwater.local_machine.paths import nodes_dir
         from headwater.node.debugger import allowing_breakpoints, skip_breakpoints
         from headwater.node.hosted import load_kinds
         from headwater.node.node import NodeSettings, connect_node

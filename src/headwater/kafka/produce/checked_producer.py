@@ -24,7 +24,7 @@ from headwater.concurrency.clock import suspended_clock
 from headwater.errors import HeadwaterError
 from headwater.kafka.errors import CLOSED, NO_OFFSET, ResentEnd
 from headwater.kafka.headers import with_headers
-from headwater.kafka.health.resent_ends import EndTxnLog
+from headwater.kafka.health.resent_commits import EndTxnLog
 
 _IDLE_S = 60.0
 """Brokers forget an idle producer after `producer.id.expiration.ms`, by default a day."""

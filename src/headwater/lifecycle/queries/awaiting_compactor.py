@@ -37,8 +37,8 @@ from headwater.log.snapshots.index_lists import (
     rows_of,
     stage_prefix,
 )
+from headwater.log.snapshots.integrity import POSITION_KEY
 from headwater.log.snapshots.life_table import LifeTable
-from headwater.log.snapshots.proof import POSITION_KEY
 from headwater.recovery import Recovery
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated
 

@@ -61,7 +61,7 @@ from headwater.log.snapshots.index_lists import (
     stage_prefix,
     wait_prefix,
 )
-from headwater.log.snapshots.proof import IndexEntry
+from headwater.log.snapshots.integrity import IndexEntry
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import (
     agent_lives,

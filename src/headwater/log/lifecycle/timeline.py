@@ -32,7 +32,7 @@ from headwater.log.lifecycle.step_marks import (
 )
 from headwater.log.lifecycle.waits import QUESTION, open_question, shown_topics, wait_site
 from headwater.log.records import StateChange
-from headwater.state.describe import describe
+from headwater.state.change_summary import describe
 from headwater.state.model import Document
 from headwater.state.patch import APPEND, REMOVE, SET, Op
 from headwater.state.runtime.entries import NEXT, RUNTIME, runtime_of

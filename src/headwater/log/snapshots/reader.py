@@ -7,7 +7,7 @@ from typing import Protocol
 
 from headwater.errors import InvalidState
 from headwater.log.snapshots.chunks import Fetch, decode_snapshot
-from headwater.log.snapshots.proof import IndexEntry, Pointer, Snapshot, check_pointer
+from headwater.log.snapshots.integrity import IndexEntry, Pointer, Snapshot, check_pointer
 
 MISSING = "missing"
 """The check of the :class:`InvalidState` for a snapshot that does not exist, or no longer."""

@@ -45,7 +45,7 @@ from headwater.kafka.produce.delivery import DeliveryReport
 from headwater.kafka.topics.setup import HEARTBEATS
 from headwater.log.chain import partition_of
 from headwater.wire import FORMAT, codec
-from headwater.wire.added import added_headers
+from headwater.wire.added_fields import added_headers
 
 log = logging.getLogger("headwater.lease")
 

@@ -8,7 +8,7 @@ from headwater.errors import RetryableError, TooLarge, Unavailable
 from headwater.log.large_patches import MAX_PATCH_BYTES, PART_BYTES, cut, encode_large
 from headwater.producer.publish.markers import Sent, send_notes
 from headwater.producer.sessions.context import Context
-from headwater.state.describe import heaviest_change
+from headwater.state.change_summary import heaviest_change
 from headwater.state.patch import decode_patch
 
 LONGEST_S = 600.0

@@ -13,7 +13,7 @@ from headwater.errors import InvalidState, UndecodableRecord, Unprovable
 from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.records import parse
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
     IndexEntry,
     Pointer,

@@ -14,7 +14,7 @@ from headwater.errors import AgentNotFound, ConfigError
 from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.chunks import is_chunk_key
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     INCREMENTAL,
     PROOF_ERRORS,
     Pointer,
@@ -27,7 +27,7 @@ from headwater.recovery.chains import SnapshotChain
 from headwater.recovery.history.past import Past
 from headwater.recovery.history.time_travel import past_of
 from headwater.recovery.recover import Recovery
-from headwater.state.describe import Changes, describe
+from headwater.state.change_summary import Changes, describe
 from headwater.state.patch import decode_patch
 from headwater.wire import codec
 

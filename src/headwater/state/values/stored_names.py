@@ -28,6 +28,7 @@ STORED_MODULES = {
     "headwater.recovery.fallbacks": "headwater.recovery.layers",
     "headwater.recovery.history.past": "headwater.recovery.past",
     "headwater.recovery.history.snapshots": "headwater.recovery.listing",
+    "headwater.state.change_summary": "headwater.state.describe",
     "headwater.state.runtime.inbox": "headwater.state.inbox",
     "headwater.state.runtime.ledger": "headwater.state.ledger",
     "headwater.state.runtime.lifecycle": "headwater.state.life",

@@ -13,7 +13,7 @@ from headwater.cli import cli
 from headwater.cli.run.service_options import BY_SERVICE, options_only
 from headwater.config.services import VARIABLES
 from headwater.process.services import SERVICES
-from streams.insights.board import Windows
+from streams.insights.windows import Windows
 
 APPS = {
     "compact": "streams.snapshots",

@@ -19,8 +19,8 @@ from headwater.fleet.processes import live_by_role
 from headwater.fleet.records import ProcessRole
 from headwater.local import data_dir
 from headwater.local.layout import make_directory, new_id, write_cluster
-from headwater.machine.kafka_clusters import BrokerNode, Cluster, write_running
-from headwater.machine.process import Identity, began_at
+from headwater.local_machine.kafka_clusters import BrokerNode, Cluster, write_running
+from headwater.local_machine.process import Identity, began_at
 from headwater.process.services import missing_services
 
 BROKERS = tuple(BrokerNode(id=n, port=29_090 + n, controller_port=29_190 + n) for n in (1, 2, 3))

@@ -13,7 +13,7 @@ from headwater.log.fold import Head
 from headwater.log.records import encode_long
 from headwater.log.snapshots import encoding
 from headwater.log.snapshots.chunks import seal
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     IndexEntry,
     Pointer,
     Snapshot,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from headwater.log.snapshots.proof import check_time
+from headwater.log.snapshots.integrity import check_time
 
 DAY = 86_400_000
 NOW = 1_700_000_000_000

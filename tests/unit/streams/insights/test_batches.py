@@ -4,10 +4,10 @@ import random
 
 import pytest
 
+from streams.insights.aggregates import metric_key
 from streams.insights.batches import SampleBatch, take_samples
-from streams.insights.board import Windows
-from streams.insights.cells import metric_key
 from streams.insights.samples import NodeSample, Tick
+from streams.insights.windows import Windows
 from tests.support.insights import T0, Player, made_up
 
 START_MS = 6_000_000

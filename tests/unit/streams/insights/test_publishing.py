@@ -7,9 +7,9 @@ import pytest
 
 from headwater.config.services import PUBLISHING_STRATEGIES
 from headwater.fleet.metrics import MetricTable
-from streams.insights.board import Board, Windows
-from streams.insights.cells import metric_key
+from streams.insights.aggregates import metric_key
 from streams.insights.samples import Tick
+from streams.insights.windows import Board, Windows
 from tests.support.insights import T0, WINDOWS, Player, beat, made_up
 
 

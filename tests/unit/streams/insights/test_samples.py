@@ -20,7 +20,7 @@ from headwater.fleet.records import (
     Resources,
     Severity,
 )
-from streams.insights.cells import bucket_figures, figures
+from streams.insights.aggregates import bucket_figures, figures
 from streams.insights.samples import (
     KindCounts,
     Tick,

@@ -37,7 +37,7 @@ from headwater.fleet.records import (
 from headwater.fleet.routes.table import RouteTable
 from headwater.log.fold import new_agent
 from headwater.log.snapshots.chunks import seal
-from headwater.log.snapshots.proof import Snapshot, full_snapshot, snapshot_key
+from headwater.log.snapshots.integrity import Snapshot, full_snapshot, snapshot_key
 from headwater.state.values.codec import pack
 from tests.support.damage import flipped
 

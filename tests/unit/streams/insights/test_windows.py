@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from headwater.fleet.records import Metric
-from streams.insights.board import Board, Windows
-from streams.insights.cells import metric_key
+from streams.insights.aggregates import metric_key
 from streams.insights.samples import OutcomeSample, Tick
+from streams.insights.windows import Board, Windows
 from tests.support.insights import T0, WINDOWS, Player, beat, commit, made_up
 
 FAR = T0 + 10**6

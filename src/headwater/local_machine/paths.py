@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from headwater.machine.kafka_releases import VERSION, choose_version, series
+from headwater.local_machine.kafka_releases import VERSION, choose_version, series
 
 
 def cache_dir() -> Path:

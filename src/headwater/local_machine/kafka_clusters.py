@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from headwater.errors import LocalKafkaError
-from headwater.machine.kafka_releases import VERSION, VERSIONS
-from headwater.machine.paths import data_dir
-from headwater.machine.process import Identity
+from headwater.local_machine.kafka_releases import VERSION, VERSIONS
+from headwater.local_machine.paths import data_dir
+from headwater.local_machine.process import Identity
 
 CLUSTER_FILE = "cluster.json"
 RUNNING_FILE = "running.json"

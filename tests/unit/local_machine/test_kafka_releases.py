@@ -7,7 +7,7 @@ from headwater.cli.run.local import kafka
 from headwater.errors import LocalKafkaError
 from headwater.local import VERSION, VERSIONS, data_dir
 from headwater.local.jars import locked_jars
-from headwater.machine.kafka_releases import choose_version
+from headwater.local_machine.kafka_releases import choose_version
 
 
 def test_existing_data_is_upgraded_to_another_series_only_on_request(monkeypatch):

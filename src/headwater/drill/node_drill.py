@@ -17,11 +17,11 @@ from headwater.concurrency.clock import wall_ms
 from headwater.drill.faults import IntermittentStop
 from headwater.drill.model import NODE_FAILURE, TYPES, DrillReport, DrillTargets, judge
 from headwater.drill.observer import FleetObserver
-from headwater.drill.on_shadows import milliseconds, new_drill_id, patience_s
+from headwater.drill.shadow_drill import milliseconds, new_drill_id, patience_s
 from headwater.errors import DrillNotHeld
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import AgentReport, RecoveryStatus, RouteStatus
-from headwater.machine.process import Identity, began_at
+from headwater.local_machine.process import Identity, began_at
 from headwater.recovery import Recovered
 
 _ASK_S = 2.0

@@ -8,13 +8,13 @@ import subprocess
 import sys
 from pathlib import Path
 
-from headwater.machine.process import Identity, began_at, spawn
+from headwater.local_machine.process import Identity, began_at, spawn
 from tests.support.processes import eventually
 
 OWNER = """
 import os, sys, time
 from pathlib import Path
-from headwater.machine.process import Watchdog, spawn
+from headwater.local_machine.process import Watchdog, spawn
 scratch = Path(sys.argv[1])
 watchdog = Watchdog(scratch)
 child = spawn(["sleep", "60"], scratch.parent / "log", environment=os.environ, group=watchdog.group)

@@ -16,7 +16,7 @@ import msgspec
 from headwater.config.services import PUBLISHING_STRATEGIES
 from headwater.fleet.records import Metric
 
-from .cells import Total
+from .aggregates import Total
 from .samples import CommitSample, NodeSample, OutcomeSample
 from .sources import (
     Pane,

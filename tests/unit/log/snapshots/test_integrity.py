@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from headwater.errors import InvalidState
 from headwater.log.fold import FoldedAgent, apply_stored, new_agent
 from headwater.log.snapshots.chunks import Sealed, decode_snapshot, seal
-from headwater.log.snapshots.proof import (
+from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
     IndexEntry,
     Pointer,
@@ -134,7 +134,7 @@ def test_the_payload_of_a_changed_copy_is_checked() -> None:
 def test_a_payload_is_hashed_until_it_has_matched_once() -> None:
     read = replace(_increment(GOOD))
     corrupt = replace(read, payload=b"x")
-    with mock.patch("headwater.log.snapshots.proof.sha256", wraps=sha256) as hashed:
+    with mock.patch("headwater.log.snapshots.integrity.sha256", wraps=sha256) as hashed:
         for _ in range(2):
             check_payload(read)
             with pytest.raises(InvalidState, match="checksum"):
