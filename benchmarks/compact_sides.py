@@ -10,7 +10,7 @@ import headwater
 from benchmarks.cluster import config_of, read_all
 from benchmarks.compaction import Positions
 from benchmarks.measure import Meter, per_event, percentile
-from headwater.log.snapshots.integrity import POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.process.program import settled
 from headwater.process.startup import prepare_process
 from headwater.recovery import Failed

@@ -17,7 +17,7 @@ from confluent_kafka import Consumer, TopicPartition
 from benchmarks.child import checkout_environment
 from benchmarks.cluster import is_end, raw_consumer
 from headwater.config import Config
-from headwater.log.snapshots.integrity import POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.process.program import stop_on_signal
 from headwater.process.supervise import ChildProcesses, child_environment
 from headwater.wire import codec

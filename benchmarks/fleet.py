@@ -16,7 +16,7 @@ from benchmarks.year_fill import fill, name_of
 from headwater.config import Config
 from headwater.kafka.topics.setup import connect_topics
 from headwater.log.chain import partition_of
-from headwater.log.snapshots.integrity import decode_entry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.patch import SET, encode_patch
 
 STATE_KEYS = 50

@@ -24,7 +24,7 @@ from benchmarks.settling import Size, settled, size_of
 from consumers.retention import Retention, RetentionPolicy
 from headwater.config import Config
 from headwater.kafka.topics.setup import connect_topics
-from headwater.log.snapshots.integrity import decode_entry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.patch import APPEND, SET, Op, encode_patch
 
 ROUNDS = 3

@@ -38,15 +38,14 @@ from headwater.log.lifecycle.entry import (
 from headwater.log.lifecycle.waits import wait_names
 from headwater.log.messages.inboxes import inbox_id
 from headwater.log.snapshots.chunks import seal
-from headwater.log.snapshots.index_lists import ADDED, Rows, rows_of
-from headwater.log.snapshots.integrity import (
+from headwater.log.snapshots.encoding import IndexEntry, Pointer
+from headwater.log.snapshots.full_and_incremental import (
     OWNER_KEY,
     POSITION_KEY,
-    IndexEntry,
-    Pointer,
     encode_entry,
     full_snapshot,
 )
+from headwater.log.snapshots.index_lists import ADDED, Rows, rows_of
 from headwater.state.model import new_document
 from headwater.state.runtime.entries import NEXT, RUNTIME
 from headwater.state.runtime.lifecycle import START, StartRecord

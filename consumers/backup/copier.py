@@ -41,14 +41,9 @@ from headwater.errors import ConfigError, CorruptData, TooLarge, Unavailable, Un
 from headwater.log.checkpoints import decode_state, is_held_key, is_state_key
 from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
-from headwater.log.snapshots.integrity import (
-    FULL,
-    POSITION_KEY,
-    PROOF_ERRORS,
-    Snapshot,
-    check_payload,
-    decode_entry,
-)
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.full_and_incremental import FULL, POSITION_KEY, decode_entry
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_payload
 from headwater.tiers import Tier
 from headwater.wire import codec
 

@@ -23,7 +23,7 @@ from headwater.errors import CorruptData, KeyNotFound, UndecodableRecord
 from headwater.log.checkpoints import decode_checkpoint, decode_state, is_state_key
 from headwater.log.lifecycle.deletions import decode_deletion, is_deletion_key
 from headwater.log.lifecycle.entry import LIFE_KEY, decode_life
-from headwater.log.snapshots.integrity import decode_entry, version_in
+from headwater.log.snapshots.full_and_incremental import decode_entry, version_in
 from headwater.tiers import Tier
 
 RECENT = 20_000

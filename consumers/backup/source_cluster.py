@@ -28,8 +28,8 @@ from headwater.kafka.topics.positions import PositionCheck
 from headwater.local import backup_dir
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.log.snapshots.index_pages import USUAL_TAIL
-from headwater.log.snapshots.integrity import POSITION_KEY
 from headwater.recovery.log_reader import LogReader
 from headwater.tiers import open_tier
 from headwater.wire import FORMAT

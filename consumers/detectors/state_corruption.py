@@ -11,7 +11,8 @@ from headwater.errors import InvalidState, UndecodableRecord
 from headwater.fleet.components import agent_component
 from headwater.fleet.records import FailureType, Heartbeat, ProcessRole
 from headwater.log.snapshots.chunks import Fetch, decode_snapshot
-from headwater.log.snapshots.integrity import FULL, INCREMENTAL, check_payload, split_patches
+from headwater.log.snapshots.full_and_incremental import FULL, INCREMENTAL
+from headwater.log.snapshots.integrity import check_payload, split_patches
 from headwater.state.model import check_structure, state_hash
 from headwater.state.patch import decode_patch
 from headwater.state.values.codec import decode

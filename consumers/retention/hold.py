@@ -18,7 +18,9 @@ from headwater.log.checkpoints import (
 )
 from headwater.log.fold import FoldedAgent
 from headwater.log.snapshots.chunks import Sealed, seal
-from headwater.log.snapshots.integrity import Pointer, Snapshot, fold_to_version, full_snapshot
+from headwater.log.snapshots.encoding import Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import full_snapshot
+from headwater.log.snapshots.integrity import fold_to_version
 from headwater.recovery import Recovery
 from headwater.recovery.history.time_travel import at
 from headwater.wire import codec

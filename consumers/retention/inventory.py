@@ -17,7 +17,7 @@ from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint, decode_stat
 from headwater.log.lifecycle.deletions import Deletion, decode_deletion, is_deletion_key, used_at
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, decode_life
 from headwater.log.messages.inboxes import is_inbox
-from headwater.log.snapshots.integrity import INCREMENTAL, POSITION_KEY, decode_entry
+from headwater.log.snapshots.full_and_incremental import INCREMENTAL, POSITION_KEY, decode_entry
 from headwater.state.runtime.belongings import ATTACHED
 from headwater.wire import codec
 

@@ -11,7 +11,7 @@ from headwater.backup.pin import BackupPin
 from headwater.log.checkpoint_markers import CheckpointType
 from headwater.log.checkpoints import id_by_policy
 from headwater.log.lifecycle.deletions import Deletion
-from headwater.log.snapshots.integrity import FULL, INCREMENTAL
+from headwater.log.snapshots.full_and_incremental import FULL, INCREMENTAL
 
 HELD = "HELD"
 """The kind of a full snapshot that belongs to checkpoints only."""

@@ -22,15 +22,9 @@ from headwater.log.lifecycle.deletions import DELETED, Deletion, decode_deletion
 from headwater.log.lifecycle.entry import LIFE_KEY, after_missed_deletion, encode_life
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import SKIPPED, StateChange
-from headwater.log.snapshots.integrity import (
-    PROOF_ERRORS,
-    IndexEntry,
-    Pointer,
-    check_head,
-    decode_entry,
-    encode_entry,
-    version_in,
-)
+from headwater.log.snapshots.encoding import IndexEntry, Pointer
+from headwater.log.snapshots.full_and_incremental import decode_entry, encode_entry, version_in
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_head
 from headwater.log.snapshots.life_table import life_in
 from headwater.wire import codec
 

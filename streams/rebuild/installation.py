@@ -50,8 +50,9 @@ from headwater.kafka.topics.positions import (
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.messages.source_progress import progress_id
 from headwater.log.skips import encode_skip
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.log.snapshots.index_lists import decode_rows
-from headwater.log.snapshots.integrity import POSITION_KEY, PROOF_ERRORS
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.upgrade.lock import UpgradeLock
 from headwater.upgrade.spool import LogRecord
 from headwater.upgrade.topic_set import Ranges, TopicSet

@@ -24,7 +24,8 @@ from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, life_in, ops_in
 from headwater.log.messages.inboxes import MAX_BATCH, inbox_id, is_inbox, messages_of
 from headwater.log.messages.source_progress import PROGRESS_PREFIX, SourceProgress
 from headwater.log.records import READERS
-from headwater.log.snapshots.integrity import IndexEntry, decode_entry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.model import Document
 from headwater.state.runtime.inbox import InboxCursor
 from headwater.state.runtime.lifecycle import outcome_of

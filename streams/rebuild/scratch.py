@@ -19,8 +19,9 @@ from headwater.log.lifecycle.deletions import ERASED, decode_deletion, is_deleti
 from headwater.log.messages.dead_letters import decode_letter
 from headwater.log.records import StateChange
 from headwater.log.skips import Skip
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry
 from headwater.log.snapshots.index_lists import Rows
-from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry, decode_entry
 
 from ..snapshots.store import Committed, decode_position
 from ..snapshots.tracked import Position

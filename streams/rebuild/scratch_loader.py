@@ -20,7 +20,8 @@ from headwater.log.lifecycle.causes import parse_skip
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.records import parse
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
-from headwater.log.snapshots.integrity import PROOF_ERRORS, version_in
+from headwater.log.snapshots.full_and_incremental import version_in
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 
 from .scratch import ScratchStore
 

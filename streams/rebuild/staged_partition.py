@@ -29,14 +29,10 @@ from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots.chunks import is_chunk_key
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry, version_in
 from headwater.log.snapshots.index_lists import encode_rows
-from headwater.log.snapshots.integrity import (
-    POSITION_KEY,
-    PROOF_ERRORS,
-    IndexEntry,
-    decode_entry,
-    version_in,
-)
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.upgrade.spool import Spool, SpooledLog
 

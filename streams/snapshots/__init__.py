@@ -3,7 +3,7 @@
 ``headwater compact`` runs one instance. Several instances share the partitions.
 """
 
-from headwater.log.snapshots.integrity import Pointer
+from headwater.log.snapshots.encoding import Pointer
 
 from .compactor import Compactor, CompactorStats, PartitionStats, to_json
 from .partition import Bounds, Timing

@@ -64,6 +64,8 @@ from headwater.log.lifecycle.entry import (
 from headwater.log.messages.dead_letters import DeadLetter, Header, dead_letter
 from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.records import NO_PATCH, READERS, SKIPPED, StateChange, parse
+from headwater.log.snapshots.encoding import IndexEntry, Pointer
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.log.snapshots.index_lists import (
     PUT,
     UNMARKED,
@@ -75,7 +77,6 @@ from headwater.log.snapshots.index_lists import (
     rows_of,
     wait_rows,
 )
-from headwater.log.snapshots.integrity import IndexEntry, Pointer, decode_entry
 from headwater.log.snapshots.life_table import LifeTable
 
 from .checkpoints.known_ids import NotedCheckpoints

@@ -17,13 +17,11 @@ from headwater.log.checkpoints import checkpoint_key, encode_checkpoint
 from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
 from headwater.log.messages.dead_letters import encode_letter
 from headwater.log.snapshots.chunks import Sealed, seal
-from headwater.log.snapshots.integrity import (
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import (
     FULL,
     INCREMENTAL,
     POSITION_KEY,
-    IndexEntry,
-    Pointer,
-    Snapshot,
     encode_entry,
 )
 from headwater.log.snapshots.reader import SnapshotReader

@@ -20,17 +20,14 @@ from headwater.errors import (
 )
 from headwater.log.chain import NO_RECORD
 from headwater.log.fold import FoldedAgent, Head, apply_all, decode_stored, restored_agent
-from headwater.log.snapshots.integrity import (
-    PROOF_ERRORS,
-    Pointer,
-    Snapshot,
-    check_payload,
+from headwater.log.snapshots.encoding import Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import (
     full_snapshot,
     increment,
     merge_payloads,
     pack_patches,
-    split_patches,
 )
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_payload, split_patches
 from headwater.state.model import validate
 from headwater.state.patch import decode_patch
 from headwater.state.values.codec import shallow

@@ -33,6 +33,7 @@ from headwater.kafka.topics.setup import connect_topics
 from headwater.log.lifecycle.deletions import copy_key, is_deletion_key
 from headwater.log.messages.dead_letters import MESSAGE_BYTES
 from headwater.log.skips import SKIP_KEY, Skip, decode_skip
+from headwater.log.snapshots.full_and_incremental import OWNER_KEY, POSITION_KEY
 from headwater.log.snapshots.index_lists import (
     CHANGES_KEY,
     WAITING,
@@ -54,7 +55,6 @@ from headwater.log.snapshots.index_pages import (
     encode_pointer,
     is_paged,
 )
-from headwater.log.snapshots.integrity import OWNER_KEY, POSITION_KEY
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.wire import codec
 

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, Protocol, runtime_checkable
 
 from headwater.errors import ConfigError
 from headwater.loader import installed_plugins
-from headwater.log.snapshots.integrity import Pointer
+from headwater.log.snapshots.encoding import Pointer
 from headwater.recovery.predict import RECORD_BYTES, TYPICAL, Rates, Reading, records_of
 from headwater.state.model import FIELDS
 

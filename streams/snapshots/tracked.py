@@ -11,8 +11,8 @@ from headwater.log.fastpath import MovingHead
 from headwater.log.fold import Head
 from headwater.log.lifecycle.deletions import Deletion
 from headwater.log.messages.dead_letters import DeadLetter
+from headwater.log.snapshots.encoding import Pointer
 from headwater.log.snapshots.index_lists import AgentFacts, Rows
-from headwater.log.snapshots.integrity import Pointer
 
 
 class Position(msgspec.Struct):

@@ -26,6 +26,14 @@ from headwater.log.lifecycle import entry as life_entry
 from headwater.log.records import Encoder, parse
 from headwater.log.snapshots import exports, integrity
 from headwater.log.snapshots.chunks import decode_snapshot, seal
+from headwater.log.snapshots.encoding import IndexEntry, Pointer
+from headwater.log.snapshots.full_and_incremental import (
+    decode_entry,
+    encode_entry,
+    full_snapshot,
+    increment,
+    pack_patches,
+)
 from headwater.state.model import new_document
 from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, decode_patch, encode_patch
 from headwater.state.values.codec import pack, unpack
@@ -104,7 +112,7 @@ def patch(data):
 
 def snapshot(data):
     for decode in (
-        integrity.decode_entry, checkpoints.decode_checkpoint, checkpoints.decode_state,
+        decode_entry, checkpoints.decode_checkpoint, checkpoints.decode_state,
         life_entry.decode_life,
     ):  # fmt: skip
         typed(decode, data)
@@ -117,17 +125,17 @@ def snapshot(data):
 
 def snapshots_to_begin():
     where = {"events_offset": 7, "node_id": "n", "created_at": 1}
-    full = integrity.full_snapshot(an_agent(), **where)
-    more = integrity.increment(
+    full = full_snapshot(an_agent(), **where)
+    more = increment(
         msgspec.structs.replace(HEAD, version=3), from_version=1, from_hash=HEAD.hash,
-        change_count=2, payload=integrity.pack_patches(PATCHES[1:3]), **where,
+        change_count=2, payload=pack_patches(PATCHES[1:3]), **where,
     )  # fmt: skip
-    entry = integrity.IndexEntry(HEAD, HEAD.hash, (integrity.Pointer(1, 1, 1, 9),))
+    entry = IndexEntry(HEAD, HEAD.hash, (Pointer(1, 1, 1, 9),))
     return [
         *(seal(full, compress_bytes=0, compression=c).value() for c in ("gzip", "lz4", "snappy")),
         seal(full).value(),
         seal(more).value(),
-        integrity.encode_entry(entry),
+        encode_entry(entry),
         checkpoints.encode_checkpoint(
             checkpoints.mark(HEAD, "c", checkpoint_markers.CheckpointType.MANUAL.value)
         ),

@@ -30,7 +30,7 @@ from headwater.fleet.records import RecoveryStatus
 from headwater.kafka.topics.setup import connect_fleet
 from headwater.local import LocalKafka
 from headwater.log.chain import partition_of
-from headwater.log.snapshots.integrity import POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.recovery.fallbacks import BACKUP, REPLICA
 from headwater.tiers import open_tier
 from streams.snapshots.store import encode_position

@@ -20,7 +20,8 @@ from headwater.cli.errors import Exit
 from headwater.kafka import clients
 from headwater.kafka.offsets import delete_before
 from headwater.log.snapshots.chunks import decode_snapshot, seal
-from headwater.log.snapshots.integrity import IndexEntry, Snapshot, encode_entry, full_snapshot
+from headwater.log.snapshots.encoding import IndexEntry, Snapshot
+from headwater.log.snapshots.full_and_incremental import encode_entry, full_snapshot
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import agent_heads
 from headwater.state.patch import encode_patch

@@ -16,7 +16,7 @@ from headwater.kafka.consume.assigned import AssignedConsumer
 from headwater.kafka.consume.reader import ReaderPool
 from headwater.kafka.topics.setup import connect_topics
 from headwater.log.skips import Skip, encode_skip
-from headwater.log.snapshots.integrity import POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.recovery import Failed, Recovered, Recovery, index
 from headwater.recovery.index import IndexFollower
 from headwater.recovery.verify import Verified, verify

@@ -12,7 +12,7 @@ from headwater.kafka.topics.setup import connect_topics
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, encode_life
 from headwater.log.skips import Skip, encode_skip
 from headwater.log.snapshots import index_lists, index_pages
-from headwater.log.snapshots.integrity import POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.recovery import Recovery, index
 from streams.snapshots.index import page_writer
 from streams.snapshots.store import KafkaStore, Readers, encode_position

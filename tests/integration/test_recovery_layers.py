@@ -12,7 +12,7 @@ from headwater import AgentState, Client, Config
 from headwater.cli import cli
 from headwater.errors import ConfigError, InvalidState, Unprovable
 from headwater.log.messages.dead_letters import decode_letter
-from headwater.log.snapshots.integrity import IndexEntry
+from headwater.log.snapshots.encoding import IndexEntry
 from headwater.recovery.derive import Dependencies
 from headwater.recovery.fallbacks import EVENTS, OLDER
 from streams.snapshots.partition import Timing

@@ -19,7 +19,8 @@ from headwater.fleet.records import FailureType
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import delete_before
-from headwater.log.snapshots.integrity import IndexEntry, decode_entry, encode_entry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import decode_entry, encode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.rehearse import Rehearsed, rehearse
 from headwater.recovery.verify import Verified, verify

@@ -11,7 +11,7 @@ from headwater.backup.format import SNAPSHOTS
 from headwater.backup.names import Manifest
 from headwater.backup.verify import Proved, prove
 from headwater.log.snapshots.chunks import decode_snapshot
-from headwater.log.snapshots.integrity import decode_entry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.model import state_hash
 from tests.property.strategies import examples
 from tests.support.backup import EVENTS_START, HOLE, Bench

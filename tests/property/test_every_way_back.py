@@ -14,7 +14,8 @@ from headwater.log.checkpoints import mark
 from headwater.log.fold import FoldedAgent, genesis
 from headwater.log.snapshots.chunks import CHUNK_BYTES, decode_snapshot, seal
 from headwater.log.snapshots.exports import decode_export, encode_export
-from headwater.log.snapshots.integrity import full_snapshot, start_agent
+from headwater.log.snapshots.full_and_incremental import full_snapshot
+from headwater.log.snapshots.integrity import start_agent
 from headwater.state.diff import diff
 from headwater.state.model import Document, new_document, state_hash
 from headwater.state.patch import apply_patch, decode_patch, encode_patch, whole_patch

@@ -36,8 +36,9 @@ from headwater.log.fold import FoldedAgent
 from headwater.log.lifecycle.entry import LIFE_KEY, SLEEPER_KEY, decode_life, encode_life
 from headwater.log.messages.inboxes import inbox_id
 from headwater.log.snapshots.chunks import decode_snapshot, seal
+from headwater.log.snapshots.full_and_incremental import full_snapshot
 from headwater.log.snapshots.index_lists import DUE, decode_rows, encode_rows
-from headwater.log.snapshots.integrity import full_snapshot, start_agent
+from headwater.log.snapshots.integrity import start_agent
 from headwater.node.hosted import kind_of
 from headwater.node.node import Node, NodeSettings
 from headwater.process.program import heartbeats_of

@@ -5,8 +5,8 @@ from collections import Counter
 from headwater.log.checkpoints import POLICY_KEY
 from headwater.log.fold import genesis
 from headwater.log.lifecycle.waits import wait_names_in
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.log.snapshots.index_lists import key_in, rows_of, stage_of
-from headwater.log.snapshots.integrity import decode_entry
 from streams.snapshots.index.derivation import facts_of
 
 

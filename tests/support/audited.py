@@ -12,7 +12,7 @@ from headwater import Config
 from headwater.fleet.clients import FleetConsumer, FleetProducer, decoded
 from headwater.fleet.records import AgentResult, Command, CommandKind, CommandReply
 from headwater.kafka import clients
-from headwater.log.snapshots.integrity import encode_entry
+from headwater.log.snapshots.full_and_incremental import encode_entry
 from headwater.recovery import Recovery
 from tests.support.damage import flipped
 

@@ -14,18 +14,10 @@ from headwater.log.fold import OUTSIDE, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import ReadEvents, encode_large, joined
 from headwater.log.records import Encoder, parse
 from headwater.log.snapshots.chunks import Fetch
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry
 from headwater.log.snapshots.index_lists import apply_changes
-from headwater.log.snapshots.integrity import (
-    POSITION_KEY,
-    IndexEntry,
-    Pointer,
-    Snapshot,
-    check_head,
-    decode_entry,
-    prove_chain,
-    prove_records,
-    start_agent,
-)
+from headwater.log.snapshots.integrity import check_head, prove_chain, prove_records, start_agent
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import state_hash
 from headwater.state.patch import APPEND, SET, encode_patch

@@ -13,7 +13,7 @@ from headwater.errors import HeadwaterError
 from headwater.log.fold import FoldedAgent, fold, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import POSITION_KEY, decode_entry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.recovery.history.past import Missing, Past, Point
 from headwater.state.model import state_hash

@@ -28,7 +28,8 @@ from headwater.log.checkpoints import decode_state
 from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import decode_snapshot
-from headwater.log.snapshots.integrity import Pointer, extend_agent, extend_partly, start_agent
+from headwater.log.snapshots.encoding import Pointer
+from headwater.log.snapshots.integrity import extend_agent, extend_partly, start_agent
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import new_document, state_hash
 from headwater.state.patch import whole_patch

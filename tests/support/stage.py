@@ -18,7 +18,8 @@ from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import delete_before
 from headwater.kafka.topics.setup import connect_topics
 from headwater.log.chain import partition_of
-from headwater.log.snapshots.integrity import IndexEntry, decode_entry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from streams.snapshots import Compactor, Timing
 from streams.snapshots.store import decode_position
 from tests.support.compaction import Author, check_entry, check_previous, folded, skips_of

@@ -44,7 +44,8 @@ from headwater.kafka.consume.prefetch import prefetching
 from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.consume.shared_consumer import SharedConsumer
 from headwater.kafka.health.memory import trim_heap
-from headwater.log.snapshots.integrity import PROOF_ERRORS, Pointer, prove_chain
+from headwater.log.snapshots.encoding import Pointer
+from headwater.log.snapshots.integrity import PROOF_ERRORS, prove_chain
 from headwater.recovery import Failed
 from headwater.recovery.bulk import owned_heads
 from headwater.recovery.replay import ReplayStep, strict_snapshots

@@ -14,8 +14,8 @@ from headwater.concurrency.clock import wall_ms
 from headwater.kafka.consume.reader import TopicReader
 from headwater.kafka.offsets import offset_of
 from headwater.log.lifecycle.entry import LIFE_KEY, life_in
+from headwater.log.snapshots.full_and_incremental import OWNER_KEY, POSITION_KEY
 from headwater.log.snapshots.index_pages import is_paged
-from headwater.log.snapshots.integrity import OWNER_KEY, POSITION_KEY
 from headwater.recovery.log_reader import LogReader
 
 AGENTS_A_ROUND = 500

@@ -35,7 +35,7 @@ from headwater.backup.names import (
 from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics.crash_points import crash_point
 from headwater.errors import CorruptData, KeyNotFound, PointNotFound, Unavailable
-from headwater.log.snapshots.integrity import POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.tiers import Tier
 from headwater.wire import codec
 

@@ -25,7 +25,8 @@ from headwater.kafka.topics.binding import identities_in
 from headwater.kafka.topics.layout import read_layout, topics_created_at
 from headwater.log.chain import partition_of
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
-from headwater.log.snapshots.integrity import PROOF_ERRORS, Snapshot
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.tiers import open_tier
 from headwater.tiers.keys import agent_key
 from headwater.wire.compression import Codec, compress, decompress

@@ -16,7 +16,9 @@ from headwater.backup.names import SegmentName
 from headwater.backup.view import BackupView
 from headwater.errors import CorruptData, HeadwaterError, RetryableError, UndecodableRecord
 from headwater.log.fold import FoldedAgent
-from headwater.log.snapshots.integrity import IndexEntry, check_head, decode_entry, prove_chain
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import decode_entry
+from headwater.log.snapshots.integrity import check_head, prove_chain
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.state.model import new_document, state_hash
 

@@ -35,8 +35,8 @@ from headwater.lifecycle.queries.finder import Selection, listed_ids
 from headwater.lifecycle.queries.status import ListedAgent, StatusReader
 from headwater.log.fold import Head
 from headwater.log.lifecycle.entry import LifeEntry
+from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.index_lists import LifeStage
-from headwater.log.snapshots.integrity import IndexEntry
 from headwater.recovery import Recovery
 from headwater.recovery.pages import IndexLists, PagesOutdated
 from headwater.state.ids import is_built_in

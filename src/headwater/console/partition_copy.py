@@ -15,6 +15,7 @@ from headwater.lifecycle.queries.finder import in_batches
 from headwater.log.fold import Head, genesis
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, life_in
 from headwater.log.messages.inboxes import is_inbox
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.log.snapshots.index_lists import (
     EXISTING,
     AgentFacts,
@@ -26,7 +27,6 @@ from headwater.log.snapshots.index_lists import (
     stage_of,
     stage_prefix,
 )
-from headwater.log.snapshots.integrity import decode_entry
 from headwater.recovery import Recovery
 from headwater.recovery.bulk import next_life
 from headwater.recovery.index import IndexTail

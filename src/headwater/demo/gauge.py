@@ -14,7 +14,7 @@ from headwater.errors import RetryableError
 from headwater.kafka import clients
 from headwater.kafka.consume.reader import Reader
 from headwater.kafka.offsets import offset_of
-from headwater.log.snapshots.integrity import OWNER_KEY, POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
 
 log = logging.getLogger("headwater.demo.gauge")

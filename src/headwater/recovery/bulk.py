@@ -44,14 +44,9 @@ from headwater.log.lifecycle.entry import (
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.races import Losers
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import (
-    PROOF_ERRORS,
-    IndexEntry,
-    check_time,
-    prove_chain,
-    prove_records,
-    snapshot_key,
-)
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import snapshot_key
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_time, prove_chain, prove_records
 from headwater.recovery.index import IndexPartition
 from headwater.recovery.recover import Failed, Recovered, Recovery
 from headwater.state.ids import is_built_in

@@ -13,8 +13,9 @@ from dataclasses import dataclass, replace
 
 from headwater.errors import AgentNotFound, HeadwaterError
 from headwater.log.messages.inboxes import is_inbox
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry
 from headwater.log.snapshots.index_lists import EXISTING, key_in
-from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.bulk import recover_partition
 from headwater.recovery.index import IndexPartition
 from headwater.recovery.pages import PagesOutdated

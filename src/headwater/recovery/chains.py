@@ -9,13 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from headwater.log.snapshots.integrity import (
-    INCREMENTAL,
-    PROOF_ERRORS,
-    IndexEntry,
-    Pointer,
-    Snapshot,
-)
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import INCREMENTAL
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.log.snapshots.reader import MISSING, SnapshotReader
 
 _KEY = re.compile(rb".*\0(\d+)-(\d+)(?:\0c)?", re.DOTALL)

@@ -29,7 +29,8 @@ from headwater.log.lifecycle.deletions import (
     is_deletion_key,
 )
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.recovery.log_reader import LogReader
 
 # A record ends with its patch, behind the patch's length, and a time of at most 10 bytes.

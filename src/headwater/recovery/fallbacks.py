@@ -33,15 +33,9 @@ from headwater.log.fold import FoldedAgent, Head, fold, genesis, new_agent
 from headwater.log.large_patches import ReadEvents, joined
 from headwater.log.records import StateChange, parse
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
-from headwater.log.snapshots.integrity import (
-    INCREMENTAL,
-    PROOF_ERRORS,
-    IndexEntry,
-    Snapshot,
-    check_payload,
-    extend_agent,
-    start_agent,
-)
+from headwater.log.snapshots.encoding import IndexEntry, Snapshot
+from headwater.log.snapshots.full_and_incremental import INCREMENTAL
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_payload, extend_agent, start_agent
 from headwater.recovery.log_reader import LogReader
 from headwater.state.model import Document, new_document, state_hash
 

@@ -26,6 +26,8 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.topics.positions import index_records
 from headwater.log.lifecycle.entry import LIFE_KEY, LifeEntry, life_in
 from headwater.log.skips import SKIP_KEY, decode_skip
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY, decode_entry
 from headwater.log.snapshots.index_lists import CHANGES_KEY, Rows, apply_changes, decode_rows
 from headwater.log.snapshots.index_pages import (
     NO_ROOT,
@@ -35,7 +37,6 @@ from headwater.log.snapshots.index_pages import (
     decode_root,
     is_paged,
 )
-from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry, decode_entry
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated, find_tail, pointer_in
 from headwater.wire import codec
 

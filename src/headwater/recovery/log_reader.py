@@ -28,7 +28,8 @@ from headwater.kafka.offsets import offset_of
 from headwater.kafka.topics.positions import PositionCheck, ReaderSurvey
 from headwater.log.chain import partition_of
 from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
-from headwater.log.snapshots.integrity import POSITION_KEY, IndexEntry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.recovery.index import (
     IndexFollower,
     IndexPartition,

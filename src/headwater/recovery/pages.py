@@ -20,6 +20,7 @@ from headwater.kafka.consume.overlap import begun, overlap
 from headwater.kafka.consume.reader import ReaderPool, TopicReader
 from headwater.kafka.consume.transaction_outcomes import raw_headers
 from headwater.kafka.topics.positions import index_records
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.log.snapshots.index_lists import (
     GONE,
     ListRun,
@@ -40,7 +41,6 @@ from headwater.log.snapshots.index_pages import (
     offset_in,
     page_number,
 )
-from headwater.log.snapshots.integrity import POSITION_KEY
 
 _FIRST_LOOK, _FURTHER = 8, 8
 _CACHED_PAGES, _CACHED_LIST_PAGES = 128, 32

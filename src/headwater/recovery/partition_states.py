@@ -92,7 +92,7 @@ def _partition_state(scans: ReaderPool, points: ReaderPool, number: int) -> Part
 def _read_position(readers: ReaderPool, number: int) -> tuple[dict[str, Any], set[bytes]]:
     """The compactor's position record, and the digests of skipped records."""
     from headwater.log.skips import SKIP_KEY, decode_skip
-    from headwater.log.snapshots.integrity import POSITION_KEY
+    from headwater.log.snapshots.full_and_incremental import POSITION_KEY
     from headwater.recovery.index import read_newest
     from headwater.wire import codec
 

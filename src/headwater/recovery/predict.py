@@ -11,7 +11,7 @@ from dataclasses import astuple, dataclass
 from datetime import timedelta
 from statistics import median
 
-from headwater.log.snapshots.integrity import Pointer
+from headwater.log.snapshots.encoding import Pointer
 
 RECORD_BYTES = 350
 """The approximate size of a snapshot record without its payload."""

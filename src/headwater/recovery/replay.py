@@ -27,13 +27,8 @@ from headwater.log.fold import (
 )
 from headwater.log.lifecycle.deletions import ERASES
 from headwater.log.records import SKIPPED, StateChange, parse
-from headwater.log.snapshots.integrity import (
-    PROOF_ERRORS,
-    IndexEntry,
-    check_head,
-    fold_chain,
-    fold_to_version,
-)
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_head, fold_chain, fold_to_version
 from headwater.log.snapshots.reader import SnapshotReader
 from headwater.recovery.bulk import read_chains
 from headwater.recovery.chains import SnapshotChain, walk_back

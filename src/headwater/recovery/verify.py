@@ -16,7 +16,8 @@ from headwater.kafka.consume.reader import LogEndsEarlier
 from headwater.kafka.offsets import offset_of
 from headwater.log.fold import Admission, FoldedAgent, Head, admit
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import PROOF_ERRORS, IndexEntry, Snapshot, prove_chain
+from headwater.log.snapshots.encoding import IndexEntry, Snapshot
+from headwater.log.snapshots.integrity import PROOF_ERRORS, prove_chain
 from headwater.recovery.bulk import read_chains, recover_partition
 from headwater.recovery.recover import Failed, OnProgress, Recovered, Recovery
 from headwater.recovery.replay import (

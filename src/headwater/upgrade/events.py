@@ -23,7 +23,8 @@ from headwater.log.checkpoint_markers import Forget, Note, encode_note, read_not
 from headwater.log.fold import OUTSIDE, PATCHING, RESETTING, Admission, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import PART_BYTES, cut, encode_large, joined
 from headwater.log.records import FOLD_VERSION, NO_PATCH, StateChange, parse
-from headwater.log.snapshots.integrity import PROOF_ERRORS, IndexEntry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.state.model import new_document
 from headwater.state.patch import whole_patch
 from headwater.upgrade.records import decode

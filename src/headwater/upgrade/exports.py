@@ -6,8 +6,9 @@ from msgspec.structs import replace
 
 from headwater.errors import CorruptData
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
+from headwater.log.snapshots.encoding import Pointer
 from headwater.log.snapshots.exports import decode_export, split_export
-from headwater.log.snapshots.integrity import PROOF_ERRORS, Pointer, check_pointer, start_agent
+from headwater.log.snapshots.integrity import PROOF_ERRORS, check_pointer, start_agent
 from headwater.state.model import Document
 from headwater.upgrade.snapshots import OldSnapshots
 from headwater.upgrade.values import convert, convert_hash

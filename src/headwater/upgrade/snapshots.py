@@ -16,14 +16,12 @@ from headwater.errors import InvalidState, UndecodableRecord
 from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import FoldedAgent, apply_stored, new_agent
 from headwater.log.snapshots.chunks import Fetch, decode_snapshot
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.full_and_incremental import FULL, INCREMENTAL, pack_patches
 from headwater.log.snapshots.integrity import (
-    FULL,
-    INCREMENTAL,
-    Snapshot,
     check_payload,
     extend_agent,
     extend_partly,
-    pack_patches,
     split_patches,
     start_agent,
 )

@@ -32,17 +32,14 @@ from headwater.log.checkpoints import (
     is_state_key,
 )
 from headwater.log.snapshots.chunks import is_chunk_key, seal
-from headwater.log.snapshots.integrity import (
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import (
     POSITION_KEY,
-    PROOF_ERRORS,
-    IndexEntry,
-    Pointer,
-    Snapshot,
     decode_entry,
     encode_entry,
     snapshot_key,
-    start_agent,
 )
+from headwater.log.snapshots.integrity import PROOF_ERRORS, start_agent
 from headwater.state.model import state_hash
 from headwater.upgrade.events import EventTranslation, OldAgent
 from headwater.upgrade.records import decode

@@ -18,8 +18,9 @@ from headwater.log.lifecycle.entry import (
     life_in,
 )
 from headwater.log.messages.inboxes import inbox_id, is_inbox
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.log.snapshots.index_lists import ADDED, AgentFacts, Rows, rows_of
-from headwater.log.snapshots.integrity import IndexEntry, decode_entry
 
 UNREADABLE = AgentFacts(exists=True)
 """Of an agent whose entry is undecodable."""

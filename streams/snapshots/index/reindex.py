@@ -20,17 +20,9 @@ from headwater.errors import Conflict, UndecodableRecord, Unprovable, Unsupporte
 from headwater.log.chain import NO_RECORD
 from headwater.log.checkpoints import is_held_key
 from headwater.log.fold import PATCHING, Admission, Head, admit, advance, genesis
-from headwater.log.snapshots.integrity import (
-    INCREMENTAL,
-    PROOF_ERRORS,
-    IndexEntry,
-    Pointer,
-    Snapshot,
-    decode_entry,
-    encode_entry,
-    extend_agent,
-    start_agent,
-)
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import INCREMENTAL, decode_entry, encode_entry
+from headwater.log.snapshots.integrity import PROOF_ERRORS, extend_agent, start_agent
 from headwater.recovery import Recovery
 from headwater.recovery.fallbacks import Events, read_events, read_snapshots
 from headwater.recovery.index import read_entry

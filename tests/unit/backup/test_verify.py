@@ -8,7 +8,7 @@ import pytest
 from headwater.backup.names import Manifest
 from headwater.backup.verify import Proved, prove
 from headwater.errors import Unavailable
-from headwater.log.snapshots.integrity import encode_entry
+from headwater.log.snapshots.full_and_incremental import encode_entry
 from tests.support.backup import Bench
 from tests.support.compaction import Author
 from tests.support.rig import Rig

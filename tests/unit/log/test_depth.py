@@ -10,7 +10,8 @@ from headwater.errors import UndecodableRecord
 from headwater.log.fold import apply_stored, new_agent
 from headwater.log.lifecycle.entry import decode_life_note
 from headwater.log.lifecycle.step_marks import decode_mark
-from headwater.log.snapshots.integrity import pack_patches, split_patches
+from headwater.log.snapshots.full_and_incremental import pack_patches
+from headwater.log.snapshots.integrity import split_patches
 from headwater.state.patch import SET, encode_patch
 from headwater.state.values.codec import MAX_DEPTH, _is_well_formed, pack, shallow
 from headwater.wire.added_fields import with_added

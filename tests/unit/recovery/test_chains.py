@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 from headwater.kafka.consume.reader import NEAR, runs
 from headwater.log.fold import FoldedAgent, genesis
-from headwater.log.snapshots.integrity import Snapshot, full_snapshot
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.full_and_incremental import full_snapshot
 from headwater.recovery.chains import SnapshotCache
 from headwater.state.model import new_document
 

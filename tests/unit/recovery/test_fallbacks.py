@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from headwater.log.fold import FoldedAgent
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import decode_snapshot
-from headwater.log.snapshots.integrity import Snapshot
+from headwater.log.snapshots.encoding import Snapshot
 from headwater.recovery.fallbacks import (
     BACKUP,
     CHECKPOINT,

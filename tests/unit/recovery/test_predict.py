@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from headwater.log.snapshots.integrity import Pointer
+from headwater.log.snapshots.encoding import Pointer
 from headwater.recovery.predict import (
     RECORD_BYTES,
     TYPICAL,

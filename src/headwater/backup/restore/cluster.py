@@ -61,7 +61,8 @@ from headwater.log.chain import partition_of
 from headwater.log.checkpoints import POLICY_KEY, is_state_key
 from headwater.log.lifecycle.entry import LIFE_KEY
 from headwater.log.snapshots.chunks import is_chunk_key
-from headwater.log.snapshots.integrity import POSITION_KEY, PROOF_ERRORS
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 
 Advance = Callable[[str], None]
 _AHEAD = 2

@@ -45,7 +45,8 @@ from headwater.log.lifecycle.entry import (
     with_runtime,
 )
 from headwater.log.messages.inboxes import is_inbox
-from headwater.log.snapshots.integrity import IndexEntry, decode_entry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.runtime.entries import runtime_of
 from headwater.state.runtime.lifecycle import outcome_of, start_of, wait_of
 

@@ -25,7 +25,8 @@ from headwater.log.lifecycle.entry import LIFE_KEY, NO_LIFE, after_deletion, enc
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import seal
-from headwater.log.snapshots.integrity import IndexEntry, Pointer, encode_entry, full_snapshot
+from headwater.log.snapshots.encoding import IndexEntry, Pointer
+from headwater.log.snapshots.full_and_incremental import encode_entry, full_snapshot
 from headwater.state.model import Document, new_document
 
 _Record = tuple[int, bytes, bytes | None]

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from headwater.fleet.routes.status import LifeStatus
     from headwater.log.fold import Head
     from headwater.log.lifecycle.timeline import Activity
-    from headwater.log.snapshots.integrity import IndexEntry
+    from headwater.log.snapshots.encoding import IndexEntry
     from headwater.recovery import Recovered
     from headwater.recovery.history.snapshots import SnapshotInfo
     from headwater.recovery.predict import FleetPrediction, Prediction

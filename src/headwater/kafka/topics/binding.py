@@ -50,7 +50,7 @@ from headwater.kafka.topics.positions import PositionCheck, lacks_markers, last_
 from headwater.kafka.topics.restore_mark import mark_in
 from headwater.log.fold import Admission, admit, genesis
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import decode_entry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.wire import FORMAT
 
 log = logging.getLogger("headwater.kafka")

@@ -32,7 +32,7 @@ from headwater.kafka.consume.reader import ReaderPool, TopicReader
 from headwater.kafka.consume.transaction_outcomes import headers_of, transactional_id
 from headwater.kafka.offsets import offset_of
 from headwater.kafka.topics.guard import advice_for
-from headwater.log.snapshots.integrity import OWNER_KEY, POSITION_KEY
+from headwater.log.snapshots.full_and_incremental import OWNER_KEY, POSITION_KEY
 from headwater.wire import codec
 
 T = TypeVar("T")

@@ -26,6 +26,7 @@ from headwater.log.lifecycle.entry import LIFE_HEADER, LIFE_KEY, SLEEPER_KEY, Du
 from headwater.log.lifecycle.rules import Situation
 from headwater.log.messages.inboxes import inbox_id, is_inbox
 from headwater.log.records import parse
+from headwater.log.snapshots.full_and_incremental import POSITION_KEY
 from headwater.log.snapshots.index_lists import (
     ADDED,
     DUE,
@@ -37,7 +38,6 @@ from headwater.log.snapshots.index_lists import (
     rows_of,
     stage_prefix,
 )
-from headwater.log.snapshots.integrity import POSITION_KEY
 from headwater.log.snapshots.life_table import LifeTable
 from headwater.recovery import Recovery
 from headwater.recovery.pages import IndexLists, PageReader, PagesOutdated

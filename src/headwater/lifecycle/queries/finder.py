@@ -52,6 +52,7 @@ from headwater.log.fold import Head, genesis
 from headwater.log.lifecycle.entry import NO_LIFE, LifeEntry
 from headwater.log.lifecycle.waits import wait_names_in
 from headwater.log.records import parse
+from headwater.log.snapshots.encoding import IndexEntry
 from headwater.log.snapshots.index_lists import (
     EXISTING,
     LifeStage,
@@ -61,7 +62,6 @@ from headwater.log.snapshots.index_lists import (
     stage_prefix,
     wait_prefix,
 )
-from headwater.log.snapshots.integrity import IndexEntry
 from headwater.recovery import Failed, Recovery
 from headwater.recovery.bulk import (
     agent_lives,

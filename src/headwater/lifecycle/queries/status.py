@@ -48,7 +48,7 @@ from headwater.log.messages.limits import (
     agent_share,
     kind_address,
 )
-from headwater.log.snapshots.integrity import IndexEntry
+from headwater.log.snapshots.encoding import IndexEntry
 from headwater.producer.ownership.lease import heartbeat_partition
 from headwater.recovery import Failed, Recovered, Recovery
 from headwater.recovery.bulk import agent_lives, look_many, noted_agent

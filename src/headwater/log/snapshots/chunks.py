@@ -9,7 +9,7 @@ import msgspec
 from headwater.errors import CorruptData, InvalidState
 from headwater.log.large_patches import PART_BYTES
 from headwater.log.snapshots import encoding
-from headwater.log.snapshots.integrity import Pointer, Snapshot
+from headwater.log.snapshots.encoding import Pointer, Snapshot
 from headwater.wire import Record, codec
 from headwater.wire.compression import LIMIT_BYTES, compressed, decompress
 

@@ -22,7 +22,8 @@ from headwater.errors import CorruptData, UndecodableRecord
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint, encode_checkpoint
 from headwater.log.fold import FoldedAgent, Head, genesis
 from headwater.log.snapshots.chunks import Sealed, decode_snapshot
-from headwater.log.snapshots.integrity import FULL, full_snapshot, start_agent
+from headwater.log.snapshots.full_and_incremental import FULL, full_snapshot
+from headwater.log.snapshots.integrity import start_agent
 from headwater.state.model import Document, state_hash
 from headwater.wire import check_not_newer
 from headwater.wire.compression import compressed

@@ -1,4 +1,4 @@
-"""Snapshots and index entries, and the proof of a state from a chain of snapshots.
+"""Verifies snapshots, and folds a chain of them into a state.
 
 A chain is a full snapshot and the increments that extend it. It is valid if every payload matches
 its checksum, each increment starts at the head where the one before ends, and the last one ends at
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
-from typing import Any
 
 import msgspec
 
@@ -17,140 +16,22 @@ from headwater.errors import HeadwaterError, InvalidState, UndecodableRecord
 from headwater.log.chain import HASH_BYTES, NO_RECORD, hash_after_claim
 from headwater.log.fold import FoldedAgent, Head, apply_all, apply_stored
 from headwater.log.snapshots import encoding
-from headwater.log.snapshots.encoding import IndexEntry as IndexEntry
-from headwater.log.snapshots.encoding import Pointer as Pointer
-from headwater.log.snapshots.encoding import Snapshot as Snapshot
-from headwater.state.model import state_hash
-from headwater.state.values.codec import decode, pack, split_array
-from headwater.wire import codec
-
-POSITION_KEY = b"!partition"
-OWNER_KEY = b"!owner"
-FULL = "FULL"
-INCREMENTAL = "INCREMENTAL"
-
-
-def encode_entry(entry: IndexEntry) -> bytes:
-    """The value of an index record."""
-    return encoding.index_entry(entry)
-
-
-def decode_entry(value: bytes) -> IndexEntry:
-    """The entry in an index record's value."""
-    record = codec("SnapshotIndex").decode(value)
-    pointers = tuple([Pointer(*p.values()) for p in record.pop("snapshots")])
-    snapshot_hash = record.pop("snapshot_hash")
-    checkpoint = record.pop("checkpoint_version"), record.pop("checkpoint_at")
-    prev, changed = record.pop("prev"), tuple(record.pop("changed_fields"))
-    return IndexEntry(Head(**record), snapshot_hash, pointers, *checkpoint, prev, changed)
-
-
-def snapshot_key(agent_id: str, from_version: int, to_version: int) -> str:
-    """Key and id of a snapshot. Never reused, because versions only grow."""
-    return f"{agent_id}\x00{from_version}-{to_version}"
-
-
-def version_in(key: bytes) -> int:
-    """The newest version in a record of snapshots, by its key; -1 for a foreign key."""
-    try:
-        return int(key.split(b"\0")[1].partition(b"-")[2])
-    except IndexError, ValueError:
-        return -1
-
-
-def pack_patches(patches: Sequence[bytes]) -> bytes:
-    """The payload of an increment: a MessagePack array of patches in order."""
-    return b"".join((b"\xdd", len(patches).to_bytes(4, "big"), *patches))
-
-
-def merge_payloads(payloads: Iterable[bytes]) -> tuple[int, bytes]:
-    """Merge the payloads of consecutive increments; returns the number of patches, too."""
-    parts = list(payloads)
-    count = sum(int.from_bytes(p[1:5], "big") for p in parts)
-    return count, b"\xdd" + count.to_bytes(4, "big") + b"".join(p[5:] for p in parts)
-
-
-def full_snapshot(
-    agent: FoldedAgent, *, events_offset: int, node_id: str, created_at: int
-) -> Snapshot:
-    """A full snapshot of ``agent``. The caller validates the state."""
-    head = agent.head
-    return _snapshot(
-        head,
-        kind=FULL,
-        from_version=head.version,
-        from_hash=head.hash,
-        events_offset=events_offset,
-        node_id=node_id,
-        created_at=created_at,
-        change_count=0,
-        inapplicable=agent.inapplicable,
-        state_hash=state_hash(head.agent_id, agent.document),
-        payload=pack(agent.document),
-    )
-
-
-def increment(
-    head: Head,
-    *,
-    from_version: int,
-    from_hash: bytes,
-    change_count: int,
-    payload: bytes,
-    events_offset: int,
-    node_id: str,
-    created_at: int,
-) -> Snapshot:
-    """An increment from ``from_version``, at chain hash ``from_hash``, to ``head``."""
-    return _snapshot(
-        head,
-        kind=INCREMENTAL,
-        from_version=from_version,
-        from_hash=from_hash,
-        events_offset=events_offset,
-        node_id=node_id,
-        created_at=created_at,
-        change_count=change_count,
-        inapplicable=0,
-        state_hash=None,
-        payload=payload,
-    )
-
-
-def _snapshot(head: Head, *, from_version: int, payload: bytes, **fields: Any) -> Snapshot:
-    made = Snapshot(
-        snapshot_id=snapshot_key(head.agent_id, from_version, head.version),
-        agent_id=head.agent_id,
-        from_version=from_version,
-        to_version=head.version,
-        to_hash=head.hash,
-        sequence=head.sequence,
-        epoch=head.epoch,
-        nonce=head.nonce,
-        session_id=head.session_id,
-        request_id=head.request_id,
-        checksum=sha256(payload).digest(),
-        payload=payload,
-        **fields,
-    )
-    made.__dict__[_MATCHES] = True
-    return made
-
-
-_MATCHES = "matches"
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import CHECKSUM_MATCHES, INCREMENTAL
+from headwater.state.values.codec import decode, split_array
 
 
 def check_payload(snapshot: Snapshot) -> None:
     """Raise :class:`InvalidState` if the payload does not match its checksum. Does not hash the
     payload of a snapshot that this process made, or has checked before.
     """
-    if _MATCHES in snapshot.__dict__:
+    if CHECKSUM_MATCHES in snapshot.__dict__:
         return
     if sha256(snapshot.payload).digest() != snapshot.checksum:
         raise InvalidState(
             f"snapshot {snapshot.snapshot_id!r}: payload does not match its checksum", "checksum"
         )
-    snapshot.__dict__[_MATCHES] = True
+    snapshot.__dict__[CHECKSUM_MATCHES] = True
 
 
 _SKEW_MS = 10 * 60_000

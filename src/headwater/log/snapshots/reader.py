@@ -7,7 +7,8 @@ from typing import Protocol
 
 from headwater.errors import InvalidState
 from headwater.log.snapshots.chunks import Fetch, decode_snapshot
-from headwater.log.snapshots.integrity import IndexEntry, Pointer, Snapshot, check_pointer
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.integrity import check_pointer
 
 MISSING = "missing"
 """The check of the :class:`InvalidState` for a snapshot that does not exist, or no longer."""

@@ -33,7 +33,7 @@ from headwater.log.lifecycle.deletions import (
     deletion_mark,
 )
 from headwater.log.records import StateChange, parse
-from headwater.log.snapshots.integrity import IndexEntry
+from headwater.log.snapshots.encoding import IndexEntry
 from headwater.recovery.index import IndexPartition, read_newest
 from headwater.recovery.recover import Recovery
 

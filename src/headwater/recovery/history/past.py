@@ -13,11 +13,9 @@ from headwater.errors import InvalidState, UndecodableRecord, Unprovable
 from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
 from headwater.log.large_patches import joined
 from headwater.log.records import parse
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
-    IndexEntry,
-    Pointer,
-    Snapshot,
     check_payload,
     extend_agent,
     extend_partly,

@@ -24,7 +24,8 @@ from headwater.log.fold import FoldedAgent, Head
 from headwater.log.messages.dead_letters import DeadLetter, decode_letter
 from headwater.log.messages.redeliveries import LetterStage, LetterTable
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import PROOF_ERRORS, Snapshot
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.recovery.fallbacks import OLDER, Event, Events, Search, from_sources, replay_to
 from headwater.recovery.history.past import Point
 from headwater.recovery.recover import Recovery

@@ -14,15 +14,9 @@ from headwater.errors import AgentNotFound, ConfigError
 from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import is_inbox
 from headwater.log.snapshots.chunks import is_chunk_key
-from headwater.log.snapshots.integrity import (
-    INCREMENTAL,
-    PROOF_ERRORS,
-    Pointer,
-    Snapshot,
-    extend_agent,
-    split_patches,
-    start_agent,
-)
+from headwater.log.snapshots.encoding import Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import INCREMENTAL
+from headwater.log.snapshots.integrity import PROOF_ERRORS, extend_agent, split_patches, start_agent
 from headwater.recovery.chains import SnapshotChain
 from headwater.recovery.history.past import Past
 from headwater.recovery.history.time_travel import past_of

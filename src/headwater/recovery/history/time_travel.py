@@ -24,7 +24,8 @@ from headwater.kafka.offsets import offset_of
 from headwater.log.checkpoints import Checkpoint, CheckpointState
 from headwater.log.fold import OUTSIDE, VERSIONED, Admission, Head, admit, advance
 from headwater.log.records import parse
-from headwater.log.snapshots.integrity import PROOF_ERRORS, Pointer
+from headwater.log.snapshots.encoding import Pointer
+from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.recovery.history.checkpoints import find_checkpoint
 from headwater.recovery.history.past import Missing, Past, Point
 from headwater.recovery.history.replaced import find_replaced

@@ -14,7 +14,8 @@ from headwater.errors import HeadwaterError
 from headwater.log.checkpoints import CheckpointState, decode_state, encode_state
 from headwater.log.fold import genesis
 from headwater.log.snapshots.chunks import is_chunk_key
-from headwater.log.snapshots.integrity import IndexEntry, Pointer, decode_entry, encode_entry
+from headwater.log.snapshots.encoding import IndexEntry, Pointer
+from headwater.log.snapshots.full_and_incremental import decode_entry, encode_entry
 from headwater.wire import codec
 
 KNOWN = {1: 11, 64: 1 << 40, 70_000: 3, 1 << 50: 99}

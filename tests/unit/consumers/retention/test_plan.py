@@ -33,7 +33,7 @@ from headwater.config.checkpoint_policy import CheckpointPolicies, CheckpointPol
 from headwater.errors import ConfigError, UndecodableRecord
 from headwater.log.checkpoints import checkpoint_key, held_id, state_key
 from headwater.log.lifecycle.deletions import Deletion
-from headwater.log.snapshots.integrity import FULL, INCREMENTAL, snapshot_key
+from headwater.log.snapshots.full_and_incremental import FULL, INCREMENTAL, snapshot_key
 from headwater.producer.publish.markers import new_note
 
 HOUR = 3_600_000

@@ -11,7 +11,8 @@ from headwater.config import MOST_STATE_BYTES
 from headwater.errors import InvalidState
 from headwater.log.fold import new_agent
 from headwater.log.snapshots.chunks import decode_snapshot, seal
-from headwater.log.snapshots.integrity import Snapshot, full_snapshot
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.full_and_incremental import full_snapshot
 from headwater.wire.compression import CODECS, LIMIT_BYTES
 
 EMPTY = full_snapshot(new_agent("a"), events_offset=0, node_id="n", created_at=0)

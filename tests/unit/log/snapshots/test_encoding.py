@@ -13,13 +13,8 @@ from headwater.log.fold import Head
 from headwater.log.records import encode_long
 from headwater.log.snapshots import encoding
 from headwater.log.snapshots.chunks import seal
-from headwater.log.snapshots.integrity import (
-    IndexEntry,
-    Pointer,
-    Snapshot,
-    decode_entry,
-    encode_entry,
-)
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import decode_entry, encode_entry
 from headwater.wire import HEADER_BYTES, codec
 
 LONG = st.integers(-(2**63), 2**63 - 1)

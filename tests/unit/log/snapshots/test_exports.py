@@ -16,7 +16,7 @@ from headwater.log.checkpoints import Checkpoint, encode_checkpoint, mark
 from headwater.log.fold import FoldedAgent, genesis
 from headwater.log.snapshots.chunks import Sealed
 from headwater.log.snapshots.exports import decode_export, encode_export
-from headwater.log.snapshots.integrity import full_snapshot
+from headwater.log.snapshots.full_and_incremental import full_snapshot
 from headwater.state.model import new_document, state_hash
 from headwater.state.values.codec import same
 from headwater.wire.compression import CODECS, LIMIT_BYTES, Codec, compress

@@ -12,16 +12,12 @@ from msgspec.structs import replace
 from headwater.errors import InvalidState
 from headwater.log.fold import FoldedAgent, apply_stored, new_agent
 from headwater.log.snapshots.chunks import Sealed, decode_snapshot, seal
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.log.snapshots.full_and_incremental import full_snapshot, increment, pack_patches
 from headwater.log.snapshots.integrity import (
     PROOF_ERRORS,
-    IndexEntry,
-    Pointer,
-    Snapshot,
     check_payload,
     extend_agent,
-    full_snapshot,
-    increment,
-    pack_patches,
     prove_chain,
     prove_records,
 )

@@ -11,7 +11,8 @@ from confluent_kafka import Message
 
 from headwater.log.chain import partition_of
 from headwater.log.fold import genesis
-from headwater.log.snapshots.integrity import IndexEntry, encode_entry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import encode_entry
 from headwater.wire import MARKER
 from streams.snapshots.accumulator import ChangeAccumulator
 from streams.snapshots.store import Committed

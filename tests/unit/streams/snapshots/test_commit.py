@@ -12,7 +12,8 @@ from confluent_kafka import Message
 from headwater.errors import InvalidState, UndecodableRecord
 from headwater.log.messages.dead_letters import decode_letter
 from headwater.log.snapshots.chunks import decode_snapshot, seal
-from headwater.log.snapshots.integrity import FULL, INCREMENTAL, prove_chain, split_patches
+from headwater.log.snapshots.full_and_incremental import FULL, INCREMENTAL
+from headwater.log.snapshots.integrity import prove_chain, split_patches
 from headwater.state.patch import SET, encode_patch
 from headwater.wire import codec
 from streams.snapshots.planner import payload_of

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from headwater import loader as plugins
 from headwater.errors import ConfigError
-from headwater.log.snapshots.integrity import Pointer
+from headwater.log.snapshots.encoding import Pointer
 from headwater.recovery.predict import Rates, Reading
 from streams.snapshots.strategy import (
     ENTRY_POINTS,

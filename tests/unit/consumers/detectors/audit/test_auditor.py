@@ -37,7 +37,8 @@ from headwater.fleet.records import (
 from headwater.fleet.routes.table import RouteTable
 from headwater.log.fold import new_agent
 from headwater.log.snapshots.chunks import seal
-from headwater.log.snapshots.integrity import Snapshot, full_snapshot, snapshot_key
+from headwater.log.snapshots.encoding import Snapshot
+from headwater.log.snapshots.full_and_incremental import full_snapshot, snapshot_key
 from headwater.state.values.codec import pack
 from tests.support.damage import flipped
 

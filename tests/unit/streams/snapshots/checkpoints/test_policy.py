@@ -15,7 +15,7 @@ from headwater.errors import ConfigError
 from headwater.log.checkpoint_markers import Forget, Note, PolicyNote, encode_note
 from headwater.log.checkpoints import Checkpoint, decode_checkpoint
 from headwater.log.lifecycle.deletions import ERASES, KEEPS
-from headwater.log.snapshots.integrity import decode_entry
+from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.patch import APPEND, REMOVE, SET, encode_patch
 from headwater.state.values.codec import pack
 from streams.snapshots.accumulator import ChangeAccumulator

@@ -12,7 +12,7 @@ from headwater.log.checkpoints import POLICY_KEY, decode_checkpoint
 from headwater.log.fold import genesis
 from headwater.log.lifecycle import entry
 from headwater.log.records import RecordKind, encode_outside
-from headwater.log.snapshots.integrity import encode_entry
+from headwater.log.snapshots.full_and_incremental import encode_entry
 from headwater.tiers import open_tier
 from streams.snapshots.checkpoints import known_ids
 from streams.snapshots.offline import _ArchiveStore

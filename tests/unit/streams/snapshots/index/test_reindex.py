@@ -11,7 +11,8 @@ from headwater.errors import Unprovable
 from headwater.log.chain import NO_RECORD
 from headwater.log.records import parse
 from headwater.log.snapshots.chunks import decode_snapshot, is_chunk_key
-from headwater.log.snapshots.integrity import IndexEntry, encode_entry
+from headwater.log.snapshots.encoding import IndexEntry
+from headwater.log.snapshots.full_and_incremental import encode_entry
 from headwater.recovery.fallbacks import Event, Events
 from streams.snapshots.index.reindex import entry_at
 from tests.support.compaction import Author, check_entry, check_store, folded, messages

@@ -1,0 +1,128 @@
+"""Builds full and incremental snapshots, their keys, and the index entries that locate them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from hashlib import sha256
+from typing import Any
+
+from headwater.log.fold import FoldedAgent, Head
+from headwater.log.snapshots import encoding
+from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
+from headwater.state.model import state_hash
+from headwater.state.values.codec import pack
+from headwater.wire import codec
+
+POSITION_KEY = b"!partition"
+OWNER_KEY = b"!owner"
+FULL = "FULL"
+INCREMENTAL = "INCREMENTAL"
+CHECKSUM_MATCHES = "matches"
+"""The key in a snapshot's ``__dict__`` that says that its payload need not be hashed again."""
+
+
+def encode_entry(entry: IndexEntry) -> bytes:
+    """The value of an index record."""
+    return encoding.index_entry(entry)
+
+
+def decode_entry(value: bytes) -> IndexEntry:
+    """The entry in an index record's value."""
+    record = codec("SnapshotIndex").decode(value)
+    pointers = tuple([Pointer(*p.values()) for p in record.pop("snapshots")])
+    snapshot_hash = record.pop("snapshot_hash")
+    checkpoint = record.pop("checkpoint_version"), record.pop("checkpoint_at")
+    prev, changed = record.pop("prev"), tuple(record.pop("changed_fields"))
+    return IndexEntry(Head(**record), snapshot_hash, pointers, *checkpoint, prev, changed)
+
+
+def snapshot_key(agent_id: str, from_version: int, to_version: int) -> str:
+    """Key and id of a snapshot. Never reused, because versions only grow."""
+    return f"{agent_id}\x00{from_version}-{to_version}"
+
+
+def version_in(key: bytes) -> int:
+    """The newest version in a record of snapshots, by its key; -1 for a foreign key."""
+    try:
+        return int(key.split(b"\0")[1].partition(b"-")[2])
+    except IndexError, ValueError:
+        return -1
+
+
+def pack_patches(patches: Sequence[bytes]) -> bytes:
+    """The payload of an increment: a MessagePack array of patches in order."""
+    return b"".join((b"\xdd", len(patches).to_bytes(4, "big"), *patches))
+
+
+def merge_payloads(payloads: Iterable[bytes]) -> tuple[int, bytes]:
+    """Merge the payloads of consecutive increments; returns the number of patches, too."""
+    parts = list(payloads)
+    count = sum(int.from_bytes(p[1:5], "big") for p in parts)
+    return count, b"\xdd" + count.to_bytes(4, "big") + b"".join(p[5:] for p in parts)
+
+
+def full_snapshot(
+    agent: FoldedAgent, *, events_offset: int, node_id: str, created_at: int
+) -> Snapshot:
+    """A full snapshot of ``agent``. The caller validates the state."""
+    head = agent.head
+    return _snapshot(
+        head,
+        kind=FULL,
+        from_version=head.version,
+        from_hash=head.hash,
+        events_offset=events_offset,
+        node_id=node_id,
+        created_at=created_at,
+        change_count=0,
+        inapplicable=agent.inapplicable,
+        state_hash=state_hash(head.agent_id, agent.document),
+        payload=pack(agent.document),
+    )
+
+
+def increment(
+    head: Head,
+    *,
+    from_version: int,
+    from_hash: bytes,
+    change_count: int,
+    payload: bytes,
+    events_offset: int,
+    node_id: str,
+    created_at: int,
+) -> Snapshot:
+    """An increment from ``from_version``, at chain hash ``from_hash``, to ``head``."""
+    return _snapshot(
+        head,
+        kind=INCREMENTAL,
+        from_version=from_version,
+        from_hash=from_hash,
+        events_offset=events_offset,
+        node_id=node_id,
+        created_at=created_at,
+        change_count=change_count,
+        inapplicable=0,
+        state_hash=None,
+        payload=payload,
+    )
+
+
+def _snapshot(head: Head, *, from_version: int, payload: bytes, **fields: Any) -> Snapshot:
+    made = Snapshot(
+        snapshot_id=snapshot_key(head.agent_id, from_version, head.version),
+        agent_id=head.agent_id,
+        from_version=from_version,
+        to_version=head.version,
+        to_hash=head.hash,
+        sequence=head.sequence,
+        epoch=head.epoch,
+        nonce=head.nonce,
+        session_id=head.session_id,
+        request_id=head.request_id,
+        checksum=sha256(payload).digest(),
+        payload=payload,
+        **fields,
+    )
+    made.__dict__[CHECKSUM_MATCHES] = True
+    return made
