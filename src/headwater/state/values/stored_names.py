@@ -34,7 +34,7 @@ STORED_MODULES = {
     "headwater.state.runtime.lifecycle": "headwater.state.life",
     "headwater.state.values.objects": "headwater.state.objects",
 }
-"""For each of our modules that has moved, the name by which stored data knows its classes."""
+"""The modules with such classes that have moved, each with the name that stored data has."""
 
 
 def stored_module(cls: type) -> str:
