@@ -103,7 +103,8 @@ class RouteCopier:
             offset, partition = divmod(kept.offset, _PARTITIONS)
             offsets[partition] = min(offsets[partition], offset)
         is_same_topic = self._stored.topic_id == self._read.topic_id
-        if sum(offsets) - sum(self._stored.offsets) * is_same_topic >= PROGRESS_STEP:
+        stored = sum(self._stored.offsets) if is_same_topic else 0
+        if sum(offsets) - stored >= PROGRESS_STEP:
             progress = replace(self._read, offsets=tuple(offsets))
             self._archive.tier.save(PROGRESS_KEY, msgspec.msgpack.encode(progress))
             self._stored = progress

@@ -339,7 +339,10 @@ def _places(*states: Followed) -> int:
     current = [r for each in states for r in each.snapshots.values() if r.offset in listed]
     size_bytes = sum(each.size for each in current)
     size_bytes += sum(sum(each.chunks.get(r.key, {}).values()) for each in states for r in current)
-    return 1 + size_bytes // _PLACE_BYTES + _PLACES_OF_ATTACHED * any(r.attaches for r in current)
+    places = 1 + size_bytes // _PLACE_BYTES
+    if any(each.attaches for each in current):
+        places += _PLACES_OF_ATTACHED
+    return places
 
 
 def _next_wave(left: Iterator[ExpiryCandidate]) -> Iterator[ExpiryCandidate]:

@@ -136,7 +136,8 @@ def _findings(
         result.agents += part.agents
         result.events += part.replayed
         result.snapshots += part.staged.snapshots.end - 1
-        result.from_backup += [number] * (has_backup and part.events.first > 0)
+        if has_backup and part.events.first > 0:
+            result.from_backup.append(number)
         result.warnings += part.warnings
         result.uncertain += [name for name in part.uncertain if not is_inbox(name)]
         result.uncertain_inboxes += plan.owners(part.uncertain) if plan else []
@@ -162,8 +163,9 @@ def _refusal(target: Installation, result: RebuiltTables, partial: bool, hint: s
         )
     if target.has_records("snapshots") and not target.was_interrupted:
         earlier = "an earlier rebuild has accepted a loss, so the tables may need no other. "
-        return earlier * bool(target.forks) + (
+        advice = (
             f"{target.config.topic('snapshots')} may have the only copy of the states that cannot "
             "be proved. To accept their loss, delete that topic, and run the command again"
         )
+        return earlier + advice if target.forks else advice
     return None

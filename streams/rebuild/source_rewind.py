@@ -95,7 +95,7 @@ class RewoundSource:
         end = max([newest.position, *(after for _, after in left_out)])
         start = min([earlier.position, *(at for at, _ in {*newest.reuses} - {*earlier.reuses})])
         waiting = (*_without(earlier.waiting, (start, _NEVER)), (max(0, start), end))
-        unmarked = (RecordMark(end - 1, None, -1, _NEVER),) * (end > newest.position)
+        unmarked = (RecordMark(end - 1, None, -1, _NEVER),) if end > newest.position else ()
         return replace(
             newest,
             position=end,

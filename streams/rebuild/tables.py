@@ -121,7 +121,9 @@ def check_rights(config: Config, tables: list[NewTable], written: Mapping[str, i
     """Brokers report rights only for topics that exist, and some report none."""
     needed = {name: {"Write"} for name in written} | {"layout": {"Write", "Delete"}}
     for each in tables:
-        needed[each.name] = {"Read", "Write", *["Delete"] * (each.exists and not each.is_kept)}
+        needed[each.name] = {"Read", "Write"}
+        if each.exists and not each.is_kept:
+            needed[each.name].add("Delete")
     held = topic_operations(config, [config.topic(name) for name in needed])
     for name, operations in needed.items():
         if lacking := sorted(operations - (held.get(config.topic(name)) or operations)):

@@ -100,12 +100,12 @@ class Committed:
     skips: dict[int, Skip] = field(default_factory=dict)
     older: OlderIndex | None = None
     is_complete: bool = False
-    checkpoint_keys: Callable[[], Iterable[bytes]] = tuple
+    checkpoint_keys: Callable[[], Iterable[bytes]] = lambda: ()
     waits: WaitReview = field(default_factory=WaitReview, compare=False)
 
 
 def committed_in(
-    index: Mapping[bytes, bytes], checkpoint_keys: Callable[[], Iterable[bytes]] = tuple
+    index: Mapping[bytes, bytes], checkpoint_keys: Callable[[], Iterable[bytes]] = lambda: ()
 ) -> Committed:
     """Sort the newest values of an index partition."""
     position = index.get(POSITION_KEY)

@@ -243,7 +243,9 @@ class DerivedAudit:
             del self._cases[topic]
             self._end(*topic)
         elif now_s >= case.since_s + subject.lasts_s:
-            why = min(problems) + f", and {len(problems) - 1} more" * (len(problems) > 1)
+            why = min(problems)
+            if len(problems) > 1:
+                why += f", and {len(problems) - 1} more"
             finding = Finding(
                 type=of,
                 component=component,

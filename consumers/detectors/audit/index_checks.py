@@ -153,7 +153,7 @@ class IndexView:
             if sum(count_rows(page) for _, page in lists.pages.each(run.offsets)) != run.rows:
                 yield "the pages have another number of rows than their root"
         yield from _list_problems(lists)
-        prefixes = [DUE, OWING, *[WAITING] * lists.has_waits]
+        prefixes = [DUE, OWING, WAITING] if lists.has_waits else [DUE, OWING]
         rows = [row for prefix in prefixes for row in lists.rows(prefix, limit=AGENTS_A_ROUND)]
         agents = {each.key: each for each in self.agents(set(map(key_in, rows)))}
         for row in rows:

@@ -110,7 +110,8 @@ class FollowedCluster:
         date: a console that answers nothing but probes reads no events.
         """
         is_new, self._census_asked_s = not self._needs_census(), time.monotonic()
-        return self._census if self._has_census.wait(2 * _AGAIN_S * is_new) else None
+        wait_s = 2 * _AGAIN_S if is_new else 0
+        return self._census if self._has_census.wait(wait_s) else None
 
     def _needs_census(self) -> bool:
         return time.monotonic() - self._census_asked_s < _IDLE_S

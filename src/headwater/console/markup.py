@@ -94,7 +94,8 @@ def link(base: str, /, **query: object) -> str:
 
 def agent_url(agent_id: str) -> str:
     """The path of an agent. Browsers resolve "." and "..", so those get a "!", as no id starts."""
-    return f"/agents/{'!' * (agent_id in ('.', '..'))}{quote(agent_id, safe='', errors='replace')}"
+    mark = "!" if agent_id in (".", "..") else ""
+    return f"/agents/{mark}{quote(agent_id, safe='', errors='replace')}"
 
 
 def _visible(value: object) -> object:
@@ -120,7 +121,8 @@ def _span(ms: int) -> str:
     ms = max(0, ms)
     for unit_ms in (86_400_000, 3_600_000, 60_000):
         if ms >= unit_ms:
-            return age(ms) + f" {age(ms % unit_ms)}" * (ms % unit_ms >= 1000)
+            rest_ms = ms % unit_ms
+            return f"{age(ms)} {age(rest_ms)}" if rest_ms >= 1000 else age(ms)
     return duration(ms) if ms % 1000 else age(ms)
 
 

@@ -318,7 +318,7 @@ class Replay:
         return self.branches.is_parallel and bool(self.journal.get(self._note_of(name, how)))
 
     async def in_noted_order(
-        self, name: str, how: _Order, missing: Callable[[], int] = int
+        self, name: str, how: _Order, missing: Callable[[], int] = lambda: 0
     ) -> None:
         """Before a task continues without a result. Its place among the results of parallel tasks
         is noted, since that decides which handlers run, and in which order.
@@ -338,7 +338,7 @@ class Replay:
             return how.of(f" {name} 0")
         return how.of(f" {name} {self.journal.stopped_at or self.writer.entries().rounds.current}")
 
-    async def cancel(self, name: str, is_barred: Callable[[], bool] = bool) -> NoReturn:
+    async def cancel(self, name: str, is_barred: Callable[[], bool] = lambda: False) -> NoReturn:
         """Raise `Cancelled`, once parallel tasks have come to the records that preceded it. If a
         sibling's failure ends the task meanwhile, the cancellation belongs to a later line.
         """
@@ -358,7 +358,9 @@ class Replay:
             if is_barred():
                 await self.in_noted_order(name, BARRED)
                 raise asyncio.CancelledError
-        await self.in_noted_order(name, CANCELLED, int if is_new else missing)
+            await self.in_noted_order(name, CANCELLED)
+        else:
+            await self.in_noted_order(name, CANCELLED, missing)
         self.was_cancelled = True
         self.unused.void_later()
         if (

@@ -335,7 +335,9 @@ class Cancellation:
         def objection(head: Head) -> str:
             before = seen[head.agent_id]
             has_moved = head.epoch > before.epoch and head.incarnation != before.incarnation
-            return "was deleted" if head.deleted else "has a new owner" * has_moved
+            if head.deleted:
+                return "was deleted"
+            return "has a new owner" if has_moved else ""
 
         claimer = self._context.claimer
         self._ask_for_release(filter(claimer.is_owned, seen.values()))

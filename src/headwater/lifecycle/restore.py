@@ -429,7 +429,9 @@ def _unreported(context: Context, parent: str, children: Collection[str]) -> Ite
                 raise found.error
             yield found.agent_id  # after its repair
         elif parent_of(found.agent.document) == parent:
-            yield from [found.agent_id] * (REPORTED not in runtime_of(found.agent.document))
+            has_reported = REPORTED in runtime_of(found.agent.document)
+            if not has_reported:
+                yield found.agent_id
 
 
 def _entries(document: Document) -> dict[str, Any]:

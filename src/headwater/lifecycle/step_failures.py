@@ -66,7 +66,9 @@ BLOCKED = StepFault(
 
 def timed_out(deadline_s: float, awaited: str = "") -> StepFault:
     """The fault of a step that exceeded its deadline, perhaps while it waited for something."""
-    text = f"a step took longer than {deadline_s:g} s" + f", waiting for {awaited}" * bool(awaited)
+    text = f"a step took longer than {deadline_s:g} s"
+    if awaited:
+        text += f", waiting for {awaited}"
     return StepFault(text=text, cause=causes.TIMEOUT)
 
 

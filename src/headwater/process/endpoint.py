@@ -113,13 +113,13 @@ class Monitor:
     """
 
     def __init__(
-        self, config: Config, role: str, headers: Callable[[], Iterable[tuple[str, bytes]]] = tuple
+        self, config: Config, role: str, headers: Callable[[], Iterable[tuple[str, bytes]]] = lambda: ()
     ) -> None:
         self.address = ""
         self.heartbeats: Heartbeats | None = None
         self.problem: Callable[[], str] = lambda: STARTING
-        self.metrics: Callable[[], Iterable[MetricFamily]] = tuple
-        self.conditions: Callable[[], Sequence[Condition] | None] = tuple
+        self.metrics: Callable[[], Iterable[MetricFamily]] = lambda: ()
+        self.conditions: Callable[[], Sequence[Condition] | None] = lambda: ()
         self.headers = headers
         self._config = config
         self._role = role.lower()

@@ -416,4 +416,5 @@ def headwater_command(*arguments: str) -> list[str]:
     current folder cannot replace Python's. It is left out if Headwater itself is installed there.
     """
     is_here = Path(__file__).resolve().parents[2] == Path.cwd()
-    return [sys.executable, *["-P"] * (not is_here), "-m", "headwater", *arguments]
+    options = [] if is_here else ["-P"]
+    return [sys.executable, *options, "-m", "headwater", *arguments]

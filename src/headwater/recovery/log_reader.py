@@ -143,7 +143,7 @@ class LogReader:
             return read(), None
         # Where the index is not followed, the check is shorter after its read.
         checks = not is_glance and self._index is not None and self._index.follows(partition)
-        check = [partial(self.check_position, partition)] * checks
+        check = [partial(self.check_position, partition)] if checks else []
         found, end, *_ = overlap(True, read, partial(self.events_end, partition), *check)
         return found, end
 
@@ -289,7 +289,8 @@ class LogReader:
 
     def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
         """An agent's newest index entry, and the offset where the tail of its events begins."""
-        index = self._paged(partition, [key] * (key != POSITION_KEY), lives=False)
+        agents = [] if key == POSITION_KEY else [key]
+        index = self._paged(partition, agents, lives=False)
         index = index or self._read_index(partition, key)
         return index.entry(key), index.next_offset
 

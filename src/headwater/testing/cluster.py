@@ -107,7 +107,8 @@ class MemoryCluster:
         agent = self.agents.setdefault(change.agent_id, new_agent(change.agent_id))
         before, change = agent.head, joined(agent.head, change, record.at, self.values)
         if fold(agent, change) is Admission.ADMITTED:
-            self.lives.take(before, agent.head, change, change.patch * (change.kind in PATCHING))
+            patch = change.patch if change.kind in PATCHING else b""
+            self.lives.take(before, agent.head, change, patch)
             if before.owned and not agent.head.owned:
                 self.lives.changed.append(record.key())
         elif note := record.named.get(LIFE_HEADER):

@@ -392,7 +392,7 @@ def crash_at_every_point(
     for number in range(points := undisturbed.counts[CRASH]):
         run([f"{CRASH} {number}"])
     rng, tried = random.Random(seed), dict[tuple[str, ...], FaultPlan]()
-    for _ in range(samples * bool(max_faults)):
+    for _ in range(samples if max_faults else 0):
         plan = undisturbed
         while len(plan.names) < max_faults and (fault := plan.next_fault(rng)):
             names = (*plan.names, fault)

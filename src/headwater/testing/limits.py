@@ -89,7 +89,8 @@ class MemoryPermits(PermitStore):
             tickets = [each for each in self._tickets if each.address == address]
             _, again_ms = reconcile(queue, _HOLDER, tickets)
             self._queues[address] = queue.store()
-            self._followers.get(address, bool)()
+            if (notify := self._followers.get(address)) is not None:
+                notify()
             for each in tickets:
                 if is_settled(queue, each):
                     self._tickets.remove(each)

@@ -84,7 +84,8 @@ class MemoryProcess:
 
     def await_owner(self, is_free: Callable[[], bool], deadline_s: float) -> None:
         """Return when an agent is free, or else just after the deadline."""
-        if not self.fleet.wait_for_owner(is_free, (deadline_s - self.now_s()) * self.is_patient):
+        wait_s = deadline_s - self.now_s() if self.is_patient else 0.0
+        if not self.fleet.wait_for_owner(is_free, wait_s):
             self._skipped_s += max(0.0, deadline_s - self.now_s()) + 1e-6
 
     def reach(self, point: str) -> None:

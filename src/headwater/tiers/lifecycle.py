@@ -100,4 +100,6 @@ def _when(action: Rule) -> str:
     if action.get("Date"):
         return f"from {action['Date']:%Y-%m-%d} on"
     days = action.get("Days")
-    return f"after {days} day{'s' * (days != 1)}" if days else ""
+    if not days:
+        return ""
+    return "after 1 day" if days == 1 else f"after {days} days"

@@ -66,7 +66,9 @@ class BodyType:
     async def read(self, request: Request, limits: WebLimits) -> ValidBody:
         """Raises `RequestRefused`. Tags such as ``$object`` stay plain keys."""
         text = await read_json(request, limits, limits.body_bytes)
-        return self.parse(text or b"null" * self.is_optional, "body")
+        if not text and self.is_optional:
+            text = b"null"
+        return self.parse(text, "body")
 
     def parse(self, text: bytes, *place: str | int) -> ValidBody:
         """The same for JSON at a ``place`` in the request."""

@@ -163,7 +163,12 @@ def _with_roles(messages: list[ChatMessage], digests: Mapping[str, str]) -> list
     found, sent, is_answer = [], set(digests.values()), False
     for each in messages:
         is_sent = not each["role"] and text_digest(each["content"]) in sent
-        if role := each["role"] or ("user" if is_sent else "assistant" * is_answer):
+        role = each["role"]
+        if is_sent:
+            role = "user"
+        elif is_answer and not role:
+            role = "assistant"
+        if role:
             found.append({**each, "role": role})
         is_answer = is_sent
     return found

@@ -164,7 +164,7 @@ def redeliver(
                 audit_request(client, "redelivery", name, options["reason"])
     _print_redelivered(delivered, options["as_json"])
     if not (options["as_json"] or any(delivered.values()) or missing or cancelled):
-        say(f"no {'such ' * bool(message_ids)}message is set aside")
+        say("no such message is set aside" if message_ids else "no message is set aside")
     if cancelled:
         listed = ", ".join(map(repr, cancelled))
         raise TerminalError(

@@ -105,7 +105,9 @@ def cancel(
     reason, cancelled = options["reason"], []
     with connected() as client:
         names = list(client.agents(labels=labels) if labels else dict.fromkeys(agent_ids))
-        shown = ", ".join(map(repr, names[:3])) + ", ..." * (len(names) > 3)
+        shown = ", ".join(map(repr, names[:3]))
+        if len(names) > 3:
+            shown += ", ..."
         what = f"cancel {counted(len(names), 'agent')} with all descendants: {shown}"
         if not names:
             say("no agent has these labels")
@@ -116,6 +118,6 @@ def cancel(
             left = len(names) - len(cancelled)
             say(f"cancelled {counted(len(cancelled), 'agent')}")
             if left:
-                say(f"{left} had finished" + ", or are not hosted" * bool(labels))
+                say(f"{left} had finished, or are not hosted" if labels else f"{left} had finished")
     if options["as_json"]:
         emit_json([{"agent_id": agent_id} for agent_id in cancelled])

@@ -115,7 +115,8 @@ def _change(
     from headwater.lifecycle.schedules import agent_of
 
     ids = {name: agent_of(name) for name in names}
-    what = f"{verb} schedule{'s' * (len(ids) > 1)} {', '.join(ids)}"
+    noun = "schedules" if len(ids) > 1 else "schedule"
+    what = f"{verb} {noun} {', '.join(ids)}"
     if not confirm(what, yes=options["yes"], dry_run=options["dry_run"]):
         return
     changed: dict[str, bool] = {}

@@ -210,7 +210,7 @@ def _agent_cells(row: _Row) -> dict[str, object]:
         "ID": head.agent_id,
         "VERSION": head.version,
         "EPOCH": head.epoch,
-        "OWNER": f"{head.node_id}{' (gone)' * row.owner_gone}" if head.owned else "-",
+        "OWNER": f"{head.node_id}{' (gone)' if row.owner_gone else ''}" if head.owned else "-",
         "SESSION": head.session_id or "-",
         "REQUEST": head.request_id or "-",
         "SEQUENCE": head.sequence,

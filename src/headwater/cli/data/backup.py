@@ -405,7 +405,10 @@ def restore_cluster(url: str, partial: bool, dry_run: bool, yes: bool, as_json: 
         print_losses(found, lost=_LOST)
         for number in found.uncertain:
             say(f"partition {number} may have lost more: a damaged part has unknown contents")
-        for each in (*found.warnings, *[_FORMER] * archive.is_outdated()):
+        warnings = list(found.warnings)
+        if archive.is_outdated():
+            warnings.append(_FORMER)
+        for each in warnings:
             say(f"warning: {each}")
         what = (
             f"write {counted(found.agents, 'agent')} ({size(found.size_bytes)}, "

@@ -93,7 +93,9 @@ def _report(done: apps.rebuild.RebuiltTables) -> str:
     )
     for name, problem in done.unprovable.items():
         say(f"unprovable: agent {name}: {problem}")
-    source = "the backup and " * bool(done.from_backup) + counted(done.events, "event")
+    source = counted(done.events, "event")
+    if done.from_backup:
+        source = f"the backup and {source}"
     summary = f"proved {counted(done.agents, 'agent')} from {source}"
     say(f"{summary} in {done.seconds:.1f} s")
     return summary

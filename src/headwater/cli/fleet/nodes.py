@@ -71,7 +71,7 @@ def nodes(node_ids: tuple[str, ...], of_agents: bool, long: bool, as_json: bool)
     try:
         config = fleet_config()
         asleep, (processes, found) = together(
-            _count_sleeping if is_overview else int, partial(_read_fleet, config)
+            _count_sleeping if is_overview else lambda: 0, partial(_read_fleet, config)
         )
     except NoTopics as error:
         say(str(error))
@@ -297,7 +297,9 @@ def _print_location(
         if node.silent_ms is not None:
             status = f"DOWN: node {node.node_id} sent its last heartbeat {age(node.silent_ms)} ago"
     fields = [("agent", route.agent_id), ("node", route.node_id or "-"), ("status", status)]
-    names = ("reason",) * (not ending) + ("address", "epoch", "kind")
+    names = ["address", "epoch", "kind"]
+    if not ending:
+        names.insert(0, "reason")
     emit_fields(
         [*fields, *((name, getattr(route, name)) for name in names if getattr(route, name))]
     )

@@ -48,7 +48,7 @@ class AppProcess:
     """
 
     def __init__(self, specs: Sequence[str], environ: Mapping[str, str], reload: bool) -> None:
-        self._words = [*["--reload"] * reload, "--", *specs]
+        self._words = ["--reload", "--", *specs] if reload else ["--", *specs]
         self._environ = {"PYTHONUNBUFFERED": "1", **environ}
         self._running = ExitStack()
         self._web_port = TemporaryFile()  # noqa: SIM115 - outlasts each process

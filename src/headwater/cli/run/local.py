@@ -177,7 +177,10 @@ def _prepare_app(specs: tuple[str, ...], reload: bool) -> AppSettings:
         return AppSettings(specs)
     for spec in specs:
         source_path(spec.partition(":")[0])
-    for package in ("aiohttp", "fsspec", "psutil", *["watchfiles"] * reload):
+    packages = ["aiohttp", "fsspec", "psutil"]
+    if reload:
+        packages.append("watchfiles")
+    for package in packages:
         if not is_installed(package):
             raise ConfigError(f"this command needs {package}: {install_hint('cli,local')}")
     say(f"Importing {', '.join(specs)} ...")

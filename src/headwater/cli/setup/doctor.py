@@ -311,7 +311,8 @@ def _alerts(alerts: list[Alert]) -> Iterator[CheckResult]:
         yield _ok("alerts", "none")
     for each in alerts:
         report = _warning if each.acknowledged else _problem
-        message = f"{each.name}{' (acknowledged)' * each.acknowledged}: {each.message}"
+        title = f"{each.name} (acknowledged)" if each.acknowledged else each.name
+        message = f"{title}: {each.message}"
         details = record_json(each, "failure_id severity component command", alert="name")
         yield report("alerts", message, f"{each.advice}\n{printable(each.command)}", **details)
 

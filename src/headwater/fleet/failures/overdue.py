@@ -180,7 +180,7 @@ def _grouped(
 
 def _condition(kind: str, obstacle: Obstacle, oldest_first: Sequence[DueAgent]) -> Condition:
     names = ", ".join(clean_text(each.agent_id, _NAME_LENGTH) for each in oldest_first[:_NAMED])
-    more = f" and {len(oldest_first) - _NAMED} more" * (len(oldest_first) > _NAMED)
+    more = f" and {len(oldest_first) - _NAMED} more" if len(oldest_first) > _NAMED else ""
     who = f"{counted(len(oldest_first), 'agent')} of kind {kind}"
     message = f"{who} cannot run, because {obstacle.text}: {names}{more}"
     return Condition(obstacle.alert, kind_component(kind), message)

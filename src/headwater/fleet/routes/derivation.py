@@ -170,7 +170,7 @@ class RecordedRoutes:
 
     def spare(self, agent_id: str, life: LifeEntry) -> list[str]:
         """Of a settled agent: the keys of the records that no process needs."""
-        keys = [agent_id] * life.is_finished + [LABELS + agent_id]
+        keys = [agent_id, LABELS + agent_id] if life.is_finished else [LABELS + agent_id]
         return [key for key in keys if key in self._current]
 
     def of(self, agent_id: str) -> RecordedRoutes:

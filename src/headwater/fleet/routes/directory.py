@@ -242,7 +242,8 @@ class AgentDirectory:
         found = []
         for key in keys:
             with (copy := copies[numbers.index(partition_for(_TOPIC, key))]).lock:
-                found += [key] * (copy.has_gap or copy.routes.has_record(key))
+                if copy.has_gap or copy.routes.has_record(key):
+                    found.append(key)
         return found
 
     def route(self, agent_id: str, max_age_s: float = 0.0) -> Route | None:

@@ -328,7 +328,8 @@ class Routes(RouteTable):
                 continue
             if self.get(route.agent_id) is route:
                 changed.append(route)
-                self.first += [route] * (known is None)
+                if known is None:
+                    self.first.append(route)
             elif not route.agent_id.startswith(LABELS):
                 self.outdated.append(route.agent_id)
         return changed
@@ -350,7 +351,7 @@ def follow_routes(
     *,
     follow: bool,
     timeout: timedelta | None,
-    resting: Callable[[], Iterable[Route]] = tuple,
+    resting: Callable[[], Iterable[Route]] = lambda: (),
 ) -> Iterator[Route]:
     """See ``Client.routes``. ``resting`` returns those that the topic may lack, sorted."""
     connect_fleet(config)

@@ -39,7 +39,7 @@ class BusyTask:
 
     undoes: bool
     changed: asyncio.Future[None] = field(default_factory=asyncio.Future)
-    missing: Callable[[], int] = int
+    missing: Callable[[], int] = lambda: 0
     """The records that it waits for, which other tasks have to come to."""
     awaits_permit: bool = False
     tickets: set[Ticket] = field(default_factory=set)
@@ -149,7 +149,7 @@ class Branches:
             busy = _own.get() or BusyTask(undoes=False)
             busy.wait_for(missing)
             await uninterrupted(waiting)
-            busy.missing = int
+            busy.missing = lambda: 0
             self._idle -= tasks
             await self.drain()
 
@@ -179,7 +179,7 @@ class Branches:
             yield
             return
         busy.awaits_permit = True
-        busy.wait_for(int)
+        busy.wait_for(lambda: 0)
         try:
             yield
         finally:

@@ -497,7 +497,8 @@ class EventFollower:
                     each.forget_aged()
                 if not each.buffers and now_s - each.used_s > linger_s:
                     del self._partitions[each.number]
-                    left += [self._place(each)] * each.is_assigned
+                    if each.is_assigned:
+                        left.append(self._place(each))
             if ages and not is_full:  # at a higher rate, the buffers reach their limit in minutes
                 self._drop_read()
         if left:

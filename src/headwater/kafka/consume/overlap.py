@@ -92,7 +92,8 @@ class Lockstep:
     def _gather(self, own: _SharedRead) -> None:
         self._unsent.append(own)
         while own in self._unsent and self._running:
-            if not self._changed.wait(_GATHER_S + STRAGGLING_S * bool(self._sending)):
+            wait_s = _GATHER_S + STRAGGLING_S if self._sending else _GATHER_S
+            if not self._changed.wait(wait_s):
                 break
         if own in self._unsent:
             self._running += sum(len(each.asked) for each in self._unsent)

@@ -244,7 +244,9 @@ def _compare(config: Config, records: list[Message], here: TopicBinding) -> None
     if cause := mismatch(bound, here):
         missing = (name for name, each in here.ids.items() if each is None)
         advice = advice_for([*differing(bound.ids, here.ids), *missing])
-        raise TopicsReplaced(f"{cause}. {advice}" + f". {_ACCEPT}" * (advice == RECOVER))
+        if advice == RECOVER:
+            advice = f"{advice}. {_ACCEPT}"
+        raise TopicsReplaced(f"{cause}. {advice}")
 
 
 def mismatch(bound: TopicBinding, here: TopicBinding) -> str | None:

@@ -506,7 +506,9 @@ class ReplyReader(FollowedAgent):
         parts = ["the message is unread" if is_unread else "it has deferred the reply"]
         if wait := wait_of(self.agent.document):
             parts.append(describe_wait(wait))
-        return ", and ".join(parts + ["no process runs it now"] * (not self.head.owned))
+        if not self.head.owned:
+            parts.append("no process runs it now")
+        return ", and ".join(parts)
 
     def _ending(self, *, is_slow: bool) -> Exception | None:
         """The error for calls without a reply, if a wait for the agent's result would end now. A

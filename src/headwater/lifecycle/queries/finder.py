@@ -294,7 +294,8 @@ class AgentFinder:
             if selection.waits and matches[key]:
                 names = life.waits_for if has_waits else None
                 matches[key] = not selection.waits.isdisjoint(names or ())
-                unknown += [key] * (names is None)
+                if names is None:
+                    unknown.append(key)
         return matches | dict.fromkeys(self._waiting(selection, unknown) if unknown else (), True)
 
     def _waiting(self, selection: Selection, keys: list[bytes]) -> list[bytes]:

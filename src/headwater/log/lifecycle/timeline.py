@@ -111,9 +111,14 @@ class _Changes:
         found = describe([op for op in ops if not _is_own(op)])
         if len(self._fields) <= _MOST_FIELDS:
             self._fields |= dict.fromkeys(found.changed_fields + found.removed_fields)
-        names = [*self._fields][:_MOST_FIELDS] + ["more"] * (len(self._fields) > _MOST_FIELDS)
-        parts = [f"took {counted(self.taken, 'message')}"] * bool(self.taken)
-        parts += [f"changed {', '.join(names)}"] * bool(names)
+        names = list(self._fields)[:_MOST_FIELDS]
+        if len(self._fields) > _MOST_FIELDS:
+            names.append("more")
+        parts = []
+        if self.taken:
+            parts.append(f"took {counted(self.taken, 'message')}")
+        if names:
+            parts.append(f"changed {', '.join(names)}")
         self.activity.text = "; ".join(parts) or "changed no field"
 
 
@@ -246,9 +251,8 @@ class Timeline:
             text = f"to {change.node_id} from {before.node_id}, which had not released it"
             self._claim, self._node_id = self._add("moved", change, text), change.node_id
         else:
-            self._claim = self._add(
-                "claimed", change, f"{'again ' * before.owned}by {change.node_id}"
-            )
+            text = f"again by {change.node_id}" if before.owned else f"by {change.node_id}"
+            self._claim = self._add("claimed", change, text)
 
     def _add_step(self, change: StateChange, began_at: int) -> Activity:
         """Only a step tells a node's claim from that of a program."""
@@ -344,7 +348,8 @@ class Timeline:
         known, self._errors = self._errors, [*map(tuple, journal_of(document).get(ERRORS, ()))]
         for key, began_at, ended_at, error in self._errors if self._errors != known else ():
             if (activity := self._effects.get(key)) is None or activity.outcome:
-                text = "check of " * (activity is not None) + key.rpartition("@")[0]
+                call = key.rpartition("@")[0]
+                text = call if activity is None else f"check of {call}"
                 activity = self._add("effect", change, text, at=began_at)
             activity.outcome, activity.result = "failed", error
             activity._close(ended_at)

@@ -31,7 +31,8 @@ def wait_names(topics: Collection[str] | None) -> tuple[str, ...]:
         return (ANY_TOPIC,)
     others = set(topics) - {""}
     is_graph = "" in topics and bool(others) and all(map(_QUESTION_ID.fullmatch, others))
-    return tuple(sorted({*topics, *[INTERRUPT] * is_graph}))
+    names = {*topics, INTERRUPT} if is_graph else set(topics)
+    return tuple(sorted(names))
 
 
 def is_question_id(topic: object) -> bool:

@@ -122,12 +122,15 @@ def rows_of(key: bytes, facts: AgentFacts, life: LifeEntry) -> set[bytes]:
     prefixes = [label_prefix(name, value) for name, value in life.labels.items()]
     if facts.exists:
         prefixes += EXISTING, stage_prefix(stage_of(life, is_owned=facts.is_owned), life.kind)
-        prefixes += [UNMARKED] * facts.is_unmarked
+        if facts.is_unmarked:
+            prefixes.append(UNMARKED)
     if life.sleep is not None and life.sleep.due_at is not None:
         prefixes.append(due_prefix(life.sleep.due_at))
     is_marked = life.lists_set_aside or (life.has_set_aside and not life.outcome)
-    prefixes += [OWING] * bool(life.owed or is_marked)
-    prefixes += [WITH_POLICY] * facts.has_policy
+    if life.owed or is_marked:
+        prefixes.append(OWING)
+    if facts.has_policy:
+        prefixes.append(WITH_POLICY)
     return {prefix + key for prefix in prefixes} | wait_rows(key, life)
 
 

@@ -48,7 +48,9 @@ class RootPointer(NamedTuple):
 
 def encode_pointer(pointer: RootPointer) -> bytes:
     """The value of the header."""
-    level = pointer.is_complete * (1 + pointer.has_waits)
+    level = 0
+    if pointer.is_complete:
+        level = 2 if pointer.has_waits else 1
     return b"%d %d %d" % (pointer.offset, pointer.commits, level)
 
 

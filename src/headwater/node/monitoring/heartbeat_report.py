@@ -75,7 +75,7 @@ class HeartbeatReporter:
         self.address = ""
         self.saturated = False
         self.resources: Resources | None = None
-        self.peers: Callable[[], list[PeerReport]] = list
+        self.peers: Callable[[], list[PeerReport]] = lambda: []
         self.sources: Callable[[str], list[SourceReport]] = lambda _: []
         self.limits: list[LimitReport] = []
 
@@ -213,7 +213,8 @@ class _AgentReports:
         if slot.agent_id not in self._found:
             texts = (slot.agent_id, slot.kind.name, report["last_error"])
             self._bytes += _NUMBERS_BYTES + sum(len(text.encode()) for text in texts)
-            self._bytes += _CAUSE_BYTES * ("cause" in report)
+            if "cause" in report:
+                self._bytes += _CAUSE_BYTES
         self._found[slot.agent_id] = report
 
 

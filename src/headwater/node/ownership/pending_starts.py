@@ -293,7 +293,10 @@ class PendingStarts:
         """None keeps room for an agent whose place is on its way."""
         if (queue := self._host.places.queues.get(kind.name)) is not None:
             granted = [self._known.get(route.agent_id) for route in queue.granted()]
-            yield from granted or [None] * queue.needs_room
+            if granted:
+                yield from granted
+            elif queue.needs_room:
+                yield None
         me, assignment = self._host.client.node_id, self._fleet.assignment()
 
         def is_own(route: Route) -> bool:

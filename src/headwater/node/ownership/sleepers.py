@@ -93,7 +93,8 @@ class Sleepers:
                 continue
             if len(chosen) >= _AT_ONCE or (len(chosen) >= needed and awake_s > 0):
                 break
-            chosen += [slot] * (run.cycle.due_in_s() > _SHORTEST_S)
+            if run.cycle.due_in_s() > _SHORTEST_S:
+                chosen.append(slot)
         if chosen and self._has_waker():
             put_to_sleep(self._host, *chosen)
         return len(chosen)

@@ -246,7 +246,7 @@ def awaited_by(host: AgentHost, slot: AgentSlot) -> str:
     if (run := slot.run) is None or (step := run.waits) is None:
         return ""
     waits = sorted({_described(host, slot, run, each) for each in list(step.open)})
-    more = f", and {len(waits) - _NAMED_WAITS} more" * (len(waits) > _NAMED_WAITS)
+    more = f", and {len(waits) - _NAMED_WAITS} more" if len(waits) > _NAMED_WAITS else ""
     return " and ".join(waits[:_NAMED_WAITS]) + more
 
 
@@ -256,7 +256,7 @@ def _described(host: AgentHost, slot: AgentSlot, run: AgentRun, wait: AgentWait)
     is_queued = other.awaits_limit if other else route is not None and route.pending
     shares_places = run.place and route and host.kinds_by_name.get(route.kind) is slot.kind
     hint = ", which needs one of the places in max_running that its callers keep"
-    return wait.what + hint * bool(is_queued and shares_places)
+    return wait.what + hint if is_queued and shares_places else wait.what
 
 
 def find_blocker(

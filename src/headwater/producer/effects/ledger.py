@@ -261,11 +261,10 @@ class EffectLedger:
         is_local = effect and not effect.finished and self._writer.is_local(effect)
         if not (effect and effect.decidable) or is_local:
             agent_id = self.session.agent_id
-            hint = "; it was made, and stays recorded: repeat it with a new key"
-            raise PointNotFound(
-                f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown"
-                + hint * bool(effect and effect.finished)
-            )
+            problem = f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown"
+            if effect and effect.finished:
+                problem += "; it was made, and stays recorded: repeat it with a new key"
+            raise PointNotFound(problem)
         return effect
 
     def _undecided(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:

@@ -434,7 +434,10 @@ class LimitWriter:
                 for ticket in self.all_tickets():
                     ticket.arrival = self._state.head.version, ticket.arrival[1]
             self.version = self._state.head.version
-            return [*self.tickets, *[""] * (self._on_change is not None)]
+            keys = list(self.tickets)
+            if self._on_change is not None:
+                keys.append("")
+            return keys
 
     def _hand_out(self, queue: PermitQueue, me: PermitHolder, key: str) -> None:
         """Notify the tickets that a queue grants, and forget the settled ones."""

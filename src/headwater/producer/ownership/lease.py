@@ -138,7 +138,7 @@ class Heartbeats:
         """Returns additional fields for each heartbeat; called by the heartbeat's thread. With
         False, after a heartbeat that could not be sent, only the required ones.
         """
-        self.headers: Callable[[], Iterable[tuple[str, bytes]]] = tuple
+        self.headers: Callable[[], Iterable[tuple[str, bytes]]] = lambda: ()
         """Returns additional headers for each heartbeat."""
         self.may_beat: Callable[[], bool] = lambda: True
         """A process that cannot obey any more must not keep its agents: it stops beating."""

@@ -51,7 +51,8 @@ def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterat
     One long pause of the process does not use up the attempts.
     """
     deadline_s = time.monotonic() + patience_s
-    yield from [None] * CLAIMS_IN_A_ROW
+    for _ in range(CLAIMS_IN_A_ROW):
+        yield None
     while time.monotonic() < deadline_s:
         yield None
     raise Unavailable(

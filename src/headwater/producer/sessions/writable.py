@@ -373,7 +373,7 @@ class WritingSession(SessionBase, ABC):
 
     def _outside_deadline(self) -> AbstractContextManager[object]:
         """A node stops the step's deadline as for a permit. The ticket is in no queue."""
-        ticket = Ticket(QueueAddress("", ""), Allowance(), bool, self, is_ended=True)
+        ticket = Ticket(QueueAddress("", ""), Allowance(), lambda: None, self, is_ended=True)
         return self._context.permits.waiting(ticket)
 
     def _cross_off(self, spawns: Mapping[str, Spawn]) -> None:

@@ -83,7 +83,8 @@ class AgentLog:
         if own is not None:
             yield from self._records(offset, True, None)
             if not self._ahead and self.subscription.next_offset == offset == own.offset():
-                self._ahead += [own] * (own.key() == self._key)
+                if own.key() == self._key:
+                    self._ahead.append(own)
                 self.subscription.next_offset = offset + 1
         yield from self._records(offset + 1, True, None)
 

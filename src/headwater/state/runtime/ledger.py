@@ -703,7 +703,9 @@ def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectU
 
 def advice_after_restore(effects: Sequence[RecordedEffect]) -> str:
     """A further sentence about unknown effects; empty unless a restore is their cause."""
-    return any(each.follows_restore for each in effects) * (
+    if not any(each.follows_restore for each in effects):
+        return ""
+    return (
         ". The cluster was restored from a backup, which may lack this call. Once you have "
         "confirmed the calls that were made after the backup, run `headwater effects allow`"
     )

@@ -51,7 +51,10 @@ def _pieces(value: Any, limit: int, indent: str | None) -> Iterator[str]:
     inner, is_map = None if indent is None else indent + "  ", type(value) is dict
     yield "{" if is_map else "["
     for number, item in enumerate(value):
-        yield ("," if number else "") + (" " * bool(number) if inner is None else f"\n{inner}")
+        if inner is None:
+            yield ", " if number else ""
+        else:
+            yield f",\n{inner}" if number else f"\n{inner}"
         if is_map:
             yield f"{key_preview(item)}: "
         yield from _pieces(value[item] if is_map else item, limit, inner)
