@@ -201,7 +201,9 @@ class RecoveryService:
         self._fleet.on_outcome = lambda partition, result: self._news.put((partition, result))
         self._fleet.on_escalation = self._news.put
         self._fleet.resting = lambda name: resting(self._shared.lifecycle.recovery, name)
-        self._fleet.exists = lambda name: self._shared.lifecycle.recovery.look(name).head.exists
+        self._fleet.exists = lambda name: (
+            self._shared.lifecycle.recovery.recover_or_empty(name).head.exists
+        )
         self._fleet.on_receipt = escalator.receipts.take
         self._detectors = DetectorWatch(self._config, self._fleet)
         self._member = self._join()

@@ -121,12 +121,12 @@ class ChangeAccumulator:
     """Heads and pending changes of one partition.
 
     It continues from what is ``committed``. An agent's entry is read and decoded at its first
-    event. Calls that have to read raise Headwater's errors, after which the ledger is void.
+    event. Calls that have to read raise Headwater's errors, after which it must be replaced.
 
     ``gap`` is the offset of a record that came too early after a seek. Then read again from
     ``next_offset``: if the same record comes first once more, nothing is missing.
 
-    A ledger that ``replays`` is given complete ranges, and so looks for no gaps. It stops before a
+    One that ``replays`` is given complete ranges, and so looks for no gaps. It stops before a
     deletion until the agent's earlier changes are harvested, so that these get their snapshots.
     """
 
@@ -154,6 +154,7 @@ class ChangeAccumulator:
         self.lives = LifeTable(partitions, self.index, self._head_of)
         self.waits = committed.waits
         self._sought = position.next_offset
+        """The offset of the last seek. Only there can the client have left records out."""
         self._partitions = partitions
         self._position = position
         self._segment_bytes = segment_bytes
@@ -165,6 +166,7 @@ class ChangeAccumulator:
         self._throttle = Throttle(1.0)
         self._schedule = CheckpointSchedule(policies, partial(self.index.get, POLICY_KEY))
         self._watching = any(policy.looks_at_changes for _, policy in policies.all)
+        """Whether any checkpoint policy depends on patches. If none does, they are not decoded."""
         by_time = any(policy.interval_ms is not None for _, policy in policies.all)
         self._unswept: Iterator[bytes] = (
             iter([key for key in committed.records if not key.startswith(b"!")])
@@ -229,13 +231,12 @@ class ChangeAccumulator:
         return has_read or has_changed or is_completed or self.holds_back_due
 
     def take(self, messages: Sequence[Message]) -> None:
-        """Process records in order, until one parks the partition."""
-        agents, pending, position = self._agents, self._pending, self._position
-        limit, watching = self._segment_bytes, self._watching
-        skips, is_loaded = self._skips, False
+        """Process records in order, until one parks the partition, or has to be read again."""
         if self.parked is not None or not messages:
             return
+        pending, position = self._pending, self._position
         pending.began_at = pending.began_at or messages[0].timestamp()[1]
+        has_loaded_entries = False
         for message in messages:
             offset = offset_of(message)
             if offset != position.next_offset:
@@ -245,33 +246,44 @@ class ChangeAccumulator:
                     return
                 position.next_offset = offset
             key, value = message.key(), message.value()
-            agent = agents.get(key) if key is not None and offset not in skips else None
-            patch = None
+            # A record that an operator has skipped must be decoded, and so counts as unknown.
+            agent = None if key is None or offset in self._skips else self._agents.get(key)
+            if agent is None and not has_loaded_entries:
+                self._load_entries(messages)
+                has_loaded_entries = True
+            is_taken = False
             if agent is not None and value is not None:
-                if agent.pending_bytes + len(value) > limit and agent.patches:
-                    agent.seal(offset)
-                patch = agent.extend(value)
-            if patch is not None and agent is not None and value is not None:
-                agent.patches.append(patch)
-                agent.pending_bytes += len(patch)
-                pending.size_bytes += len(value)
-                if not agent.dirty:
-                    agent.dirty = True
-                    pending.agents.append(agent)
-                if watching or RUNTIME_MARK in patch:
-                    self._look_inside(agent, patch)
-            else:
-                is_loaded = is_loaded or (agent is None and self._load_all(messages))
-                if not self._take_slowly(message, offset, key, value):
-                    return
-                watching = self._watching
+                is_taken = self._take_next_change(agent, value, offset)
+            if not is_taken and not self._take_slowly(message, offset, key, value):
+                return
             pending.events += 1
             position.next_offset = offset + 1
 
-    def _load_all(self, messages: Sequence[Message]) -> bool:
+    def _take_next_change(self, agent: Tracked, value: bytes, offset: int) -> bool:
+        """The fast path: admit the same owner's next change without decoding it. Returns False for
+        any other record.
+        """
+        if agent.pending_bytes + len(value) > self._segment_bytes and agent.patches:
+            agent.seal(offset)  # first, since an increment ends at the head before this record
+        patch = agent.extend(value)
+        if patch is None:
+            return False
+        agent.patches.append(patch)
+        agent.pending_bytes += len(patch)
+        self._pending.size_bytes += len(value)
+        if not agent.dirty:  # `_set_dirty`, without its call for each event
+            agent.dirty = True
+            self._pending.agents.append(agent)
+        if RUNTIME_MARK in patch:
+            self.lives.take_patch(agent.key, patch)
+        if self._watching:
+            self._checkpoint_if_triggered(agent, patch)
+        return True
+
+    def _load_entries(self, messages: Sequence[Message]) -> None:
+        """Read the index entries of all their agents at once, instead of one by one."""
         keys = dict.fromkeys(each.key() for each in messages)
         self.index.load(each for each in keys if each and not each.startswith(b"!"))
-        return True
 
     def check_next(self) -> None:
         """Check that the next record is the one at ``next_offset``. Call this after each seek, and
@@ -340,13 +352,7 @@ class ChangeAccumulator:
                 last_ms = entry.checkpoint_at or entry.head.updated_at
                 self._schedule.changed(key, min(last_ms, now_ms), policy)
 
-    def _look_inside(self, agent: Tracked, patch: bytes) -> None:
-        if RUNTIME_MARK in patch:
-            self.lives.take_patch(agent.key, patch)
-        if self._watching:
-            self._look_at(agent, patch)
-
-    def _look_at(self, agent: Tracked, patch: bytes) -> None:
+    def _checkpoint_if_triggered(self, agent: Tracked, patch: bytes) -> None:
         found = triggered(self._schedule.policy(agent.key), patch)
         if found is not None:
             self._mark_by_policy(agent, found, agent.head.updated_at)
@@ -566,7 +572,7 @@ class ChangeAccumulator:
             # Patches after a large one go into the next increment.
             agent.pending_bytes += len(patch) if large is None else large.size
             if self._watching:
-                self._look_at(agent, patch if large is None else large.summary)
+                self._checkpoint_if_triggered(agent, patch if large is None else large.summary)
         agent.in_parts |= large is not None
         self._pending.size_bytes += len(value)
         self._set_dirty(agent)

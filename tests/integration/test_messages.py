@@ -272,7 +272,11 @@ def test_a_cancelled_agent_refuses_messages(hw, other, is_async, knows_inbox):
 def stalled_follower(hw, agent_id):
     """Within the block, ``hw`` knows the agent as it is now, unless it waits for later records."""
     recovery = hw._recovery
-    recent, glance, found = recovery.follower.recent, recovery.glance, recovery.look(agent_id)
+    recent, glance, found = (
+        recovery.follower.recent,
+        recovery.recover_recent,
+        recovery.recover_or_empty(agent_id),
+    )
 
     def stalled_recent(partition, keys, start, until=0):
         if agent_id.encode() in keys and not until:
@@ -286,7 +290,7 @@ def stalled_follower(hw, agent_id):
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(recovery.follower, "recent", stalled_recent)
-        patched.setattr(recovery, "glance", stalled_glance)
+        patched.setattr(recovery, "recover_recent", stalled_glance)
         yield
 
 

@@ -109,7 +109,7 @@ def test_an_inbox_keeps_the_messages_after_the_gap_and_continues_above_all_ids(c
     assert (done.losses.lost_inboxes, done.unprovable) == (("account", "quiet"), {})
     assert done.losses.lost_calls == {"account": (call,)}
     with headwater.connect(config) as hw:
-        assert hw._recovery.look(inbox_id("account", 1)).version > call // 100
+        assert hw._recovery.recover_or_empty(inbox_id("account", 1)).version > call // 100
         assert hw.send("quiet", large[5], key=5) == last < hw.send("quiet", "new")
         hw.send("account", "new")
     assert_repeatable(config)

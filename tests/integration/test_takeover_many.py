@@ -217,7 +217,7 @@ def test_the_disowned_leaves_no_claim_that_it_was_making(
         with pytest.raises(KeyboardInterrupt):
             append(old, "never sent")
         patched.setattr(context.lease, "start", start)
-        patched.setattr(context.recovery, "look", look)
+        patched.setattr(context.recovery, "recover_or_empty", look)
         with pytest.raises(Unavailable):
             old.flush()
     (each,) = hw._open_many(["torn"], ours=True)
@@ -280,7 +280,7 @@ def test_a_warm_agent_is_claimed_while_others_are_read(hw, monkeypatch):
         yield from look_many(*arguments)
 
     monkeypatch.setattr(claim, "look_many", after_the_claim)
-    replicas, order = {"is-warm": hw._recovery.look("is-warm")}, []
+    replicas, order = {"is-warm": hw._recovery.recover_or_empty("is-warm")}, []
     for each in hw._open_many(["is-cold", "is-warm"], replicas=replicas, timeout=0):
         is_claimed.set()
         order.append(each.session.agent_id)
@@ -290,7 +290,7 @@ def test_a_warm_agent_is_claimed_while_others_are_read(hw, monkeypatch):
 def test_a_probe_says_nothing_about_a_later_claim(hw, other, monkeypatch):
     """The owner is back and has claimed again, and the claimer reads no further heartbeats."""
     session = other.open("came-back")
-    before = hw._recovery.look("came-back")
+    before = hw._recovery.recover_or_empty("came-back")
     session.release()
     session = other.open("came-back")
     tracker, offsets = HeartbeatTracker(lambda: -100.0), itertools.count()

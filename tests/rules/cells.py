@@ -171,7 +171,7 @@ def apply(stage, name, situation, event):
 
 
 def look(stage, name):
-    found = stage.life.recovery.look(name)
+    found = stage.life.recovery.recover_or_empty(name)
     exists, document = found.head.exists, found.agent.document
     return SimpleNamespace(
         situation=stage.life.statuses.situation(name) if exists else S.ABSENT,

@@ -119,7 +119,7 @@ def finish(stage, names, seconds=10):
 
 def assert_queued(stage, names):
     assert sorted(stage.hw.agents(status="waiting")) == sorted(names)
-    assert not [name for name in names if stage.life.recovery.look(name).head.owned]
+    assert not [name for name in names if stage.life.recovery.recover_or_empty(name).head.owned]
 
 
 @case(Job, Chat)

@@ -65,7 +65,10 @@ class Stage:
     def expire(self, name):
         """What retention does with an agent after its keep time."""
         life = self.life
-        root, is_hosted = life.recovery.look(name), bool(noted_life(life.recovery, name).kind)
+        root, is_hosted = (
+            life.recovery.recover_or_empty(name),
+            bool(noted_life(life.recovery, name).kind),
+        )
         family = alone(expired_family(life.context, root, lambda *_: False, is_hosted=is_hosted))
         with suppress(AgentOwned):
             if root.head.exists and family:

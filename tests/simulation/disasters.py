@@ -90,7 +90,7 @@ class Disaster:
         with headwater.connect(self.config) as hw:
             for name in sorted(self._ids):
                 try:
-                    if (head := hw._recovery.look(name).head).sequence:
+                    if (head := hw._recovery.recover_or_empty(name).head).sequence:
                         found[name] = head.version, head.hash.hex()[:8], head.deleted
                 except Unprovable:
                     found[name] = None, "blocked", False

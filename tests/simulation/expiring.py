@@ -116,7 +116,9 @@ class ExpiringWorld(World):
             return
         until, _ = hw._inboxes.sent(agent_id)  # an isolated broker lacks the message
         self.sim.sleep(KEEP_S / 2)
-        inbox = hw._recovery.look(inbox_id(agent_id, self.scenario.partitions), until=until or None)
+        inbox = hw._recovery.recover_or_empty(
+            inbox_id(agent_id, self.scenario.partitions), until=until or None
+        )
         unread = [unpack(each.payload) for each in messages_of(inbox.agent.document)]
         if number not in [*unread, *self.taken] and self.sim.now < began_s + KEEP_S:
             raise BrokenPromise(f"message {number} to {agent_id} was erased within the keep time")

@@ -93,7 +93,7 @@ def until(condition):
 
 
 def exists(hw, name):
-    return hw._recovery.look(name).head.exists
+    return hw._recovery.recover_or_empty(name).head.exists
 
 
 def expire(*names, is_hosted=True, keep_s=KEEP_S):

@@ -30,7 +30,7 @@ def mislisted(hw):
             yield f"partition {partition} {wrong}"
         for key in index.lives if lists.has_waits else ():
             if (life := index.life(key)).should_run and life.waits_for is not None:
-                found = recovery.look(key.decode())
+                found = recovery.recover_or_empty(key.decode())
                 is_current = found.version == index.entry(key).head.version
                 if is_current and life.waits_for != wait_names_in(found.agent.document):
                     yield f"the entry of {key} has the outdated wait {life.waits_for}"

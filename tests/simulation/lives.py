@@ -170,7 +170,9 @@ class LivesWorld(World):
                     route = hw.locate(name)
                 except AgentNotFound:  # the compactor has completed its deletion meanwhile
                     route = None
-                    assert not hw._recovery.look(name).head.exists, f"{name} has no route"
+                    assert not hw._recovery.recover_or_empty(name).head.exists, (
+                        f"{name} has no route"
+                    )
                 yield f"{name} does not finish: {route}; {agents[name]}"
         if not disaster.is_partial:
             yield from (*_impossible(agents), *_incomplete(agents))

@@ -94,7 +94,7 @@ class Shop:
             self.hw.delete(self.id(text), erase=True)
 
     def exists(self, text):
-        return self.hw._recovery.look(self.id(text)).head.exists
+        return self.hw._recovery.recover_or_empty(self.id(text)).head.exists
 
     @property
     def log(self):

@@ -82,4 +82,4 @@ class Timetable:
 
 
 def _exists(hw, name):
-    return hw._recovery.look(name).head.exists
+    return hw._recovery.recover_or_empty(name).head.exists

@@ -35,7 +35,7 @@ def model_api(*refusals):
 
 def stored(hw, address):
     """The queues in the state of an address, by key."""
-    return hw._recovery.look(address.state_id).agent.document["data"]
+    return hw._recovery.recover_or_empty(address.state_id).agent.document["data"]
 
 
 def queue_of(hw, address):

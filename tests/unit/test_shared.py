@@ -111,7 +111,7 @@ def board(process: MemoryProcess) -> Open:
         timeout_s: float = 60,
     ) -> SharedState:
         log = SharedLog(process.open_unclaimed, timeout_s)
-        look = partial(process.log.look, AGENT)
+        look = partial(process.log.recover_or_empty, AGENT)
         return SharedState(AGENT, log, look, name, resolution, versions)
 
     return open_
@@ -133,7 +133,7 @@ def test_a_transaction_changes_a_shared_state(process: MemoryProcess, board: Ope
         tx.change(AGENT)
     assert bob.write(plan="c") == ("plan",)
     assert bob.read_all() == {"plan": ["b", "c"]}
-    assert process.log.look("order").state.status == "planned"
+    assert process.log.recover_or_empty("order").state.status == "planned"
     with pytest.raises(Conflict), process.transaction() as tx:
         ann.update(replan, transaction=tx)
         bob.write(plan="e")
@@ -210,7 +210,7 @@ def test_an_update_runs_again_on_the_newer_state(board: Open, process: MemoryPro
     assert sorted(results) == list(range(1, 121))
     assert boards[0].read() == {"n": 120, "by": {0, 1, 2, 3, 4}}
     # A process makes the writes of its threads together.
-    assert process.log.look(AGENT).version < 120
+    assert process.log.recover_or_empty(AGENT).version < 120
 
 
 def test_what_an_update_returns_and_raises(board: Open) -> None:
@@ -261,7 +261,7 @@ def test_without_versions_the_last_write_wins_unseen(board: Open, process: Memor
     bob.write(owner="bob", topic="sand")
     assert ann.write(owner="ann") == ()
     ann.update(lambda data: data.update(topic="water"))
-    assert list(process.log.look(AGENT).state.metadata[VERSIONS]) == ["topic"]
+    assert list(process.log.recover_or_empty(AGENT).state.metadata[VERSIONS]) == ["topic"]
     with pytest.raises(ConfigError, match="requires LAST_WRITER_WINS"):
         board("eve", MULTI_VALUE, versions=False)
     wrong: Any = "last"

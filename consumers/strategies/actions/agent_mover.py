@@ -90,7 +90,7 @@ def by_value(found: Mapping[str, str]) -> dict[str, list[str]]:
 
 def _step_names(name: str) -> Iterator[str]:
     """The name of a step that places agents, and those of the steps that try other nodes."""
-    return (f"{name}.other-{turn}" if turn else name for turn in count())
+    return (f"{name}.other-{number}" if number else name for number in count())
 
 
 class AgentMover:
@@ -115,7 +115,9 @@ class AgentMover:
         self._claim = claim
         self._items = {item.agent_id: item for item in context.journal.result.items}
         self._tried: dict[str, set[str]] = {}
+        """For each agent, the nodes that have not started it."""
         self._refused: set[str] = set()
+        """The agents that a full node has refused, or for which no node was left."""
 
     @property
     def items(self) -> list[RecoveryItem]:
@@ -171,7 +173,7 @@ class AgentMover:
         """Steps: start agents on their new nodes, all at once. Returns the last one's record."""
 
         def act(name: str, plan: Mapping[str, Any]) -> dict[str, Any]:
-            return self._started(self._commands(name, plan["targets"]), plan["refused"])
+            return self._send_starts(self._commands(name, plan["targets"]), plan["refused"])
 
         return self._until_placed(name, list(agents), act)
 
@@ -179,7 +181,7 @@ class AgentMover:
         """Steps: start agents one at a time on each node. The next one starts when the previous
         one has completed a step, or after a while.
         """
-        self._until_placed(name, list(agents), self._in_turns)
+        self._until_placed(name, list(agents), self._start_one_by_one)
 
     def offer_again(self, agents: Sequence[str], *, one_by_one: bool = False) -> dict[str, int]:
         """Within a step: try all nodes once more. Returns the strikes that were reset."""
@@ -192,9 +194,11 @@ class AgentMover:
         while targets := plan["targets"]:
             name = f"again.{wall_ms()}"  # a node would not execute the same command again
             if one_by_one:
-                strikes |= self._in_turns(name, {"targets": targets, "refused": {}})["strikes"]
+                strikes |= self._start_one_by_one(name, {"targets": targets, "refused": {}})[
+                    "strikes"
+                ]
             else:
-                self._started(self._commands(name, targets), {})
+                self._send_starts(self._commands(name, targets), {})
             plan = self.plan(filterfalse(self.has_moved, agents))
         return strikes
 
@@ -298,7 +302,7 @@ class AgentMover:
             for agent in agents:
                 self.exclude(agent, target)
 
-    def _in_turns(self, name: str, plan: Mapping[str, Any]) -> dict[str, Any]:
+    def _start_one_by_one(self, name: str, plan: Mapping[str, Any]) -> dict[str, Any]:
         targets: dict[str, list[str]] = plan["targets"]
         # An agent that completes a step did not crash its node.
         summed: dict[str, Any] = {"started": 0, "in_vain": {}, "strikes": {}, "unplaced": []}
@@ -306,15 +310,15 @@ class AgentMover:
         while left:
             began_s = suspended_clock()
             now = {node: [agents.pop(0)] for node, agents in left.items()}
-            result = self._started(self._commands(name, now), {})
+            result = self._send_starts(self._commands(name, now), {})
             summed["started"] += result["started"]
             for node, agents in result["in_vain"].items():
                 summed["in_vain"].setdefault(node, []).extend(agents)
             alone = {agents[0]: node for node, agents in now.items()}
-            proved = self._await_proof(alone, began_s)
+            proved = self._await_first_steps(alone, began_s)
             summed["strikes"].update(dict.fromkeys(proved, 0))
             for agent, node in alone.items():
-                # That node may still start this turn's agent, or get it again from its recovery.
+                # That node may still start this agent, or get it again from its recovery.
                 if not left[node] or self._is_lost(agent, node, began_s):
                     summed["unplaced"] += left.pop(node)
         for why, agents in plan["refused"].items():
@@ -359,45 +363,71 @@ class AgentMover:
             self._items[agent] = RecoveryItem(agent_id=agent, ok=False, error=why, cause=ERROR)
         self.find_moved(filter(self._left_nodes, agents))
 
-    def _started(
+    def _send_starts(
         self, commands: Sequence[Command], refused: Mapping[str, Sequence[str]]
     ) -> dict[str, Any]:
-        context, fleet, began_s = self._context, self._context.fleet, suspended_clock()
-        wanted = {a.agent_id: c.node_id for c in commands for a in c.agents}
+        """Send START commands, wait for their results, and record where each agent runs.
 
-        def settled() -> bool:
-            # A node that failed does not reply; and routes may arrive before replies.
-            present = [n.node_id for n in fleet.nodes() if n.present]
-            live = {name for name in present if not fleet.failed_since(name, began_s)}
-            open_ = [c for c in commands if not context.final(c) and c.node_id in live]
-            return all(self.elsewhere(a.agent_id) for c in open_ for a in c.agents)
-
+        ``refused`` has the agents that got no node, by reason. Returns the step's record: how many
+        agents were ``started``, and by node those that were sent there ``in_vain``.
+        """
+        context, began_s = self._context, suspended_clock()
+        targets = {
+            each.agent_id: command.node_id for command in commands for each in command.agents
+        }
         timeout_s = _PATIENCE_S + 2 * context.lease_s
-        answers = context.ask(commands, timeout_s, settled)
-        places = {a: self.elsewhere(a) or (t if a in answers.ok else "") for a, t in wanted.items()}
-        failed = {a for a, p in places.items() if not p and fleet.failed_since(wanted[a], began_s)}
-        for agent in self._moved_by_others({agent: wanted[agent] for agent in failed}):
-            places[agent] = self.elsewhere(agent) or wanted[agent]
+        answers = context.ask(commands, timeout_s, partial(self._are_settled, commands, began_s))
         in_vain: dict[str, str] = {}
-        for agent, target in wanted.items():
-            if not (place := places[agent]):
-                in_vain[agent] = target
-                self.exclude(agent, target)
-                if is_cause(answers.causes.get(agent), NO_ROOM):
-                    self._refused.add(agent)
-            self._items[agent] = RecoveryItem(
-                agent_id=agent,
-                ok=bool(place),
-                node_id=place,
-                error="" if place else answers.errors.get(agent, "not started"),
-                cause=None if place else answers.causes.get(agent, ERROR),
-            )
+        for agent, place in self._places_after(targets, answers, began_s).items():
+            if place:
+                self._items[agent] = RecoveryItem(agent_id=agent, ok=True, node_id=place)
+            else:
+                in_vain[agent] = targets[agent]
+                self._note_not_started(agent, targets[agent], answers)
         for why, agents in refused.items():
             self._refuse(agents, why)
         context.journal.update(items=self.items)
-        # Another instance that continues may try some nodes again.
+        # Only so many fit into the record. Another instance that continues may try the rest again.
         noted = dict(fitting(in_vain.items(), _IN_VAIN_BYTES))
-        return {"started": len(wanted) - len(in_vain), "in_vain": by_value(noted)}
+        return {"started": len(targets) - len(in_vain), "in_vain": by_value(noted)}
+
+    def _are_settled(self, commands: Sequence[Command], began_s: float) -> bool:
+        """Whether no further reply is needed. A node that has failed sends none, and an agent's new
+        route may arrive before the reply.
+        """
+        context, fleet = self._context, self._context.fleet
+        present = [node.node_id for node in fleet.nodes() if node.present]
+        live = {name for name in present if not fleet.failed_since(name, began_s)}
+        awaited = [each for each in commands if not context.final(each) and each.node_id in live]
+        return all(self.elsewhere(agent.agent_id) for each in awaited for agent in each.agents)
+
+    def _places_after(
+        self, targets: Mapping[str, str], answers: AgentReplies, began_s: float
+    ) -> dict[str, str]:
+        """The node of each agent after its START; empty if it was not started."""
+        places = {
+            agent: self.elsewhere(agent) or (target if agent in answers.ok else "")
+            for agent, target in targets.items()
+        }
+        on_failed_nodes = {
+            agent: target
+            for agent, target in targets.items()
+            if not places[agent] and self._context.fleet.failed_since(target, began_s)
+        }
+        for agent in self._moved_by_others(on_failed_nodes):
+            places[agent] = self.elsewhere(agent) or targets[agent]
+        return places
+
+    def _note_not_started(self, agent: str, target: str, answers: AgentReplies) -> None:
+        self.exclude(agent, target)
+        if is_cause(answers.causes.get(agent), NO_ROOM):
+            self._refused.add(agent)
+        self._items[agent] = RecoveryItem(
+            agent_id=agent,
+            ok=False,
+            error=answers.errors.get(agent, "not started"),
+            cause=answers.causes.get(agent, ERROR),
+        )
 
     def _moved_by_others(self, failed: Mapping[str, str]) -> set[str]:
         """The agents that the recoveries of their new nodes move, which have failed, too. Such a
@@ -434,25 +464,27 @@ class AgentMover:
         has_restarted = process is not None and process.first_s > began_s
         return has_restarted or fleet.failed_since(node_id, began_s) or not self.has_moved(agent)
 
-    def _await_proof(self, agents: Mapping[str, str], began_s: float) -> list[str]:
+    def _await_first_steps(self, agents: Mapping[str, str], began_s: float) -> list[str]:
         """Wait until each agent has completed a step, or its node failed after ``began_s``. Returns
         the agents that completed one.
         """
         fleet = self._context.fleet
 
-        def excused(agent: str, node_id: str) -> AgentReport | None:
+        def report_with_step(agent: str, node_id: str) -> AgentReport | None:
             process = fleet.process(node_id)
             report = process.agents.get(agent) if process is not None else None
             return report if report is not None and report.step > 0 else None
 
         def proved(agent: str, node_id: str) -> bool:
             # One that waits for a limit may still crash the node afterwards.
-            report = excused(agent, node_id)
+            report = report_with_step(agent, node_id)
             return report is not None and not is_cause(report.cause, QUEUED)
 
         def over(agent: str, node_id: str) -> bool:
             failed = self._is_lost(agent, node_id, began_s)
-            return failed or bool(excused(agent, node_id)) or self.elsewhere(agent) in WITHOUT_NODE
+            if failed or report_with_step(agent, node_id):
+                return True
+            return self.elsewhere(agent) in WITHOUT_NODE
 
         self._context.wait_for(lambda: all(over(*each) for each in agents.items()), _TRIAL_S)
         return [agent for agent, node in agents.items() if proved(agent, node)]

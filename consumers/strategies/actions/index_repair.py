@@ -77,7 +77,7 @@ def _await_entry(context: RecoveryContext, agent: str, _: dict[str, Any]) -> dic
 
 def _loss(context: RecoveryContext, agent: str, life: LifeEntry) -> str:
     """What a person has to look into."""
-    found = lifecycle_of(context.client).recovery.look(agent)
+    found = lifecycle_of(context.client).recovery.recover_or_empty(agent)
     if not life.kind and wait_of(found.agent.document) is not None:
         return "its kind is lost, so it does not run until you start it again"
     if life.status == RouteStatus.DONE and not life.is_finished:

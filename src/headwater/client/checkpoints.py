@@ -137,7 +137,7 @@ class AgentHistories:
 
     def _newest(self, past: Recovered) -> Recovered:
         """The last state of the agent that had the state ``past``."""
-        now = self._recovery.look(past.agent_id)
+        now = self._recovery.recover_or_empty(past.agent_id)
         has_state = now.agent.document["session_id"]
         last = now if has_state else last_state(self._recovery, past.agent_id, now.version)
         if last is None or start_of(past.agent.document) not in (
@@ -152,7 +152,7 @@ class AgentHistories:
 
     def _written(self, agent_id: str) -> Recovered:
         """With all that this process has written: an isolated broker may have an older log."""
-        found = self._recovery.look(agent_id)
+        found = self._recovery.recover_or_empty(agent_id)
         seen = self._context.causality.past.offsets.get(found.partition, 0)
         if found.head.exists and found.next_offset >= seen:
             return found
@@ -242,7 +242,7 @@ class AgentHistories:
 
     def check_unused(self, new_id: str) -> Head:
         """The head of an id that no agent has; :class:`AgentExists` otherwise."""
-        head = self._recovery.look(new_id).head
+        head = self._recovery.recover_or_empty(new_id).head
         if head.exists:
             raise _exists(new_id)
         return head

@@ -131,7 +131,7 @@ class ConversationCopier:
 
     def _is_provided(self, source_id: str, target_id: str) -> bool:
         """Whether the new agent's conversation is in place already."""
-        found = self._recovery.look(target_id)
+        found = self._recovery.recover_or_empty(target_id)
         if not found.agent.document["session_id"]:
             return False
         if source_id == target_id:  # the agent returns under its own id
@@ -148,7 +148,7 @@ class ConversationCopier:
     def _if_newest(self, agent_id: str, document: Document, source_id: str) -> Document | None:
         """No state names a version of this conversation, so only the newest ones are a pair."""
         conversation = self._newest(source_id)
-        origin = self._recovery.look(agent_id)  # second, since it may be running
+        origin = self._recovery.recover_or_empty(agent_id)  # second, since it may be running
         if origin.head.deleted:
             origin = last_state(self._recovery, agent_id, origin.version) or origin
         return conversation if pack(origin.agent.document) == pack(document) else None
@@ -170,7 +170,7 @@ class ConversationCopier:
 
     def _newest(self, agent_id: str) -> Document:
         """A state, or its last one if it was deleted with its owner. It is empty without one."""
-        found = self._recovery.look(agent_id)
+        found = self._recovery.recover_or_empty(agent_id)
         if found.head.deleted and found.head.request_id == WITH_OWNER:
             last = last_state(self._recovery, agent_id, found.version)
             return new_document() if last is None else last.agent.document
@@ -184,7 +184,7 @@ class ConversationCopier:
             for agent_id, document, _ in copies:
                 if document is None:
                     continue
-                found = self._recovery.look(agent_id)
+                found = self._recovery.recover_or_empty(agent_id)
                 is_only_claimed = found.head.exists and not found.agent.document["session_id"]
                 if is_only_claimed or _is_unused_copy(found):  # an interrupted fork has left it
                     self._erase(agent_id)

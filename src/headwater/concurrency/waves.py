@@ -1,7 +1,27 @@
 """Makes many calls on one thread, so that their records share requests.
 
-A *staged* call is a generator that yields where it would wait for the brokers. A wave advances each
-of its calls to that point, and only then waits. :func:`alone` runs the same code for one caller.
+A *staged* call is a generator that yields where it would wait for the brokers. A *wave* is a batch
+of such calls. It advances each of them to that point, and only then waits::
+
+    def read_all(directory, agent_ids):  # one request; one result for each id
+        ...
+
+
+    def reading(agent_id):  # a staged call
+        route = yield from shared(read_all, directory, item=agent_id)
+        return route
+
+
+    alone(reading("a"))  # calls read_all(directory, ["a"])
+    waves.together([reading("a"), reading("b")])  # calls read_all(directory, ["a", "b"]) once
+
+A staged call yields only through these helpers, or through other staged calls:
+
+- :func:`shared` joins one request with those of the other calls.
+- :func:`in_wave` lets the others catch up, as between sending a record and waiting for it.
+- :func:`apart` moves the rest of the call to another thread, where it may block.
+
+By convention, a staged call is named by a participle, such as ``starting``.
 """
 
 from __future__ import annotations
@@ -35,6 +55,8 @@ _GATHER_S, _LONGEST_GATHER_S = 0.02, 0.1
 
 
 class _SharedCall(NamedTuple):
+    """What :func:`shared` yields. Calls with equal function and arguments become one."""
+
     function: Callable[..., Sequence[Any]]
     arguments: tuple[Hashable, ...]
     item: Any
@@ -95,10 +117,11 @@ class _Member:
         self.context.run(keep_caller)
         self.outcome: Future[Any] = Future()
         self.answer: object = None
+        """What its pending `yield` returns, unless it has an `error` to raise there."""
         self.error: BaseException | None = None
 
     def advance(self) -> object:
-        """What it asks for next, unless it has its outcome."""
+        """Run the call to its next ``yield``, and return what it yields; None if it has ended."""
         try:
             if (error := self.error) is None:
                 return self.context.run(self.call.send, self.answer)
@@ -119,7 +142,19 @@ class _Member:
                 raise
 
 
-_SideWork = tuple[Future[Any], Callable[[], Any]]
+class _SideWork(NamedTuple):
+    """Work beside the wave. Its ``future`` stays pending for as long as no thread has begun it."""
+
+    future: Future[Any]
+    call: Callable[[], Any]
+
+    def result(self) -> Any:
+        """Make the call here if no thread has begun it: all of them may be waiting for this one."""
+        future = self.future
+        if future.cancel():
+            future = Future()
+            complete(future, self.call)()
+        return future.result()
 
 
 class Waves:
@@ -131,7 +166,10 @@ class Waves:
         self._leaders = ElasticThreads(_THREADS, "headwater-wave")
         self._changed = threading.Condition()
         self._waiting: list[_Member] = []
-        self._running, self._next_s = 0, 0.0
+        self._running = 0
+        """The number of waves under way."""
+        self._next_s = 0.0
+        """When the next wave begins at the latest, even if one is still under way."""
         self.size = WAVE_SIZE
         """The most calls of the next wave."""
 
@@ -148,10 +186,10 @@ class Waves:
             while wave := list(islice(waiting, self.size)):
                 self._run(wave, left)
             for work in left:
-                _awaited(*work).result()
+                work.result()
         finally:
-            for future, _ in left:
-                future.cancel()
+            for work in left:
+                work.future.cancel()
         return [each.outcome for each in members]
 
     def submit(self, call: Staged[T]) -> Future[T]:
@@ -194,6 +232,7 @@ class Waves:
             each._beside.retire()
 
     def _lead(self) -> None:
+        """Run the next wave of submitted calls. While calls wait, exactly one leader does too."""
         with self._changed:
             self._changed.wait_for(lambda: not self._running, self._next_s - time.monotonic())
             members = self._waiting[: self.size]
@@ -228,12 +267,16 @@ class Waves:
             raise
 
     def _round(self, active: dict[_Member, None], left: list[_SideWork]) -> float:
-        """Returns the time of the calls' own work: a smaller wave would wait no less."""
+        """Advance each call once, and make the requests that they share.
+
+        Returns the seconds of the calls' own work. Waiting does not count, since a smaller wave
+        would wait as long.
+        """
         began_s = time.monotonic()
         groups: dict[tuple[Any, ...], dict[_Member, object]] = {}
         for member in list(active):
             asked = member.advance()
-            member.answer = True
+            member.answer = True  # for `in_wave`; a shared call replaces it below
             if isinstance(asked, _SharedCall):
                 groups.setdefault((asked.function, *asked.arguments), {})[member] = asked.item
             elif asked is _APART:
@@ -242,13 +285,14 @@ class Waves:
             elif member.outcome.done():
                 del active[member]
         busy_s = time.monotonic() - began_s
-        calls = [
-            partial(call[0], *call[1:], list(items.values())) for call, items in groups.items()
-        ]
-        begun = [self._begin(call, is_own=not n) for n, call in enumerate(calls)]
+        begun: list[_SideWork] = []
+        for (function, *arguments), items in groups.items():
+            request = partial(function, *arguments, list(items.values()))
+            # This thread makes the first request, and other threads make the rest meanwhile.
+            begun.append(self._begin(request, is_own=not begun))
         for members, work in zip(groups.values(), begun, strict=True):
             try:
-                for member, answer in zip(members, _awaited(*work).result(), strict=True):
+                for member, answer in zip(members, work.result(), strict=True):
                     member.answer = answer
             except Exception as error:  # noqa: BLE001 - raised in each call
                 for member in members:
@@ -256,11 +300,6 @@ class Waves:
         return busy_s
 
     def _begin(self, call: Callable[[], Any], *, is_own: bool = False) -> _SideWork:
-        return self._beside.submit(call) if self.has_threads and not is_own else Future(), call
-
-
-def _awaited[T](future: Future[T], call: Callable[[], T]) -> Future[T]:
-    """Make a call here if no thread has begun it: all of them may be waiting for this one."""
-    if future.cancel():
-        complete(future := Future(), call)()
-    return future
+        if self.has_threads and not is_own:
+            return _SideWork(self._beside.submit(call), call)
+        return _SideWork(Future(), call)

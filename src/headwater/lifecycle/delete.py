@@ -191,7 +191,7 @@ class AgentDeleter:
             life = noted_life(recovery, agent_id)
             undo = life.undo if Duty.UNDO in life.owed else None
             if undo and (undo.version, undo.target) != (session.version, target.version):
-                self.delete_returned(recovery.look(agent_id), undo.version)
+                self.delete_returned(recovery.recover_or_empty(agent_id), undo.version)
         return restore_owned(session, target, reason)
 
     def delete_returned(self, found: Recovered, version: int) -> None:
@@ -413,7 +413,7 @@ class _FamilyDeletion(ExitStack):
             if Duty.UNDO in life.owed and life.undo is not None:
                 # Without the seal: these were deleted, and do not expire.
                 with _FamilyDeletion(self._lives, self._how, self._timeout) as unsealed:
-                    unsealed.delete_returned(recovery.look(agent_id), life.undo.version)
+                    unsealed.delete_returned(recovery.recover_or_empty(agent_id), life.undo.version)
         return deletion
 
     def _delete_again(self, belonging: Belonging, owner_version: int) -> Recovered | None:
@@ -464,7 +464,7 @@ class _FamilyDeletion(ExitStack):
                     yield each
 
     def _look(self, belonging: Belonging) -> Recovered:
-        return self._context.recovery.look(belonging.agent_id)
+        return self._context.recovery.recover_or_empty(belonging.agent_id)
 
     def _remove(self, session: Session, with_owner: bool, has_turn: bool) -> Staged[None]:
         """Delete one agent."""
@@ -558,7 +558,7 @@ class _FamilyDeletion(ExitStack):
             raise AgentNotFound(f"agent {agent_id!r} was deleted")
 
         def without_successor() -> Recovered:
-            if (latest := context.recovery.look(agent_id)).head.exists:
+            if (latest := context.recovery.recover_or_empty(agent_id)).head.exists:
                 raise Conflict(f"agent {agent_id!r} has a successor, and is not erased")
             return latest
 

@@ -52,7 +52,7 @@ def settle_life(
     """
     recovery, directory = lifecycle.recovery, lifecycle.directory
     try:
-        found = recovery.look(agent_id)
+        found = recovery.recover_or_empty(agent_id)
     except Unprovable:  # its duties wait for a repair; its routes need not
         _derive(lifecycle, life, head_of(recovery, agent_id), recorded)
         raise
@@ -73,7 +73,7 @@ def settle_life(
         if found.version > life.undo.version:
             lifecycle.deleter.delete_returned(found, life.undo.version)
         complete_undo(lifecycle.context, found, life.undo)
-        if recovery.look(agent_id).version != found.version:
+        if recovery.recover_or_empty(agent_id).version != found.version:
             return
     if life.deletion is not None and lifecycle.deleter.complete(found, life.deletion, life):
         return

@@ -324,7 +324,7 @@ class Repairer:
         """An agent's head without its state, whether or not that can be proved."""
         heads = HeadsOnly(self._context.config, self._recovery.partitions)
         try:
-            return heads.look(agent_id)
+            return heads.recover_or_empty(agent_id)
         finally:
             heads.close()
 

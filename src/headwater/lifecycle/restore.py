@@ -185,7 +185,7 @@ def _last_of_life(target: Recovered, last: Recovered | None) -> Recovered:
 
 def _deleted_inbox(context: Context, agent_id: str) -> Document:
     name = inbox_id(agent_id, context.recovery.partitions)
-    last = last_state(context.recovery, name, context.recovery.look(name).version)
+    last = last_state(context.recovery, name, context.recovery.recover_or_empty(name).version)
     return new_document() if last is None else last.agent.document
 
 
@@ -273,7 +273,7 @@ def _deleted_belongings(context: Context, owner: Recovered) -> list[tuple[Recove
     left, seen = list(belongings_of(owner.agent_id, owner.agent.document)), {owner.agent_id: owner}
     while left:
         belonging = left.pop()
-        deleted = context.recovery.look(name := belonging.agent_id)
+        deleted = context.recovery.recover_or_empty(name := belonging.agent_id)
         # The claim of an interrupted call has this request id, too.
         was_with_owner = deleted.head.request_id == WITH_OWNER
         if name in seen or deleted.agent.document["session_id"] or not was_with_owner:
@@ -335,7 +335,7 @@ def _keep_own_report(
     entries = _entries(document)
     if REPORTED not in entries:
         if was_deleted:  # that was reported, unless the parent's deletion was undone as well
-            above = context.recovery.look(parent).agent.document
+            above = context.recovery.recover_or_empty(parent).agent.document
             if agent_id in children_of(above) and not round_of(above, agent_id):
                 entries[REPORTED] = True
         elif outcome_of(present) is not None and outcome_of(document) is None:

@@ -23,6 +23,7 @@ from headwater.lifecycle.arguments import CLAIM_TIMEOUT
 from headwater.lifecycle.family.child_reports import inbox_of
 from headwater.lifecycle.lifecycle import Lifecycle
 from headwater.lifecycle.queries.finder import Selection
+from headwater.lifecycle.start_request import StartRequest
 from headwater.log.messages.inboxes import messages_of
 from headwater.producer.messages.inboxes import limits_for, message_types, new_message
 from headwater.producer.sessions.context import Context
@@ -282,7 +283,8 @@ class Schedules:
         as_message = new_message(types, definition, CHANGES, None, "", 0)
         limits_for(context.config, agent_id, as_message)
         first = definition | {"after_s": now_s}
-        while not self._life.lives.start(agent_id, StartRecord(SCHEDULE_KIND, {}), first, 1):
+        request = StartRequest(StartRecord(SCHEDULE_KIND, {}), first, version=1)
+        while not self._life.lives.start(agent_id, request):
             with suppress(AgentNotFound):
                 plan, waits_since_s = self._read_with_time(agent_id)
                 differs = plan.with_(definition) != plan
@@ -290,7 +292,7 @@ class Schedules:
                 if differs or waits_since_s > now_s + _CLOCK_SKEW_S:
                     context.inboxes.send(agent_id, definition, topic=CHANGES)
                 return differs
-            document = context.recovery.look(agent_id).agent.document
+            document = context.recovery.recover_or_empty(agent_id).agent.document
             if start_of(document) and not _has_plan(document):
                 with suppress(AgentNotFound):
                     self._delete(agent_id)
@@ -347,7 +349,7 @@ class Schedules:
         """The plan, and when the agent's wait began."""
         # The inbox first: a message that has left it since is in the state.
         recovery, inbox = self._context.recovery, inbox_of(self._context, agent_id)
-        document = recovery.look(agent_id).agent.document
+        document = recovery.recover_or_empty(agent_id).agent.document
         if (plan := current_plan(document, inbox, recovery)) is None:
             raise _not_found(agent_id)
         return plan, runtime_of(document).get(NEXT, {}).get("at", 0) // 1000

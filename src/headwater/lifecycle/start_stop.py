@@ -21,11 +21,11 @@ Notes:
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -55,11 +55,12 @@ from headwater.fleet.routes.derivation import (
 from headwater.fleet.routes.directory import AgentDirectory
 from headwater.fleet.routes.table import LABELS
 from headwater.kafka.health.round_trips import round_trips_of
-from headwater.lifecycle.family.children import Children, ParentVersion
+from headwater.lifecycle.family.children import Children
 from headwater.lifecycle.queries.confirmation import confirmed
 from headwater.lifecycle.queries.finder import resting, route_of_life
 from headwater.lifecycle.queries.route_lookup import may_have_resumed, stands_in
-from headwater.lifecycle.repeated_starts import Upgrade, check_repetition, first_task_entry
+from headwater.lifecycle.repeated_starts import check_repetition, first_task_entry
+from headwater.lifecycle.start_request import ParentVersion, StartRequest
 from headwater.log.fold import Head
 from headwater.log.lifecycle.causes import FAILED_OUTCOME, PERSON, Cause
 from headwater.log.lifecycle.entry import START_HEADER, Duty
@@ -107,6 +108,14 @@ _ASK_AGAIN_S = 2.0
 _WAKES_AT_ONCE = 16
 
 
+class _FirstChange(NamedTuple):
+    """The result of an attempt to write a start."""
+
+    is_own: bool
+    """Whether this call has written it. If not, the agent existed."""
+    document: Document
+
+
 class AgentLives:
     """Starts and stops agents for one client. Thread-safe."""
 
@@ -116,69 +125,76 @@ class AgentLives:
         """The classes that this process runs, by their present and former names."""
         self.children = Children(context, self.starting, self.retry, self.is_under_way)
 
-    def start(self, agent_id: str, start: StartRecord, *args: Any, **options: Any) -> bool:
+    def start(self, agent_id: str, request: StartRequest) -> bool:
         """:meth:`starting` by itself."""
-        return alone(self.starting(agent_id, start, *args, **options))
+        return alone(self.starting(agent_id, request))
 
     def starting(
         self,
         agent_id: str,
-        start: StartRecord,
-        task: Any,
-        version: int | None = None,
-        former: Collection[str] = (),
-        upgrade: Upgrade | None = None,
+        request: StartRequest,
         *,
-        parent_version: ParentVersion | None = None,
-        send: Callable[[Document, bool], Staged[None]] | None = None,
         found: Recovered | None = None,
         if_finished: Callable[[], Staged[bool]] | None = None,
     ) -> Staged[bool]:
-        """See ``Client.start``. ``version`` and ``former`` are the kind's state version and former
-        names. ``send`` gets the state, and whether it is new, before the agent is routed, so that
-        its first step finds the messages; a stopped agent then stays stopped. ``found`` is a glance
-        at the agent, which the caller no longer uses. With ``send`` or ``parent_version``, the task
-        and the labels are only for a new agent, and are not compared.
+        """See ``Client.start``. Returns whether this call has created the agent, or for a finished
+        agent the result of ``if_finished``. ``found`` is a glance at the agent, which the caller no
+        longer uses.
         """
-        context = self._context()
-        create = partial(self._create, start, task, version, parent_version, is_whole=send is None)
-        found = found or (yield from glancing(context.recovery, agent_id))
-        route, outcome = None, None if found.head.sequence else (yield from create(found, None))
-        is_new = outcome is not None
-        while outcome is None:
+        recovery, start = self._context().recovery, request.start
+        found = found or (yield from glancing(recovery, agent_id))
+        route, written = None, None
+        if not found.head.sequence:  # an id without any record needs no read of its route
+            written = yield from self._create(request, found, None)
+        is_new = written is not None
+        while written is None:
             yield from apart()
             # Before the state, so that a route that says DONE is not newer than it.
-            route, found = self._route(agent_id), context.recovery.look(agent_id)
-            outcome = yield from create(found, route)
-        (created, document), head = outcome, found.head
+            route = self._route(agent_id)
+            found = recovery.recover_or_empty(agent_id)
+            written = yield from self._create(request, found, route)
+        created, document = written
+        head = found.head
         crash_point("start.after_create")
+
         first = start_of(document)
-        is_stale = created or (route and first and not route.is_of_life(first.epoch, first.kind))
-        present = None if is_stale else route
+        is_of_other_life = route and first and not route.is_of_life(first.epoch, first.kind)
+        present = None if created or is_of_other_life else route
         kind = present.kind if present else (first or start).kind
-        if start.parent is not None and not created:
-            self._check_is_child(agent_id, document, start.parent, parent_version)
-        if send is None and parent_version is None and has_relatives(agent_id, document):
+        self._check_may_start(agent_id, request, written, kind)
+        if request.send is not None:
+            yield from request.send(document, is_new)
+        elif request.is_direct and not created and not is_built_in(start.kind):
+            check_repetition(recovery, found, request.task, start.labels, request.upgrade)
+        if outcome_of(document) is not None:
+            return if_finished is not None and (yield from if_finished())
+
+        # If this call wrote a start and the document has none, the id was deleted and reused.
+        may_resume = start.parent is None and request.send is None and not created
+        if first is not None and present is None and (created or head.epoch <= first.epoch):
+            # No node has claimed it. If another call wrote the start, that may have died since.
+            yield from self._derive_start(agent_id, first, route)
+        elif may_resume and (present is None or _is_resumable(present, first, head)):
+            self._context().directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
+        return created
+
+    def _check_may_start(
+        self, agent_id: str, request: StartRequest, written: _FirstChange, kind: str
+    ) -> None:
+        """Raise if the id belongs to another parent or kind, or to an agent being deleted."""
+        start, document = request.start, written.document
+        if start.parent is not None and not written.is_own:
+            self._check_is_child(agent_id, document, start.parent, request.parent_version)
+        if request.is_direct and has_relatives(agent_id, document):
             self._check_not_being_deleted(agent_id)
         # A node writes the present name of a renamed kind into the route.
-        if kind not in (start.kind, *former) and not (first and first.kind == start.kind):
+        first = start_of(document)
+        was_started_as_asked = first is not None and first.kind == start.kind
+        if kind not in (start.kind, *request.former) and not was_started_as_asked:
             raise AgentExists(
                 f"agent {agent_id!r} is of kind {kind!r}, not {start.kind!r}. That first request "
                 "is stored; use another id, or delete this agent first"
             )
-        if send is not None:
-            yield from send(document, is_new)
-        elif not (created or parent_version or is_built_in(start.kind)):
-            check_repetition(context.recovery, found, task, start.labels, upgrade)
-        if outcome_of(document) is not None:
-            return if_finished is not None and (yield from if_finished())
-        # If this call wrote a start and the document has none, the id was deleted and reused.
-        may_resume = start.parent is None and send is None and not created
-        if first is not None and present is None and (created or head.epoch <= first.epoch):
-            yield from self._derive_start(agent_id, first, route)
-        elif may_resume and (present is None or _is_resumable(present, first, head)):
-            context.directory.set_status(agent_id, kind, RouteStatus.RUNNING, head.epoch)
-        return created
 
     def _check_is_child(
         self, agent_id: str, document: Document, parent: str, parent_version: ParentVersion | None
@@ -188,7 +204,7 @@ class AgentLives:
             return
         recovery = self._context().recovery
         if parent_version is not None:  # raises if this call is the one that is late
-            parent_version(recovery.look(agent_id))
+            parent_version(recovery.recover_or_empty(agent_id))
         if Duty.UNDO in noted_life(recovery, parent).owed:
             raise Conflict(f"agent {agent_id!r} is left from an interrupted restore; try again")
         raise AgentExists(f"agent {agent_id!r} exists already; give the child another id")
@@ -232,28 +248,20 @@ class AgentLives:
         yield from shared(_derive_all, directory, item={agent_id: route, **labels})
 
     def _create(
-        self,
-        start: StartRecord,
-        task: Any,
-        version: int | None,
-        parent_version: ParentVersion | None,
-        found: Recovered,
-        route: Route | None,
-        *,
-        is_whole: bool,
-    ) -> Staged[tuple[bool, Document] | None]:
-        """Write the start into a new agent, or into one that never ran on a node. Returns whether
-        this call did, and the state; None if another record came first. A node need not wait for
-        the route of a new agent whose start ``is_whole``.
+        self, request: StartRequest, found: Recovered, route: Route | None
+    ) -> Staged[_FirstChange | None]:
+        """Write the start into a new agent, or into one that never ran on a node. Returns None if
+        another record came first; the caller then reads the agent again.
         """
+        start = request.start
         head, document = found.head, found.agent.document
         # A claim that has met the DELETE revives an id, and its process may have died.
         is_blank = head.exists and head.version and not document["session_id"]
         is_taken = head.exists and not is_blank and start.parent
         if is_taken or start_of(document) or self.is_routed(found, route):
-            return False, document
+            return _FirstChange(False, document)
         check_first_start(found.agent_id, start.kind)
-        spawned = parent_version(found) if parent_version else None
+        spawned = request.parent_version(found) if request.parent_version else None
         with suppress(Conflict), releasing(self._open_for_start(found)) as session:
             if start_of(session._document) or (start.parent and session._document["session_id"]):
                 return None
@@ -261,14 +269,20 @@ class AgentLives:
                 delete_inherited_inbox(self._context(), session.recovered, is_owner=head.owned)
             with suppress(AgentOwned):
                 first = start._replace(epoch=max(head.epoch, session.epoch - 1))
-                draft = partial(self._draft_start, session, first, task, version, spawned)
+                draft = partial(
+                    self._draft_start, session, first, request.task, request.version, spawned
+                )
                 if isinstance(session, UnclaimedSession):
-                    marks: Headers = [(START_HEADER, start.kind.encode())]
-                    yield from session._changing(draft, marks * (is_whole and not head.sequence))
+                    # The header lets a node claim a new agent before its route arrives. With
+                    # messages to send first, the node has to wait for the route.
+                    marks: Headers = []
+                    if request.send is None and not head.sequence:
+                        marks = [(START_HEADER, start.kind.encode())]
+                    yield from session._changing(draft, marks)
                 else:
                     with session._internal_change() as state:
                         draft(state)
-                return True, session._document
+                return _FirstChange(True, session._document)
         return None
 
     def _draft_start(
@@ -370,7 +384,7 @@ class AgentLives:
         recovery, directory = self._context().recovery, self._context().directory
         if not (keys := directory.possible_keys(agent_id)):
             return
-        if not (found := recovery.look(agent_id)).head.exists:
+        if not (found := recovery.recover_or_empty(agent_id)).head.exists:
             with suppress(AuthenticationFailed):  # it may not need that right
                 directory.derive(dict.fromkeys(keys))
                 alone(self._deriving_successor(recovery.advance(found)))
@@ -429,9 +443,11 @@ class AgentLives:
                 batch = agent_ids[first : first + _WAKES_AT_ONCE]
                 for name, call in [(name, threads.submit(wake, name)) for name in batch]:
                     try:
-                        woken += [name] * call.result()
+                        if call.result():
+                            woken.append(name)
                     except TerminalError as error:
-                        errors += [] if missing_ok and isinstance(error, AgentNotFound) else [error]
+                        if not (missing_ok and isinstance(error, AgentNotFound)):
+                            errors.append(error)
         if errors:
             raise errors[0]
         return woken
@@ -439,7 +455,7 @@ class AgentLives:
     def wake(self, agent_id: str) -> bool:
         """See ``Client.wake``; False for an agent that has finished."""
         context = self._context()
-        found = context.recovery.look(agent_id)
+        found = context.recovery.recover_or_empty(agent_id)
         if not found.head.exists:
             raise AgentNotFound(f"agent {agent_id!r} does not exist, or was deleted")
         if RULES[situation_in(found.agent.document), LifeEvent.DUE_TIME] is Reaction.IGNORE:
@@ -462,13 +478,14 @@ class AgentLives:
         route = self._route(agent_id)
         if (
             route is None
-            and start_of(self._context().recovery.look(agent_id).agent.document) is None
+            and start_of(self._context().recovery.recover_or_empty(agent_id).agent.document) is None
         ):
             raise AgentNotFound(f"agent {agent_id!r} was never started")
         stops = route is None or RULES[route.situation, LifeEvent.STOP] is Reaction.STOP
-        if stops := stops or self._runs_by_log(route):
-            self.seize(agent_id, timeout_s, reason).release()
-        return stops
+        if not (stops or self._runs_by_log(route)):
+            return False
+        self.seize(agent_id, timeout_s, reason).release()
+        return True
 
     def _runs_by_log(self, route: Route | None) -> bool:
         """Whether a start or a reopening is in the log, which a route does not show yet."""
@@ -563,7 +580,9 @@ class AgentLives:
         def claim(found: Recovered, wait_s: float) -> Session:
             return own(context, who, "steal", wait_s, found=found, is_of_act=False)
 
-        return self._ask_each_owner(partial(context.recovery.look, who.agent_id), timeout_s, claim)
+        return self._ask_each_owner(
+            partial(context.recovery.recover_or_empty, who.agent_id), timeout_s, claim
+        )
 
     def _ask_each_owner(
         self,
@@ -608,7 +627,8 @@ def why_done(document: Document, reason: str = "") -> tuple[str, Cause | None]:
 def patience_s(config: Config, found: Recovered) -> float:
     """Long enough to see the lease of a dead owner expire."""
     ask_s = round_trips_of(config).patience_s(_ASK_AGAIN_S, CLAIM_TRIPS)
-    return ask_s + (found.head.lease_ms / 500 if found.head.owned else 0.0)
+    lease_s = found.head.lease_ms / 1000 if found.head.owned else 0.0
+    return ask_s + 2 * lease_s
 
 
 def _is_resumable(route: Route, start: StartRecord | None, head: Head) -> bool:

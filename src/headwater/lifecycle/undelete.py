@@ -108,7 +108,7 @@ def no_longer_kept(agent_id: str, what: str) -> PointNotFound:
 def _deleted_inbox(recovery: Recovery, last: Recovered) -> Document | None:
     """The last state of the inbox that was deleted with the agent whose state was ``last``."""
     name = inbox_id(last.agent_id, recovery.partitions)
-    present = recovery.look(name)
+    present = recovery.recover_or_empty(name)
     content = DeletedContent.of(present.agent)
     if content is not None and content.agent_version > last.version:
         try:

@@ -23,6 +23,7 @@ from headwater.fleet.components import agent_component
 from headwater.fleet.conditions import Condition
 from headwater.fleet.failures.drills import SHADOW_KIND
 from headwater.lifecycle.schedules import CHANGES, SchedulePlan, name_of, run_id
+from headwater.lifecycle.start_request import StartRequest
 from headwater.node.hosted import AgentKind, HostedAgent, kind_of
 from headwater.producer.sessions.session import Session
 from headwater.producer.steps.cycle import Wait
@@ -103,7 +104,7 @@ class ScheduleAgent(HostedAgent):
         if due_s > now_s:
             return _wait_until(due_s)
         before = "" if plan.last_s is None or plan.overlap == "allow" else run_id(name, plan.last_s)
-        run = lifecycle_of(self.hw).recovery.look(before) if before else None
+        run = lifecycle_of(self.hw).recovery.recover_or_empty(before) if before else None
         if run is None or not _is_unfinished(run):
             self.blocked.clear(agent.agent_id)
             _store(agent, **plan.passing(due_s), last_s=due_s, is_starting=True)
@@ -121,11 +122,12 @@ class ScheduleAgent(HostedAgent):
 
     def _start(self, plan: SchedulePlan, agent_id: str) -> None:
         life = lifecycle_of(self.hw)
-        if life.recovery.look(agent_id).head.epoch:
+        if life.recovery.recover_or_empty(agent_id).head.epoch:
             return  # it has been claimed; if that was to stop it, a start would resume it
         with suppress(AgentExists):
             start, task = StartRecord(plan.kind, plan.labels), Stored(unpack(plan.task))
-            life.lives.start(agent_id, start, task, plan.state_version, parent_version=_refuse_used)
+            request = StartRequest(start, task, plan.state_version, parent_version=_refuse_used)
+            life.lives.start(agent_id, request)
 
 
 def _refuse_used(run: Recovered) -> None:

@@ -113,7 +113,10 @@ class Monitor:
     """
 
     def __init__(
-        self, config: Config, role: str, headers: Callable[[], Iterable[tuple[str, bytes]]] = lambda: ()
+        self,
+        config: Config,
+        role: str,
+        headers: Callable[[], Iterable[tuple[str, bytes]]] = lambda: (),
     ) -> None:
         self.address = ""
         self.heartbeats: Heartbeats | None = None

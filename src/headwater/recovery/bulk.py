@@ -202,12 +202,12 @@ def look_many(
     recovery: Recovery, agent_ids: Iterable[str], *, glancing: bool = False
 ) -> Iterator[Recovered | Failed]:
     """Like :func:`recover_many`, but agents that do not exist are returned, too. ``glancing``
-    takes tails from the follower where it has them, see :meth:`Recovery.glance`.
+    takes tails from the follower where it has them, see :meth:`Recovery.recover_recent`.
     """
     for part in recovery.by_partition(agent_ids):
         if recovery.is_distant and not glancing and len(keys := part[1] or ()) == 1:
             # That reads its snapshots beside its tail.
-            yield _recover_alone(recovery.look, min(keys).decode())
+            yield _recover_alone(recovery.recover_or_empty, min(keys).decode())
             continue
         for portion in _isolated(recovery, *part, glancing=glancing):
             yield from _recover(recovery, portion, asked_for=True, missing_ok=True)

@@ -124,7 +124,7 @@ class Predictor:
         for candidate in _spread(candidates):
             started = self._clock()
             try:
-                found = self._recovery.look(candidate.agent_id)
+                found = self._recovery.recover_or_empty(candidate.agent_id)
             except HeadwaterError as error:
                 log.debug("agent %r not measured: %s", candidate.agent_id, error)
                 continue

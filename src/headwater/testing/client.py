@@ -138,7 +138,7 @@ class MemoryClient(Client):
         if claim is not None or who.kind:
             return super()._open(who, claim, timeout)
         self._check()
-        found = self._recovery.look(who.agent_id)
+        found = self._recovery.recover_or_empty(who.agent_id)
         delete_inherited_inbox(self._context, found, is_owner=False)
         return UnclaimedSession(self._unclaimed, who, found)
 

@@ -156,7 +156,9 @@ def _rerun(
             replace(agent.head, nonce=None), agent.document
         )
         context = fleet.node.life.context
-        session = own(context, same_session(context.recovery.look(agent_id)), "wait", 0.0)
+        session = own(
+            context, same_session(context.recovery.recover_or_empty(agent_id)), "wait", 0.0
+        )
         function = kind.cls()
         vars(function).update(hw=_as_plain_client(fleet.node.client), is_dry_run=True)
         vars(function).update(refuses_clock=True)

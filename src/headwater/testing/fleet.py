@@ -197,7 +197,9 @@ class MemoryFleet:
 
     # Steps.
 
-    def _take_steps(self, steps: Iterator[int], is_over: Callable[[], bool] = lambda: False) -> float:
+    def _take_steps(
+        self, steps: Iterator[int], is_over: Callable[[], bool] = lambda: False
+    ) -> float:
         """With the turn: take the steps that are due, in rounds. Returns when the next one is."""
         cluster = self.cluster
         while not is_over():

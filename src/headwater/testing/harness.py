@@ -279,7 +279,7 @@ class Harness:
 
     def _steal(self, agent_id: str) -> Session:
         context = self._fleet.node.life.context
-        found = context.recovery.look(agent_id)
+        found = context.recovery.recover_or_empty(agent_id)
         # Also in a back-off, where this process could claim the agent without asking.
         context.claimer.ask_for_release(agent_id, found.head.node_id, found.head.epoch)
         return own(context, same_session(found), "wait", 0.0)

@@ -236,7 +236,7 @@ class MemoryClaims(Claims):
         process, unused = self._lease, set(nonces)
 
         def release() -> None:
-            found = process.fleet.recovery.look(agent_id)
+            found = process.fleet.recovery.recover_or_empty(agent_id)
             if found.head.nonce in unused and not process.is_dead:
                 process.send_claim(*self._record(found))
 
@@ -294,7 +294,7 @@ class _MemoryTakeover(Takeover):
                 with process.cluster.lock:  # no other thread claims it in between
                     if not is_free(name) and process.now_s() < deadline_s:
                         continue
-                    found = {name: self._recovery.look(name)}
+                    found = {name: self._recovery.recover_or_empty(name)}
                     (taken,) = super().run([name], whose, 0.0, found, **options)
                 del left[name]
                 yield taken

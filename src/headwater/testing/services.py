@@ -88,7 +88,7 @@ class MemoryServices:
         for name in filterfalse(is_inbox, agents):
             is_hosted = bool(cluster.lives.get(name.encode()).kind)
             is_recent = partial(self._is_recent, self._keeps_ms.get(is_hosted, math.inf))
-            if is_recent(name, 0) or not (root := life.recovery.look(name)).head.exists:
+            if is_recent(name, 0) or not (root := life.recovery.recover_or_empty(name)).head.exists:
                 continue
             if is_hosted or not (name in attached or is_shared(root)):
                 with suppress(AgentOwned, Conflict):

@@ -47,8 +47,10 @@ def test_a_thread_is_opened_from_the_followed_records_up_to_the_end_of_the_log(
     config = fresh_config(headwater_kafka, partitions=1)
     with headwater.connect(config, follow_index=True) as hw, headwater.connect(config) as other:
         begin_thread(hw)
-        look, looked = hw._recovery.look, []
-        monkeypatch.setattr(hw._recovery, "look", lambda name: looked.append(name) or look(name))
+        look, looked = hw._recovery.recover_or_empty, []
+        monkeypatch.setattr(
+            hw._recovery, "recover_or_empty", lambda name: looked.append(name) or look(name)
+        )
 
         def opens_without_a_recovery():
             looked.clear()

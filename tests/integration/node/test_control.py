@@ -223,7 +223,7 @@ class Rig(ExitStack):
 
         def have_come():
             for name in list(left):
-                exists = self.life.recovery.look(name).head.exists
+                exists = self.life.recovery.recover_or_empty(name).head.exists
                 left[name] = self.life.statuses.situation(name) if exists else S.ABSENT
                 if left[name] == wanted[name]:
                     del left[name]
@@ -350,7 +350,7 @@ def test_a_steal_asks_again_if_the_node_takes_the_agent_back(
 
     def ask_and_stall(context, head):
         def is_back():
-            now = context.recovery.look(head.agent_id).head
+            now = context.recovery.recover_or_empty(head.agent_id).head
             return now.owned and now.epoch > head.epoch
 
         with monkeypatch.context() as impatient:

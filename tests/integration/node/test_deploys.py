@@ -284,7 +284,7 @@ def test_no_call_waits_for_the_brokers_on_the_agents_event_loop(hw, monkeypatch)
         monkeypatch.setattr(cls, name, call)
 
     for each in (
-        (Recovery, "look"),
+        (Recovery, "recover_or_empty"),
         (ReaderPool, "lend"),
         (Subscription, "wait"),
         (Publisher, "wait"),

@@ -39,7 +39,9 @@ def hw(config, request):
     with headwater.connect(config) as client:
         client.start(request.node.name, kind=Search)
         client.result(request.node.name, timeout=PATIENCE)
-        eventually(lambda: client._recovery.glance("none"), PATIENCE, "it follows", step_s=0.05)
+        eventually(
+            lambda: client._recovery.recover_recent("none"), PATIENCE, "it follows", step_s=0.05
+        )
         yield client
 
 
@@ -58,7 +60,7 @@ def stalled(hw):
 def test_a_life_needs_no_recovery(hw, monkeypatch):
     monkeypatch.setattr("headwater.kafka.consume.follower._LATE_S", PATIENCE)
     monkeypatch.setattr("headwater.lifecycle.queries.results._SHORT_S", PATIENCE)
-    eventually(lambda: hw._recovery.glance("none"), PATIENCE, "it follows", step_s=0.05)
+    eventually(lambda: hw._recovery.recover_recent("none"), PATIENCE, "it follows", step_s=0.05)
     monkeypatch.setattr(hw._recovery, "from_index", None)
     assert hw.start("served", kind=Echo, labels={"user": "u1"})
     hw.send("served", "bye")
@@ -76,7 +78,7 @@ def test_a_glance_has_the_state_of_a_recovery(hw, config, changes):
     hw._recovery._polled[0].lookup([])
     glances = []
     eventually(
-        lambda: glances.append(hw._recovery.glance(name, None)) or glances[-1],
+        lambda: glances.append(hw._recovery.recover_recent(name, None)) or glances[-1],
         PATIENCE,
         "it follows",
     )
@@ -89,7 +91,7 @@ def test_a_start_that_the_follower_has_missed_still_counts(hw, other):
     with stalled(hw):
         assert other.start("missed", kind=Search, task="first")
         assert other.result("missed", timeout=PATIENCE) == {"found": "first"}
-        assert not hw._recovery.glance("missed").head.exists
+        assert not hw._recovery.recover_recent("missed").head.exists
         with pytest.raises(headwater.AgentExists, match="another task"):
             hw.start("missed", kind=Search, task="second", labels={"late": "yes"})
     assert (hw.result("missed"), hw.labels("missed")) == ({"found": "first"}, {})
@@ -110,7 +112,7 @@ def test_a_deletion_that_the_follower_has_missed_still_counts(hw, other, call):
     name = f"deleted-{call}"
     hw.start(name, kind=Search, task="old")
     hw.result(name, timeout=PATIENCE)
-    eventually(lambda: hw._recovery.glance(name, None), PATIENCE, "it follows", step_s=0.05)
+    eventually(lambda: hw._recovery.recover_recent(name, None), PATIENCE, "it follows", step_s=0.05)
     with stalled(hw):
         other.delete(name, erase=True)
         if call == "send":
@@ -146,7 +148,9 @@ def test_the_inboxes_of_a_takeover_come_from_the_follower(hw, other, monkeypatch
     monkeypatch.setattr("headwater.kafka.consume.follower._LATE_S", PATIENCE)
     names = with_messages(other, "taken")
     with hw.agent("follows"):
-        eventually(lambda: hw._recovery.glance("none", None), PATIENCE, "it follows", step_s=0.05)
+        eventually(
+            lambda: hw._recovery.recover_recent("none", None), PATIENCE, "it follows", step_s=0.05
+        )
         monkeypatch.setattr(hw._recovery, "read_tail", None)
         assert unread_after_prefetch(hw, names, monkeypatch.undo) == [["early"]] * 8
 

@@ -135,7 +135,10 @@ def test_no_permit_is_lost_if_a_write_fails_or_is_in_doubt(hw, other, number):
 def test_a_limits_state_is_valid_so_that_it_gets_full_snapshots(hw):
     model = Limit("valid", concurrency=1)
     with model.using(hw):
-        assert broken_rule(hw._recovery.look(model._address.state_id).agent.document) is None
+        assert (
+            broken_rule(hw._recovery.recover_or_empty(model._address.state_id).agent.document)
+            is None
+        )
 
 
 def test_a_dead_holders_permit_returns_and_a_close_writes_the_last_release(hw, config):

@@ -155,7 +155,10 @@ def test_acts_are_completed_without_their_callers(hw, running):
     soon(lambda: list(hw.agents(labels={"user": ...})) == labelled, "labels are as noted")
     soon(lambda: hw.locate("stopped").status == "STOPPED", "it is stopped")
     soon(lambda: not {"stopped", "family/1"} & running[1].host.slots.keys(), "the node follows")
-    soon(lambda: not hw._recovery.look(inbox_id("erased", 2)).head.exists, "the inbox is gone")
+    soon(
+        lambda: not hw._recovery.recover_or_empty(inbox_id("erased", 2)).head.exists,
+        "the inbox is gone",
+    )
     soon(lambda: not {"family", "erased"} & {route.agent_id for route in hw.routes()}, "no routes")
     assert not {"family", "family/1", "erased"} & set(hw.agents())
 
@@ -390,11 +393,13 @@ def test_a_start_resumes_an_agent_whose_route_has_overtaken_its_stop(headwater_k
 @pytest.mark.long
 def test_an_erasure_does_not_trust_a_stale_broker(headwater_kafka, monkeypatch):
     with headwater.connect(new_config(headwater_kafka)) as hw:
-        absent, look = hw._recovery.look("root"), hw._recovery.look
+        absent, look = hw._recovery.recover_or_empty("root"), hw._recovery.recover_or_empty
         hw.start("root", kind=Echo)
         stale = [absent]
         monkeypatch.setattr(
-            hw._recovery, "look", lambda *args, **how: stale.pop() if stale else look(*args, **how)
+            hw._recovery,
+            "recover_or_empty",
+            lambda *args, **how: stale.pop() if stale else look(*args, **how),
         )
         hw.delete("root", erase=True)
         assert look("root").head.deleted
@@ -403,14 +408,14 @@ def test_an_erasure_does_not_trust_a_stale_broker(headwater_kafka, monkeypatch):
 def test_a_fork_does_not_trust_a_stale_broker(hw, monkeypatch):
     with hw.agent("original") as agent, agent.change() as state:
         state.status = "forked"
-    look, stale = hw._recovery.look, hw._recovery.look("copy")
+    look, stale = hw._recovery.recover_or_empty, hw._recovery.recover_or_empty("copy")
     put = Session._put
 
     def put_and_isolate(session, document, **options):
         put(session, document, **options)
         monkeypatch.setattr(
             hw._recovery,
-            "look",
+            "recover_or_empty",
             lambda name, **more: look(name, **more) if more.get("until") else stale,
         )
 

@@ -232,4 +232,4 @@ def test_an_upgrade_without_a_claim_overwrites_nothing_newer(
             state.data["plan"] = state.data.pop("todo").split()
 
         upgrade_session(process.open_unclaimed(), migrations)
-        assert process.log.look(AGENT).state.data == {"plan": ["a", "b"]}
+        assert process.log.recover_or_empty(AGENT).state.data == {"plan": ["a", "b"]}

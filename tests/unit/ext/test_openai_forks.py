@@ -143,7 +143,7 @@ def test_a_session_that_is_newer_than_the_fork_repeats_no_item(monkeypatch, mome
         if not has_every_token:
             with pytest.raises(headwater.AgentExists, match="items from after that version"):
                 hw.fork("a", versions[0], "b", later_effects=False)
-            assert hw._recovery.look("b").head.sequence == 0  # not even claimed
+            assert hw._recovery.recover_or_empty("b").head.sequence == 0  # not even claimed
             hw.delete("openai-agents/b")
             hw.fork("openai-agents/a", 1, "openai-agents/b")
         hw.fork("a", versions[0], "b", later_effects=later_effects)

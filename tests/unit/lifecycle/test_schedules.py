@@ -78,7 +78,10 @@ def test_no_crash_loses_or_repeats_a_run_even_if_it_was_deleted():
         ran.clear()
         harness.hw.schedule("job", kind=Vanishing, cron="@hourly")
         harness.advance("2h")
-        looks = (harness._fleet.recovery.look(f"job@2027-01-04T0{n}:00:00Z").head for n in (1, 2))
+        looks = (
+            harness._fleet.recovery.recover_or_empty(f"job@2027-01-04T0{n}:00:00Z").head
+            for n in (1, 2)
+        )
         assert all(head.deleted for head in looks) and len(set(ran)) == len(ran)
 
     assert crash_at_every_point(scenario, Vanishing, now=NOW) > 10

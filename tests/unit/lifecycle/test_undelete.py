@@ -285,7 +285,7 @@ def test_an_erasure_covers_what_a_deletion_has_kept(hw):
     version, name = write(hw, "a"), inbox_id("a", hw.partitions)
     furnish(hw, "a")
     hw.delete("a")
-    kept = hw._recovery.look(name).version - 1
+    kept = hw._recovery.recover_or_empty(name).version - 1
     assert "u1" in str(at(hw._recovery, name, kept).agent.document)
     hw.delete("a", erase=True)
     for agent_id, moment in ((name, kept), ("a", version)):

@@ -90,7 +90,7 @@ def _question_id(client: Client, agent_id: str, topic: str) -> str | None:
     from headwater.state.values.previews import preview
 
     try:
-        document = client._recovery.look(check_not_own(agent_id)).agent.document
+        document = client._recovery.recover_or_empty(check_not_own(agent_id)).agent.document
     except UndecodableRecord, Unprovable:  # it gets its messages after its repair
         return None
     if (question := named_question(document, topic)) is None:

@@ -449,7 +449,7 @@ class StoredThread(GroupCommit[ThreadWrite]):
         thread = self._agent._document
         if thread["data"].get("host") != self.thread_id or WORK not in runtime_of(thread):
             return
-        host = self._store.connect()._recovery.look(self.thread_id).agent.document
+        host = self._store.connect()._recovery.recover_or_empty(self.thread_id).agent.document
         if awaits_rewind(self.thread_id, host, thread):
             raise Conflict(
                 f"thread {self.thread_id!r}: its agent was restored, and rewinds the thread when "

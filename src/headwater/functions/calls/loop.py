@@ -46,6 +46,14 @@ from headwater.state.runtime.ledger import RecordedEffect
 log = logging.getLogger("headwater.effects")
 
 
+_FIRST_BACK_OFF_MS = 500
+"""After a clean-up's repetition of a call has raised. It doubles with each attempt."""
+
+
+def _never_barred() -> bool:
+    return False
+
+
 class UndoFailed(Exception):
     """The error of a step whose undo call has raised. Alerts quote it."""
 
@@ -59,11 +67,13 @@ class TurnCalls:
         self._replay, self._journal, self._unused = replay, replay.journal, replay.unused
         self._doubts, self._stop, self.maker = doubts, stop, maker
         self._in_flight: dict[str, asyncio.Lock] = {}
+        """By name: tasks that give one key share a call, and only one of them makes it."""
         self.refusals: list[BaseException] = []
+        """The recorded errors that were raised in the function."""
         self.declared: set[type[Exception]] = set()
         """The users' classes in the ``raises`` of the planned calls."""
         self.errors: list[list[Any]] = []
-        """For the journal's entry of that name."""
+        """Key, beginning, end and error text of each call that has raised, for the timeline."""
         self.failures: dict[str, list[int]] = {}
         """The `FAILURES` notes that are stored with them."""
         self.unsettled: list[str] = []
@@ -85,8 +95,10 @@ class TurnCalls:
                     "enum or be named in types=, and must not have moved or lost the stored member"
                 ) from each
 
-    async def run(self, call: PlannedCall, is_barred: Callable[[], bool] = bool) -> Any:
-        """The result of a call. If it ``is_barred``, a sibling has failed, and no call begins."""
+    async def run(self, call: PlannedCall, is_barred: Callable[[], bool] = _never_barred) -> Any:
+        """The result of a call: from its record, or by making it. ``is_barred`` says whether a
+        sibling task has failed, after which no new call begins.
+        """
         replay, unused = self._replay, self._unused
         if not call.is_undo:
             replay.records += 1
@@ -115,9 +127,8 @@ class TurnCalls:
     async def _withdraw(self, call: PlannedCall, lost: RecordedEffect) -> None:
         """A call that is safe to repeat is made again if its result could not be stored."""
         self._replay.check()
-        if (
-            call.idempotent and call.kind is not CallKind.READ
-        ):  # it has begun, so it must get its outcome
+        if call.idempotent and call.kind is not CallKind.READ:
+            # It has begun, so it must get its outcome.
             self._journal.put(ATTEMPTS.of(call.name), 1)
         self._journal.edit(lambda entries, _: entries.withdraw(lost))
         await self._complete(call, self._replay.write(self._journal.write))
@@ -126,7 +137,7 @@ class TurnCalls:
 
     async def _obtain(self, call: PlannedCall, is_barred: Callable[[], bool]) -> RecordedEffect:
         while (found := self._journal.finished_call(call.name)) is None:
-            async with self._in_flight.setdefault(call.name, asyncio.Lock()):  # for a shared key
+            async with self._in_flight.setdefault(call.name, asyncio.Lock()):
                 action = await self._decide(call, is_barred)
                 is_permitted = await self._carry_out(call, action, is_barred)
             if not is_permitted:
@@ -139,10 +150,10 @@ class TurnCalls:
         action = self._next_action(call)
         if action is NextAction.CANCEL:
             if not self._replay.has_noted_order(call.name, CANCELLED):
-                await self._await_siblings(call, is_barred, int)
+                await self._await_siblings(call, is_barred, missing=lambda: 0)
         elif self._journal.call(call.name) is None:
             # Rule 1: a sibling's failure does not bar an effect that has begun.
-            may_be_barred = bool if self._attempts(call) else is_barred
+            may_be_barred = _never_barred if self._attempts(call) else is_barred
             await self._await_siblings(call, may_be_barred, partial(self._count_missing, call))
             return self._next_action(call)
         return action
@@ -221,9 +232,10 @@ class TurnCalls:
     def _is_altered(self, call: PlannedCall) -> bool:
         """Whether an unfinished effect has other inputs now, which a key or a closure hides."""
         noted, mine = self._journal.call_note(call.name), call.note
-        is_other = noted.arguments != mine.arguments and noted.essence != mine.essence
-        is_other |= bool(noted.captured and mine.captured) and noted.captured != mine.captured
-        return is_other and call.kind is not CallKind.READ
+        has_other_arguments = noted.arguments != mine.arguments and noted.essence != mine.essence
+        knows_captured = bool(noted.captured and mine.captured)
+        has_other_captured = knows_captured and noted.captured != mine.captured
+        return (has_other_arguments or has_other_captured) and call.kind is not CallKind.READ
 
     def is_overdue(self, call: PlannedCall) -> bool:
         """Whether a clean-up has used up its repetitions of a saga's call, and still tries."""
@@ -327,11 +339,11 @@ class TurnCalls:
         replay.check()
 
     def _after_error(self, call: PlannedCall, error: BaseException) -> BaseException | Suspension:
+        """What ends the run after a call has failed: the step's error, or a pause and a rerun."""
         if not isinstance(error, Exception):
             return error
-        if isinstance(error, HeadwaterError) and (
-            error not in call.errors or isinstance(error, ABOUT_THE_STEP)
-        ):
+        is_calls_own = error in call.errors and not isinstance(error, ABOUT_THE_STEP)
+        if isinstance(error, HeadwaterError) and not is_calls_own:
             return error
         replay = self._replay
         now_ms, note = replay.control.now_ms(), f"in a call at {call.site.where}"
@@ -351,9 +363,11 @@ class TurnCalls:
         if replay.mode is not Mode.RUNNING and call.may_be_dropped:
             text = "agent %s: its clean-up has repeated %s, which raised %s"
             log.warning(text, replay.session.agent_id, call.name, Content(error_text(error)))
-            self._journal.put(ATTEMPTS.of(call.name), (attempts := self._attempts(call)) + 1)
+            attempts = self._attempts(call)
+            self._journal.put(ATTEMPTS.of(call.name), attempts + 1)
             is_last = self._journal.stopped_at and attempts == MOST_REPETITIONS
-            return Suspension(call.site.where, (), now_ms + (0 if is_last else 500 * 2**attempts))
+            pause_ms = 0 if is_last else _FIRST_BACK_OFF_MS * 2**attempts
+            return Suspension(call.site.where, (), now_ms + pause_ms)
         return error
 
     def _count_failure(self, call: PlannedCall) -> None:
@@ -371,8 +385,9 @@ class TurnCalls:
             return None
         if found.lost is not None:
             text = f"{where} was made, but its result was not stored ({found.lost})"
-            advice = "correct the code to have it made again, or " * call.idempotent
-            advice += "set one with `headwater effects confirm`"
+            advice = "set one with `headwater effects confirm`"
+            if call.idempotent:
+                advice = f"correct the code to have it made again, or {advice}"
             self._replay.stop(ChangeRejected(f"{text}; {advice}"))
         if not is_refusal(result := found.result):
             try:

@@ -9,7 +9,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from itertools import chain, count, groupby
-from typing import Literal, TypeVar, cast
+from typing import Literal, NamedTuple, TypeVar, cast
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -70,6 +70,14 @@ class LogEndsEarlier(Unavailable):
         )
 
 
+class PartitionBatch(NamedTuple):
+    """Records of one partition, in order."""
+
+    partition: int
+    records: list[Message]
+    is_last: bool
+
+
 class Scanner:
     """One consumer, assigned by hand to what is read. Not for use by two threads."""
 
@@ -84,8 +92,11 @@ class Scanner:
         self._timeout_s = config.read_timeout.total_seconds()
         self._retries = math.inf if config.retries is None else config.retries
         self._positions: dict[int, int] = {}
+        """The next offset of each partition that is assigned now."""
         self._retried: set[int] = set()
+        """The partitions that this read has assigned a second time; see :meth:`_fetch_again`."""
         self._asked: set[str] = set()
+        """The topics whose leaders were looked up."""
         self.fetched_s = -math.inf
         """When its last scan ended. A fetch in vain may then delay the next by a round trip."""
 
@@ -137,15 +148,16 @@ class Scanner:
         most = BATCH if until is None else min(BATCH, stop - start)
         with self._assigned(topic, {partition: start}, where):
             yield []
-            for _, batch, _ in self._read(topic, {partition: stop}, until is None, where, most):
-                yield batch
+            stops, is_open = {partition: stop}, until is None
+            for batch in self._read(topic, stops, where, batch_size=most, may_overshoot=is_open):
+                yield batch.records
 
     def scan_many(
         self,
         topic: str,
         spans: Mapping[int, tuple[int, int | None]],
         straggling_s: float = math.inf,
-    ) -> Generator[tuple[int, list[Message], bool]]:
+    ) -> Generator[PartitionBatch]:
         """Batches of several partitions that are read side by side, as they come: the partition,
         records, and whether that was all of it. ``spans`` has for each partition the offset to
         begin at and the one to end before; None for the end of what its leader gives: after a
@@ -159,10 +171,10 @@ class Scanner:
         for partition, (start, stop) in spans.items():
             if stop is not None and start >= stop:
                 del left[partition]
-                yield partition, [], True
+                yield PartitionBatch(partition, [], True)
         stops = {p: stop for p, (_, stop) in left.items()}
         with self._assigned(topic, {p: start for p, (start, _) in left.items()}, where):
-            yield from self._read(topic, stops, False, where, BATCH, straggling_s)
+            yield from self._read(topic, stops, where, straggling_s=straggling_s)
 
     @contextmanager
     def _assigned(self, topic: str, starts: Mapping[int, int], where: str) -> Iterator[None]:
@@ -181,45 +193,63 @@ class Scanner:
         self,
         topic: str,
         stops: Mapping[int, int | None],
-        whole: bool,
         where: str,
-        most: int = BATCH,
+        *,
+        batch_size: int = BATCH,
+        may_overshoot: bool = False,
         straggling_s: float = math.inf,
-    ) -> Iterator[tuple[int, list[Message], bool]]:
-        """Batches of up to ``most`` records up to where each partition stops, None for its end;
-        ``whole``: and what came along with the last.
+    ) -> Iterator[PartitionBatch]:
+        """Read the assigned partitions, each to before its offset in ``stops``, or to its end.
+
+        If it ``may_overshoot``, a partition's last batch keeps the records that came with it
+        beyond the stop. ``straggling_s`` is as in :meth:`scan_many`.
         """
         left = dict(stops)
-        began = heard = time.monotonic()
+        began_s = heard_s = time.monotonic()
         check_keys = getattr(self._consumer, "check_keys", None)  # with encryption
-        while left and (len(left) == len(stops) or time.monotonic() - heard <= straggling_s):
+        while left:
+            has_completed_one = len(left) < len(stops)
+            if has_completed_one and time.monotonic() - heard_s > straggling_s:
+                return
             if check_keys is not None:
                 check_keys(topic, left)
-            batches, ends = self._next(topic, where, most)
-            now = time.monotonic()
+            batches, ends = self._next(topic, where, batch_size)
+            now_s = time.monotonic()
             if batches:
-                self._search.answered(now - heard)
+                self._search.answered(now_s - heard_s)
             elif not ends:
-                self._on_silence(topic, where, now - heard)
-            if None in left.values() and now > began + _BUSY_S:
+                self._on_silence(topic, where, now_s - heard_s)
+            if None in left.values() and now_s > began_s + _BUSY_S:
                 # It grows as fast as it is read, and no fetch comes back empty.
                 left |= {p: self.range(topic, p)[1] for p in left if left[p] is None}
-            for partition, batch in batches.items():
-                if partition not in left:
-                    continue  # it comes on while others are waited for
-                stop = left[partition]
-                done = stop is not None and offset_of(batch[-1]) >= stop - 1
-                if done:
-                    self._leave(topic, partition, left, where)
-                    if not whole:
-                        batch = [m for m in batch if offset_of(m) < (stop or 0)]
-                yield partition, batch, done
+            yield from self._deliver(topic, batches, left, where, may_overshoot)
             # Markers of transactions have offsets, too, and are never returned.
             for partition in [p for p in ends if p in left and ends[p] >= (left[p] or 0)]:
                 self._leave(topic, partition, left, where)
-                yield partition, [], True
-            if batches:  # not before: what others did with them is no silence
-                heard = time.monotonic()
+                yield PartitionBatch(partition, [], True)
+            if batches:
+                # Only now: the time that the caller has spent on them is no silence.
+                heard_s = time.monotonic()
+
+    def _deliver(
+        self,
+        topic: str,
+        batches: Mapping[int, list[Message]],
+        left: dict[int, int | None],
+        where: str,
+        may_overshoot: bool,
+    ) -> Iterator[PartitionBatch]:
+        """Yield the batches, and remove from ``left`` the partitions that reach their stops."""
+        for partition, batch in batches.items():
+            if partition not in left:
+                continue  # it was fetched before the partition was complete
+            stop = left[partition]
+            if stop is None or offset_of(batch[-1]) < stop - 1:
+                yield PartitionBatch(partition, batch, False)
+                continue
+            self._leave(topic, partition, left, where)
+            wanted = batch if may_overshoot else [m for m in batch if offset_of(m) < stop]
+            yield PartitionBatch(partition, wanted, True)
 
     def _on_silence(self, topic: str, where: str, seconds: float) -> None:
         self._search.waited(topic, seconds)
@@ -238,7 +268,7 @@ class Scanner:
             raise Unavailable(f"{where}: the connection was lost, and is made anew; try again")
 
     def _leave(self, topic: str, partition: int, left: dict[int, int | None], where: str) -> None:
-        """Or it would be fetched again and again, while the caller works or waits for others."""
+        """Unassign a complete partition, which the client would otherwise keep fetching."""
         del left[partition]
         with mapped(where):
             if left:
@@ -456,9 +486,11 @@ class Scanner:
         except KafkaException:
             self._look_for_leaders(topic, 0, self._timeout_s)  # answered behind a slow request
             return {}
-        least = 0 if which < 0 else OFFSET_END
+        is_time = which >= 0
+        least = OFFSET_END if is_time else 0
         # A partition without an answer may keep what was asked.
-        return {e.partition: e.offset for e in found if not e.error and which != e.offset >= least}
+        answered = [each for each in found if not each.error and each.offset != which]
+        return {each.partition: each.offset for each in answered if each.offset >= least}
 
     def replicas(self, topic: str, partition: int) -> int | None:
         """How many brokers have a copy of a partition; None if no broker says."""
@@ -493,9 +525,9 @@ class Scanner:
             if isinstance(fault, TopicMismatch) and not missing:
                 # The client does not tell a partition without a leader from one that is unknown.
                 fault = Unavailable(f"{where}: the partition has no leader; try again")
-            new = isinstance(fault, TopicMismatch) and self._timeout_s - left < _NEW_TOPIC_S
-            again = isinstance(fault, RetryableError) and attempt <= self._retries
-            if time.monotonic() >= deadline or not (new or again):
+            may_be_new = isinstance(fault, TopicMismatch) and self._timeout_s - left < _NEW_TOPIC_S
+            may_retry = isinstance(fault, RetryableError) and attempt <= self._retries
+            if time.monotonic() >= deadline or not (may_be_new or may_retry):
                 break
             pause(jittered(back_off(attempt, _AGAIN_S, _LONGEST_AGAIN_S)))
         raise fault

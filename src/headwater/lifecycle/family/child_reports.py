@@ -58,7 +58,7 @@ class Report(NamedTuple):
         if parent_version is not None and self.send(context, own, parent_version):
             return
         try:
-            found = context.recovery.look(self.parent)
+            found = context.recovery.recover_or_empty(self.parent)
         except Unprovable:
             if parent_version is not None:
                 raise
@@ -157,4 +157,6 @@ def _provable(context: Context, agent_ids: Collection[str]) -> Iterator[Recovere
 
 def inbox_of(context: Context, agent_id: str) -> Document:
     """The newest state of an agent's inbox."""
-    return context.recovery.look(inbox_id(agent_id, context.recovery.partitions)).agent.document
+    return context.recovery.recover_or_empty(
+        inbox_id(agent_id, context.recovery.partitions)
+    ).agent.document

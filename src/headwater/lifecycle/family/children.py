@@ -42,6 +42,7 @@ from headwater.concurrency.waves import WAVE_SIZE, Staged, apart
 from headwater.diagnostics.tracing import continuing
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
 from headwater.lifecycle.family.child_reports import Report, outcome_for, send_owed_reports
+from headwater.lifecycle.start_request import StartRequest
 from headwater.producer.publish.staged_calls import glancing
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered
@@ -63,11 +64,6 @@ from headwater.state.values.conversion import Stored
 
 log = logging.getLogger("headwater.client")
 
-ParentVersion = Callable[[Recovered], int | None]
-"""Given the child as it was read, a version of its parent's life. Raises `AgentNotFound` if the
-spawn is done, or void. A schedule checks its runs this way, and returns None.
-"""
-
 
 RetryChild = Callable[[Recovered, Spawn], bool]
 """``AgentLives.retry``."""
@@ -76,16 +72,7 @@ RetryChild = Callable[[Recovered, Spawn], bool]
 class StartChild(Protocol):
     """``AgentLives.starting``."""
 
-    def __call__(
-        self,
-        agent_id: str,
-        start: StartRecord,
-        task: Stored,
-        version: int | None,
-        *,
-        parent_version: ParentVersion,
-        found: Recovered,
-    ) -> Staged[bool]:
+    def __call__(self, agent_id: str, request: StartRequest, *, found: Recovered) -> Staged[bool]:
         """Start an agent."""
 
 
@@ -146,16 +133,10 @@ class Children:
             return
         start = StartRecord(**spawn.start)._replace(parent=parent)
         check = partial(self._parent_version, parent, version)
+        request = StartRequest(start, Stored(spawn.task), spawn.version, parent_version=check)
         try:
             with continuing(spawn.trace):
-                yield from self._start(
-                    agent_id,
-                    start,
-                    Stored(spawn.task),
-                    spawn.version,
-                    parent_version=check,
-                    found=found,
-                )
+                yield from self._start(agent_id, request, found=found)
         except AgentNotFound as error:
             log.debug("agent %s is not started again: %s", agent_id, error)
         except (AgentExists, TooLarge) as error:
@@ -179,7 +160,7 @@ class Children:
         """A retry is done once the child has its number. One that cannot be done is answered."""
         context = self._context()
         while True:
-            found = context.recovery.look(agent_id)
+            found = context.recovery.recover_or_empty(agent_id)
             document = found.agent.document
             is_own = self.is_child(document, parent, version)
             if is_own and runtime_of(document).get(RETRY, 0) >= spawn.retry:
@@ -198,7 +179,7 @@ class Children:
         context, agent_id = self._context(), child.agent_id
         if context.inboxes.has_key(parent, report_key(agent_id)):
             raise AgentNotFound(f"agent {agent_id!r} has reported to its parent")
-        found = context.recovery.look(parent)
+        found = context.recovery.recover_or_empty(parent)
         if agent_id not in spawns_of(found.agent.document):
             raise AgentNotFound(f"agent {agent_id!r} is no longer in its parent's outbox")
         if found.version != version and not context.lives.has_version(parent, version):

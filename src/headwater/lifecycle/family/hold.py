@@ -144,7 +144,7 @@ class FamilySurvey:
         try:
             if kept is not None and kept.agent_id == name:
                 return [recovery.advance(kept)]
-            return [recovery.look(name)]
+            return [recovery.recover_or_empty(name)]
         except HeadwaterError as error:
             return [Failed(agent_id=name, error=error)]
 

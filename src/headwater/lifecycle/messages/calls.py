@@ -539,7 +539,7 @@ class ReplyReader(FollowedAgent):
         if until is not None and (state := replica.read(agent_id, until, deadline_s)):
             found = replace(state.recovered, agent=state.agent.share())
         else:
-            found = recovery.glance(agent_id, until) or recovery.look(agent_id)
+            found = recovery.recover_recent(agent_id, until) or recovery.recover_or_empty(agent_id)
             if RETENTION.keys() & runtime_of(found.agent.document):
                 replica.follow([replace(found, agent=found.agent.share())])
         if self.next_offset and (

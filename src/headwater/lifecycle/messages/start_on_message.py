@@ -32,6 +32,7 @@ from headwater.errors import (
 from headwater.fleet.records import RouteStatus
 from headwater.kafka.health.round_trips import round_trips_of
 from headwater.lifecycle.queries.confirmation import ask_again
+from headwater.lifecycle.start_request import StartRequest
 from headwater.lifecycle.start_stop import AgentLives, patience_s
 from headwater.log.lifecycle.entry import with_runtime
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, situation_in
@@ -177,7 +178,7 @@ class Deliveries:
         if not failed:
             return []
         context = self._context()
-        found = context.recovery.look(agent_id)
+        found = context.recovery.recover_or_empty(agent_id)
         if not (attempts := self._redeliverable(found, failed)):
             return []
         if kind := self._kind_of(found):
@@ -265,7 +266,7 @@ class Deliveries:
         context = self._context()
         if not self._has_finished_by_status(agent_id):
             return
-        found = context.recovery.look(agent_id)
+        found = context.recovery.recover_or_empty(agent_id)
         requests = context.inboxes.run_requests(agent_id, found.next_offset)
         if not reopening_message(found.agent.document, requests):
             return
@@ -299,12 +300,12 @@ class Deliveries:
             storing = self._store(agent_id, letters, None, is_new=is_new, needs_reader=needs_reader)
             receipts.append((yield from storing))
 
+        check = partial(refuse_repeats, self._context(), letters)
+        request = StartRequest(start, first.task, version, former, parent_version=check, send=store)
+
         def attempt(found: Recovered | None) -> Staged[InboxReceipt]:
             try:
-                yield from self._lives.starting(
-                    agent_id, start, first.task, version, former, send=store, found=found,
-                    parent_version=partial(refuse_repeats, self._context(), letters),
-                )  # fmt: skip
+                yield from self._lives.starting(agent_id, request, found=found)
             except AgentBeingDeleted as error:
                 busy = Unavailable(f"{error}; nothing was stored: try again")
                 is_of_source = letters[0][1] is not None  # which serves other agents meanwhile
@@ -350,7 +351,7 @@ class Deliveries:
 
     def _watch(self, agent_id: str) -> _AgentWatch:
         recovery = self._context().recovery
-        found = recovery.glance(agent_id, None) or recovery.look(agent_id)
+        found = recovery.recover_recent(agent_id, None) or recovery.recover_or_empty(agent_id)
         return _AgentWatch(recovery, found)
 
     def _reopen(self, watch: _AgentWatch, kind: str, lease_s: float = 0) -> bool:

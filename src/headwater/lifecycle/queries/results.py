@@ -342,7 +342,7 @@ class ResultWatch(FollowedAgent):
         """Take the agent from the follower, if its log alone says whether it has finished. The
         first time, that is read to the end: an earlier life of the id may have had a result.
         """
-        found = found or self._recovery.glance(self._agent_id, self.next_offset or None)
+        found = found or self._recovery.recover_recent(self._agent_id, self.next_offset or None)
         if found is not None and found.head.exists and not (confirms and self._ends_with(found)):
             document = found.agent.document
             if outcome_of(document) or (start_of(document) and not self._is_released):
@@ -351,7 +351,7 @@ class ResultWatch(FollowedAgent):
     def recover(self, until: int | None = None, *, confirms: bool = False) -> None:
         """Read the state and the status, and follow the agent unless they have its result."""
         self.close()
-        found = self._recovery.look(self._agent_id)
+        found = self._recovery.recover_or_empty(self._agent_id)
         if not found.head.exists:
             raise AgentNotFound(f"agent {self._agent_id!r} does not exist, or was deleted")
         if confirms and self._ends_with(found):
@@ -416,7 +416,7 @@ class ResultWatch(FollowedAgent):
         document = found.agent.document
         outcome = outcome_by_status(self._life, found, self._route)
         if outcome is not None and outcome.error is None:  # it may have finished since `found`
-            document = self._recovery.look(self._agent_id).agent.document
+            document = self._recovery.recover_or_empty(self._agent_id).agent.document
             outcome = stored_outcome(self._life, self._agent_id, document, None) or outcome
         return self._result(outcome, document)
 

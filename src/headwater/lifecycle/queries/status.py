@@ -215,7 +215,7 @@ class StatusReader:
         """The entries in the queue of a kind with ``max_running``."""
         state_id, key = kind_address(kind)
         try:
-            queues = self._recovery.look(state_id).agent.document.get("data", {})
+            queues = self._recovery.recover_or_empty(state_id).agent.document.get("data", {})
         except TerminalError:  # a status needs neither a key nor a sound state
             return []
         return list(PermitQueue(queues.get(key), 0).entries.values())

@@ -357,29 +357,68 @@ def decode_life_note(header: bytes) -> LifeNote:
 
 
 def after_note(life: LifeEntry, note: LifeNote, head: Head, incarnation: bytes) -> LifeEntry:
-    """The entry after a note that follows ``head``, by the process ``incarnation``."""
+    """The entry after a note that the process ``incarnation`` wrote when the agent was at ``head``.
+
+    Kafka accepts any note, however late. So each of its parts counts only if it still fits the
+    agent, and is ignored otherwise.
+    """
     if note.labels is not None:
-        if not note.is_imported or note.at > life.labels_at:
-            life = replace(life, labels=note.labels)
-        life = replace(life, labels_at=max(life.labels_at, note.at))
-    if note.status is not None and not (note.sleep and life.kind):
-        if _counts(life, note.status, head, incarnation) and (
-            not note.is_imported or note.at > life.status_at
-        ):
-            life = _with_status(life, note.status)
-        life = replace(life, status_at=max(life.status_at, note.at))
-        if (note.is_imported or note.sleep) and not life.has_start:
-            life = life.owing(Duty.REVIEW)
-    if note.undo is not None and note.undo.version >= (life.undo or note.undo).version:
-        life = replace(life.owing(Duty.UNDO), undo=note.undo)
-    if note.sleep is not None and note.sleep.holds(head) and life.status == _RUNNING:
-        life = life if life.outcome else replace(life, sleep=note.sleep)
+        life = _with_labels(life, note, note.labels)
+    if note.status is not None:
+        life = _with_status_note(life, note, note.status, head, incarnation)
+    if note.undo is not None:
+        life = _with_undo(life, note.undo)
+    if note.sleep is not None:
+        life = _with_sleep(life, note.sleep, head)
+    # A request for several agents is stored in parts, under ids that have no agent.
     if note.cancel is not None and (head.exists or note.cancel.parts):
         life = _with_cancel(life, note.cancel)
     if note.spared_epoch > life.spared_epoch:
         life = replace(life, spared_epoch=note.spared_epoch)
     life = _with_repair(life, note.repair)
-    return life if note.deletion is None else _with_deletion(life, note.deletion, head)
+    # After `spared_epoch`, which can make the deletion void.
+    if note.deletion is not None:
+        life = _with_deletion(life, note.deletion, head)
+    return life
+
+
+def _with_labels(life: LifeEntry, note: LifeNote, labels: dict[str, str]) -> LifeEntry:
+    """The log orders ordinary notes. One that was imported from ``routes`` has only its time."""
+    is_outdated = note.is_imported and note.at <= life.labels_at
+    if not is_outdated:
+        life = replace(life, labels=labels)
+    return replace(life, labels_at=max(life.labels_at, note.at))
+
+
+def _with_status_note(
+    life: LifeEntry, note: LifeNote, status: StatusNote, head: Head, incarnation: bytes
+) -> LifeEntry:
+    if note.sleep and life.kind:
+        # Beside a sleep, the status only saves that of a route which is about to be removed.
+        return life
+    is_outdated = note.is_imported and note.at <= life.status_at
+    if _counts(life, status, head, incarnation) and not is_outdated:
+        life = _with_status(life, status)
+    life = replace(life, status_at=max(life.status_at, note.at))
+    comes_from_route = note.is_imported or note.sleep
+    if comes_from_route and not life.has_start:
+        # The entry has not seen this life from its start, so only the state says what it owes.
+        life = life.owing(Duty.REVIEW)
+    return life
+
+
+def _with_undo(life: LifeEntry, note: UndoNote) -> LifeEntry:
+    """The note about the later deletion wins."""
+    if life.undo is not None and note.version < life.undo.version:
+        return life
+    return replace(life.owing(Duty.UNDO), undo=note)
+
+
+def _with_sleep(life: LifeEntry, note: SleepNote, head: Head) -> LifeEntry:
+    """A sleeping agent is woken, so one that is stopped, paused or finished must not sleep."""
+    if note.holds(head) and life.status == _RUNNING and not life.outcome:
+        return replace(life, sleep=note)
+    return life
 
 
 def _with_repair(life: LifeEntry, repair: str) -> LifeEntry:
@@ -407,10 +446,16 @@ def _with_cancel(life: LifeEntry, note: CancelNote) -> LifeEntry:
 
 
 def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -> bool:
-    if note.by_owner and note.epoch < head.epoch and incarnation != head.incarnation:
+    """Whether a note may set the status."""
+    is_by_former_owner = (
+        note.by_owner and note.epoch < head.epoch and incarnation != head.incarnation
+    )
+    is_of_this_life = head.exists and life.has_epoch(note.epoch)
+    is_overtaken = note.epoch < life.epoch
+    if is_by_former_owner or is_overtaken or not is_of_this_life:
         return False
-    is_current = head.exists and life.has_epoch(note.epoch) and note.epoch >= life.epoch
-    return is_current and note.status in _STATUSES and not (life.outcome and life.kind)
+    has_finished = bool(life.outcome and life.kind)
+    return note.status in _STATUSES and not has_finished
 
 
 def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
@@ -439,7 +484,9 @@ def after_record(life: LifeEntry, head: Head, change: StateChange, patch: bytes)
         return replace(restored, labels=life.labels or undo.labels)  # any since the deletion win
     if RUNTIME_MARK not in patch:
         return life
-    return (after_restore if change.kind == "RESTORE" else after_patch)(life, ops_in(patch))
+    if change.kind == "RESTORE":
+        return after_restore(life, ops_in(patch))
+    return after_patch(life, ops_in(patch))
 
 
 def ops_in(patch: bytes) -> list[Op]:
@@ -455,16 +502,22 @@ def after_deletion(
     """The entry after a DELETE. It stays, so that late notes are known to be late. An erasure is
     still owed if a plain deletion has come first.
     """
-    is_owed = Duty.ERASE in life.owed and not erases and life.has_epoch(life.deletion_epoch)
-    undo = life.undo if Duty.UNDO in life.owed else None
+    owed: list[str] = []
+    deletion_epoch, undo = 0, None
+    if Duty.ERASE in life.owed and not erases and life.has_epoch(life.deletion_epoch):
+        owed.append(Duty.ERASE)
+        deletion_epoch = life.deletion_epoch
+    if Duty.UNDO in life.owed:
+        owed.append(Duty.UNDO)
+        undo = None if life.undo is None else replace(life.undo, labels=None)
     return LifeEntry(
         born_version=version,
         born_epoch=epoch,
         status_at=max(at, life.status_at),
         labels_at=max(at, life.labels_at),
-        owed=(Duty.ERASE,) * is_owed + (Duty.UNDO,) * (Duty.UNDO in life.owed),
-        undo=None if undo is None else replace(undo, labels=None),
-        deletion_epoch=life.deletion_epoch * is_owed,
+        owed=tuple(owed),
+        undo=undo,
+        deletion_epoch=deletion_epoch,
         revision=life.revision + 1,
     )
 
@@ -511,13 +564,22 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
         elif name == CANCELLED and value is not None:
             life = replace(life, is_cancelled=True)
         elif name == CURSOR:
-            is_aside = bool(value and value[3])
-            life = replace(life, has_set_aside=is_aside, lists_set_aside=is_aside)
-            if value and 0 < life.asked <= value[0]:
-                life = replace(life.without(Duty.REOPEN), asked=0)
+            life = _with_cursor(life, value)
         elif name in (REOPENED, RETRY) and value and value > getattr(life, name):
             life = replace(life, **{name: value})
-            life = replace(life, status=_RUNNING) if life.status == _FINISHED else life
+            if life.status == _FINISHED:
+                life = replace(life, status=_RUNNING)
+    return life
+
+
+def _with_cursor(life: LifeEntry, cursor: list[Any] | None) -> LifeEntry:
+    """``cursor`` comes from `_reduced_cursor`."""
+    if cursor is None:
+        return replace(life, has_set_aside=False, lists_set_aside=False)
+    taken_up_to, _, _, aside = cursor
+    life = replace(life, has_set_aside=bool(aside), lists_set_aside=bool(aside))
+    if 0 < life.asked <= taken_up_to:  # the agent has taken the message that asked for a run
+        life = replace(life.without(Duty.REOPEN), asked=0)
     return life
 
 
@@ -551,19 +613,25 @@ def _started(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
 
 
 def _with_next(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
-    if entry is None or "topics" not in entry:
-        return _with_outcome(replace(life, waits_for=()) if life.waits_for != () else life, entry)
-    names = None if entry["topics"] is False else wait_names(entry["topics"])
-    return _with_outcome(replace(life, waits_for=names), None)
+    """``entry`` says what follows a step: a wait, an outcome, or nothing."""
+    if entry is not None and "topics" in entry:
+        is_too_large = entry["topics"] is False  # see `_reduced`
+        names = None if is_too_large else wait_names(entry["topics"])
+        return _with_outcome(replace(life, waits_for=names), None)
+    if life.waits_for != ():
+        life = replace(life, waits_for=())
+    return _with_outcome(life, entry)
 
 
 def _with_outcome(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry:
     if entry is None:
         return replace(life.without(Duty.REOPEN), outcome="") if life.outcome else life
-    outcome = DONE if entry.get("error") is None else FAILED
-    life = replace(life, outcome=outcome)
-    life = life.owing(Duty.REOPEN) if life.asked > life.reopened else life
-    return life.owing(Duty.REPORT) if life.is_child else life
+    life = replace(life, outcome=DONE if entry.get("error") is None else FAILED)
+    if life.asked > life.reopened:  # a message has asked for a run, and may be unread
+        life = life.owing(Duty.REOPEN)
+    if life.is_child:
+        life = life.owing(Duty.REPORT)
+    return life
 
 
 def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
@@ -581,32 +649,53 @@ def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
 
 
 def _entries_in(op: Op) -> Iterator[tuple[str, Any]]:
+    """Name and value of the entries of `_NAMES` that an operation sets; None if it removes one."""
     code, path, *rest = op
-    if code not in (SET, REMOVE) or list(path[:2]) != _PATH[: len(path)] or not path:
+    touches_runtime = bool(path) and list(path[:2]) == _PATH[: len(path)]
+    if code not in (SET, REMOVE) or not touches_runtime:
         return
     value = rest[0] if code == SET else None
-    if len(path) == 1 and value is not None:
+    if len(path) == 1 and value is not None:  # all of `tool_contexts`
         value = value.get(RUNTIME)
-    if len(path) <= len(_PATH):
-        yield from ((name, value.get(name)) for name in _NAMES if value is not None)
-    elif len(path) == len(_PATH) + 1:
-        yield from [(path[-1], value)] * (path[-1] in _NAMES)
-    elif path[len(_PATH)] == OUTBOX and code == SET:
+    if len(path) <= len(_PATH):  # all runtime entries
+        if value is not None:
+            yield from ((name, value.get(name)) for name in _NAMES)
+    elif len(path) == len(_PATH) + 1:  # one entry
+        if path[-1] in _NAMES:
+            yield path[-1], value
+    elif path[len(_PATH)] == OUTBOX and code == SET:  # one more child in the outbox
         yield OUTBOX, True
 
 
 def _reduced(name: str, value: Any) -> Any:
+    """What the life needs of a runtime entry, without the agent's content.
+
+    The summaries of large patches store these values, and they are reduced again when they are
+    read. So each keeps the shape of its entry.
+    """
     if value is None:
         return None
     if name == START:
         return msgspec.to_builtins(msgspec.convert(value, _Start))
     if name == NEXT and "topics" in value:
-        return {"topics": fits_entry(value["topics"]) and value["topics"]}
+        topics = value["topics"]
+        return {"topics": topics if fits_entry(topics) else False}
     if name == NEXT:
         return {"error": None if value.get("error") is None else ""}
-    if name == CURSOR:  # with an id up to which all messages were taken
-        return [0 if value[1] else int(value[0]), [], [], [0] * bool(value[3])]
-    return int(value) if name in (REOPENED, RETRY) else bool(value)
+    if name == CURSOR:
+        return _reduced_cursor(value)
+    if name in (REOPENED, RETRY):
+        return int(value)
+    return bool(value)
+
+
+def _reduced_cursor(cursor: Any) -> list[Any]:
+    """A stored `InboxCursor` that says only up to which id all messages were taken, and whether any
+    is set aside.
+    """
+    last, passed, aside = cursor[0], cursor[1], cursor[3]
+    taken_up_to = 0 if passed else int(last)
+    return [taken_up_to, [], [], [0] if aside else []]
 
 
 class _Start(msgspec.Struct):

@@ -370,7 +370,7 @@ class PendingStarts:
         with suppress(HeadwaterError):
             recovery = self._host.life.recovery
             # The claim reads all snapshots together.
-            glance = partial(recovery.glance, reads_snapshots=False)
+            glance = partial(recovery.recover_recent, reads_snapshots=False)
             found = {name: glance(name) for name in agent_ids}
             # A route can overtake its start. Waiting for the follower saves reading the tail again.
             if late := [each for each in found.values() if each and not each.head.exists]:

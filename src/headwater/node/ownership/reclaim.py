@@ -197,7 +197,7 @@ class OrphanClaimer:
             self.claim([route], "it was orphaned", RECLAIM_TIMEOUT_S)
 
     def _head_of(self, agent_id: str) -> Head:
-        return self._host.life.recovery.look(agent_id).head
+        return self._host.life.recovery.recover_or_empty(agent_id).head
 
     def _is_orphaned(self, agent_id: str) -> bool:
         try:
@@ -244,7 +244,9 @@ class OrphanClaimer:
             return None
         try:
             recovery, read = self._host.life.recovery, theft.read
-            theft.read = recovery.look(agent_id) if read is None else recovery.advance(read)
+            theft.read = (
+                recovery.recover_or_empty(agent_id) if read is None else recovery.advance(read)
+            )
         except HeadwaterError as error:
             log.warning("agent %s is left to the check for orphans: %s", agent_id, error)
             return None

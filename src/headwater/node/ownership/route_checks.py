@@ -148,7 +148,11 @@ class RouteChecks:
         session = slot.abandoned if run is None else run.session
         if session is not None and session.epoch <= epoch:
             return False
-        found = self._life.recovery.look(slot.agent_id) if session is None else session.recovered
+        found = (
+            self._life.recovery.recover_or_empty(slot.agent_id)
+            if session is None
+            else session.recovered
+        )
         return not self._life.lives.has_epoch(found, epoch)
 
     def remove_if_void(self, agent_id: str) -> None:

@@ -350,7 +350,9 @@ class SourceIntake:
         if isinstance(outcome, int | InboxFull):
             is_long = suspended_clock() - held.stall.since_s >= BLOCKED_S
             detail = f"{self._about}: {problem}: the inbox of agent {agent_id} is full"
-            held.stall.fail(f"{problem} for room in its agent's inbox", _RETRY_S, detail if is_long else "")
+            held.stall.fail(
+                f"{problem} for room in its agent's inbox", _RETRY_S, detail if is_long else ""
+            )
         else:
             detail = f"{self._about}: {problem} for agent {agent_id}"
             held.stall.fail(

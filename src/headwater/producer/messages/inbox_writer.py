@@ -405,7 +405,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         }
         with suppress(HeadwaterError):  # the message is stored, which another error would deny
             if stored and _has_ended(known := self._life.catch_up(until - 1)):
-                found = self._context.recovery.look(self._agent_id, until=until - 1)
+                found = self._context.recovery.recover_or_empty(self._agent_id, until=until - 1)
                 if found.head.deleted and found.next_offset >= until:
                     return {}  # it may have taken the messages before its deletion
                 if found.head.deleted:  # a delivery follows its agent, and is sent to the next one
@@ -418,7 +418,9 @@ class InboxWriter(GroupCommit[_Parcel]):
     def _confirmed_refusal(self) -> _Refusal | None:
         self._sync()  # an isolated broker may not know that the id was reused
         with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
-            found = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset)
+            found = self._context.recovery.recover_or_empty(
+                self._agent_id, until=self._inbox.next_offset
+            )
             return _refusal_by(found, self._life.known)
         return None
 
@@ -549,7 +551,9 @@ class InboxWriter(GroupCommit[_Parcel]):
             self._context.inboxes.delete(self._agent_id, last.version, erase=last.erases)
             return False
         with suppress(Unprovable):  # `last` may be from an isolated broker
-            found = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset)
+            found = self._context.recovery.recover_or_empty(
+                self._agent_id, until=self._inbox.next_offset
+            )
             is_over = is_over and found.head.exists
         if not is_over:
             raise AgentBeingDeleted(f"agent {self._agent_id!r} has expired, and is being erased")
@@ -708,7 +712,9 @@ class InboxWriter(GroupCommit[_Parcel]):
         while has_returned(self._inbox.agent, blank.version):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
-            head = self._context.recovery.look(self._agent_id, until=self._inbox.next_offset).head
+            head = self._context.recovery.recover_or_empty(
+                self._agent_id, until=self._inbox.next_offset
+            ).head
             if (head.version, head.epoch) != (blank.version, blank.epoch):
                 return  # another process has claimed the agent, perhaps to complete the undoing
             self._append_deletion(blank.version, erase=False)

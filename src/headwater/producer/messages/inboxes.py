@@ -145,7 +145,7 @@ def delete_inherited_inbox(context: Context, found: Recovered, *, is_owner: bool
     recovery, agent_id = context.recovery, found.agent_id
     if not found.version or found.agent.document["session_id"]:
         return
-    inbox = recovery.look(inbox_id(agent_id, recovery.partitions)).agent
+    inbox = recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions)).agent
     if predates(inbox, found.version) and (last := recovery.deletions.last(agent_id)):
         context.inboxes.delete(agent_id, last.version, erase=last.erases)
     elif has_returned(inbox, found.version) and (is_owner or not found.head.owned):
@@ -156,7 +156,9 @@ def offsets_in_inbox(context: Context, agent_id: str) -> dict[str, list[int]]:
     """The offsets of source records that were delivered to an id; none if its inbox is damaged."""
     recovery, name = context.recovery, inbox_id(agent_id, context.recovery.partitions)
     with suppress(Unprovable):
-        return offsets_of((recovery.glance(name, None) or recovery.look(name)).agent)
+        return offsets_of(
+            (recovery.recover_recent(name, None) or recovery.recover_or_empty(name)).agent
+        )
     return {}
 
 
@@ -174,7 +176,7 @@ def refuse_repeats(context: Context, letters: Sequence[Letter], found: Recovered
     if not found.version:
         return
     name = inbox_id(found.agent_id, context.recovery.partitions)
-    inbox = context.recovery.look(name, until=found.next_offset).agent
+    inbox = context.recovery.recover_or_empty(name, until=found.next_offset).agent
     is_left_over = found.head.deleted and predates(inbox, found.version)
     offsets = offsets_of(inbox) if is_left_over else former_offsets(inbox)
     if all(position and position.is_among(offsets) for _, position in letters):
@@ -329,7 +331,7 @@ class Inboxes:
         recovery = self.context.recovery
         name = inbox_id(agent_id, recovery.partitions)
         try:
-            found = recovery.glance(name, until) or recovery.look(name)
+            found = recovery.recover_recent(name, until) or recovery.recover_or_empty(name)
         except Unprovable as error:  # must not cost the agent its result
             log.warning("agent %s: its inbox cannot be read: %s", agent_id, error)
             return ()
@@ -338,7 +340,9 @@ class Inboxes:
     def has_key(self, agent_id: str, key: str) -> bool:
         """See :class:`InboxStore`."""
         recovery = self.context.recovery
-        return has_key(recovery.look(inbox_id(agent_id, recovery.partitions)).agent.document, key)
+        return has_key(
+            recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions)).agent.document, key
+        )
 
     def renew(self, deleted: Head) -> None:
         """See :class:`InboxStore`."""

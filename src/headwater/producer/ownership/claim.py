@@ -163,7 +163,7 @@ class Claimer:
         crash_point("session.before_claim")
         offset = self._lease.send_claim(partition, who.agent_id.encode(), value)
         crash_point("session.after_claim")
-        recovered = self._recovery.look(who.agent_id, until=offset + 1)
+        recovered = self._recovery.recover_or_empty(who.agent_id, until=offset + 1)
         claim = Claim(recovered=recovered, epoch=epoch, nonce=nonce, generation=generation)
         if not claim.admitted:
             self.claims.discard(nonce)

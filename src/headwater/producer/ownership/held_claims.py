@@ -172,7 +172,9 @@ class Claims:
     def _release_in(self, heads: HeadsOnly, due: Mapping[str, _Unused]) -> None:
         """:meth:`_release` for the agents of one partition."""
         try:
-            known = [each.recovered or heads.look(agent_id) for agent_id, each in due.items()]
+            known = [
+                each.recovered or heads.recover_or_empty(agent_id) for agent_id, each in due.items()
+            ]
             for group in heads.advance_many(known):
                 self._release_owned({r.agent_id: r for r in group}, due)
         except HeadwaterError as error:

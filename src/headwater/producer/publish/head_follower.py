@@ -66,7 +66,7 @@ class HeadFollower(FollowedAgent):
     def recover(self, until: int | None = None) -> None:
         """Begin anew, with the record that is sought."""
         self.close()
-        found = self._recovery.look(self._agent_id, until=self._sought[1] + 1)
+        found = self._recovery.recover_or_empty(self._agent_id, until=self._sought[1] + 1)
         if not self._passed and found.head.sequence > self.head.sequence + 1:
             self._passed = None
         self._moving, self.next_offset = MovingHead(found.head), found.next_offset

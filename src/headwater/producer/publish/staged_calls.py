@@ -27,21 +27,21 @@ _AUDIT_S = 2.0
 
 
 def glancing(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recovered]:
-    """:meth:`Recovery.glance`, or else :meth:`Recovery.look`."""
+    """:meth:`Recovery.recover_recent`, or else :meth:`Recovery.recover_or_empty`."""
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
-        if found := recovery.glance(agent_id, until, reads_snapshots=False):
+        if found := recovery.recover_recent(agent_id, until, reads_snapshots=False):
             yield from in_wave()  # keeps step with the calls that read
             return found
         read = yield from shared(_look_all, recovery, partition, item=agent_id)
         if isinstance(read, Recovered):
             return read
         yield from apart()
-    return recovery.glance(agent_id, until) or recovery.look(agent_id)
+    return recovery.recover_recent(agent_id, until) or recovery.recover_or_empty(agent_id)
 
 
 def looking(recovery: Recovery, agent_id: str, until: int | None = None) -> Staged[Recovered]:
-    """:meth:`Recovery.look`. In a wave, it may read beyond ``until``."""
+    """:meth:`Recovery.recover_or_empty`. In a wave, it may read beyond ``until``."""
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
         found = yield from shared(_look_all, recovery, partition, item=agent_id)
@@ -50,7 +50,7 @@ def looking(recovery: Recovery, agent_id: str, until: int | None = None) -> Stag
         if isinstance(found, Failed) and isinstance(found.error, RetryableError):
             raise found.error  # or each call would wait for the partition once more
         yield from apart()
-    return recovery.look(agent_id, until=until)
+    return recovery.recover_or_empty(agent_id, until=until)
 
 
 def looking_after_barrier(context: Context, agent_id: str) -> Staged[Recovered]:

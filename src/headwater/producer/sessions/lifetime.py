@@ -51,7 +51,7 @@ def own(
         return ""
 
     agent_id, claimer, recovery = who.agent_id, context.claimer, context.recovery
-    recovered = found or recovery.look(agent_id)
+    recovered = found or recovery.recover_or_empty(agent_id)
     if claimer.is_owned(recovered.head):
         if policy == "refuse" and recovered.head.incarnation == context.lease.incarnation:
             raise owned_by(recovered.head, 'another session has it; claim="refuse"')

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from numbers import Real
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from headwater.concurrency.clock import back_off
 from headwater.concurrency.threads import in_thread
@@ -160,6 +160,15 @@ def _ceil_ms(duration: timedelta) -> int:
     return -(-max(timedelta(0), min(duration, _LONGEST)) // _MILLISECOND)
 
 
+class _StepEnd(NamedTuple):
+    """What follows from a step's result."""
+
+    to_store: NextStep | None = None
+    """The wait or outcome to write. None leaves the state as it is."""
+    for_caller: timedelta | DoneType = timedelta(0)
+    """A pause that is too short to store, or DONE if the caller is to release the agent."""
+
+
 class StepCycle:
     """The steps of one session. Once :meth:`due_in_s` is 0: call the agent's step if :meth:`begin`
     says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
@@ -193,13 +202,22 @@ class StepCycle:
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = "" if is_ending(session._document) else failure
-        self._called = self.calls_on_failure = self.only_upgrades = False
+        self._called = False
+        """Whether :meth:`begin` has asked for the agent's step to be called."""
+        self.calls_on_failure = False
+        """Whether that step is the class's ``on_failure``."""
+        self.only_upgrades = False
+        """Whether the state is upgraded in place of a step."""
         self.only_ends = False
         """Whether the step that has begun only decides effects, since the outcome is held back."""
-        self._version = self._empty_steps = 0
+        self._version = 0
+        """The agent's version when the step began."""
+        self._empty_steps = 0
         """Steps in a row that returned None and recorded nothing, of a kind without a pause."""
         self._seen: object = None
+        """The messages when the step began, while steps are empty. Only compared."""
         self._woken_by: object = None
+        """The awaited messages that were unread when the step began. Only compared."""
         self._wait = None if failure else wait_of(session._document)
         self._idle = not self._has_duties()
         """Whether :meth:`end` has nothing to catch up on."""
@@ -269,8 +287,12 @@ class StepCycle:
         inbox_version = None if session.ended else session._inbox.feed.version()
         if inbox_version is None or self._wait is None or self.due_in_s() <= shortest_s:
             return None
-        place = {"version": session.version, "epoch": session.epoch}
-        return SleepNote(**place, inbox_version=inbox_version, due_at=self._wait.due_at)
+        return SleepNote(
+            version=session.version,
+            epoch=session.epoch,
+            inbox_version=inbox_version,
+            due_at=self._wait.due_at,
+        )
 
     def has_inbox(self) -> bool:
         """Whether a step can use its inbox without I/O. If not, a notification follows, as for a
@@ -302,7 +324,8 @@ class StepCycle:
 
     def slow_down(self) -> float:
         """After a step: the seconds to add before the next, if the agent seems to spin."""
-        if (excess := self._empty_steps - _FREE_EMPTY_STEPS) == 1:
+        excess = self._empty_steps - _FREE_EMPTY_STEPS
+        if excess == 1:
             log.warning(
                 "agent %s is slowed down: %d steps in a row returned None and recorded nothing. "
                 "Is a `return` missing before Done() or Wait()? To poll, set `pause` in its class",
@@ -335,7 +358,7 @@ class StepCycle:
         if following is not None or self._has_leftovers():
             with self._session.change(level=EVENTUAL) as state:
                 self._store(state, following)
-        if self._look():
+        if self._review_state():
             self._catch_up()
         return DONE if outcome_of(self._session._document) else pause
 
@@ -345,7 +368,7 @@ class StepCycle:
         if following is not None or self._has_leftovers():
             async with self._session.change(level=EVENTUAL) as state:
                 self._store(state, following)
-        if self._look() and not self._has_only_to_leave():
+        if self._review_state() and not self._has_only_to_leave():
             await in_thread(self._catch_up)
         return DONE if outcome_of(self._session._document) else pause
 
@@ -359,42 +382,45 @@ class StepCycle:
         requests = session._inbox.feed.run_requests(_last_offset(session))
         return requests is not None and not reopening_message(document, requests)
 
-    def _interpret(self, result: Any) -> tuple[NextStep | None, timedelta | DoneType]:
-        """What to store, and what the caller is left to do."""
-        document, no_pause = self._session._document, timedelta(0)
+    def _interpret(self, result: Any) -> _StepEnd:
+        """What follows a step. The state may overrule the step's result."""
+        document = self._session._document
         if self.is_deleted:
-            return None, DONE
+            return _StepEnd(for_caller=DONE)
         if outcome_of(document) is not None:
-            return None, no_pause  # if it is reopened
+            return _StepEnd()  # without a pause, in case a message reopens the agent
         if not self._called:
-            return Failed(self._failure) if self._failure else None, no_pause
+            return _StepEnd(Failed(self._failure)) if self._failure else _StepEnd()
         self._session._watch.check_all()
         self._session._effects.attempt.failures.end_step()
         if self.only_ends:
-            return (None, result) if isinstance(result, timedelta) else (DONE, no_pause)
-        if is_ending(document) or (is_failing(document) and not self.calls_on_failure):
-            return None, no_pause  # by state.then()
+            # A pause means that effects are still undecided. Else the held outcome is released.
+            return _StepEnd(for_caller=result) if isinstance(result, timedelta) else _StepEnd(DONE)
+        has_failed_itself = is_failing(document) and not self.calls_on_failure
+        if is_ending(document) or has_failed_itself:
+            return _StepEnd()  # the step has stored its outcome with state.then()
         return self._interpret_own(result, document)
 
-    def _interpret_own(
-        self, result: Any, document: Any
-    ) -> tuple[NextStep | None, timedelta | DoneType]:
-        """Likewise, for a result that nothing overrules."""
-        no_pause = timedelta(0)
+    def _interpret_own(self, result: Any, document: Document) -> _StepEnd:
+        """What follows from a result that the state does not overrule."""
         is_empty = result is None and not self._pause and self._session.version == self._version
         self._empty_steps = self._empty_steps + 1 if is_empty else 0
         if result is None:
             if wait_of(document) is not None and not self._has_ended_wait():
-                return None, no_pause  # by state.then()
+                return _StepEnd()  # the step has stored its wait with state.then()
+            # None ends a clean-up. After any other step, it means the class's pause.
             result = Done() if self.is_cleaning else self._pause
         if isinstance(result, timedelta):
-            return (Wait(until=result), no_pause) if result > _UNSTORED else (None, result)
+            if result > _UNSTORED:
+                return _StepEnd(Wait(until=result))
+            return _StepEnd(for_caller=result)
         if result is DONE and self.is_cleaning:
             result = Done()
         if result is DONE and (self._session.ended or not self._stores_done()):
-            return None, DONE  # its route says so, and a command may start it again
+            # Only its route says that it is done, and a command may start it again.
+            return _StepEnd(for_caller=DONE)
         if isinstance(result, Wait | Done | DoneType | Failed):
-            return result, no_pause
+            return _StepEnd(result)
         raise TypeError(
             "a step must return None, a timedelta, Wait(), Done() or Failed(), "
             f"not {describe(result)}"
@@ -419,17 +445,24 @@ class StepCycle:
         set_runtime(state._recorder, BLOCKS, None)
 
     def _has_ended_wait(self) -> bool:
+        """Whether the state still has the wait that this step has ended."""
         session = self._session
         entry = runtime_of(session._document).get(NEXT)
         return entry is not None and entry == session._ended_wait and not session.ended
 
     def _has_duties(self) -> bool:
+        """Whether the state leaves work for :meth:`_catch_up`, before any further step."""
         document = self._session._document
-        if runtime_of(document).get(OUTBOX) or outcome_of(document) is not None or self._late():
-            return True
-        return awaits_on_failure(document) or self._lacks_mark() or self._follows_clean_up()
+        return (
+            bool(runtime_of(document).get(OUTBOX))
+            or outcome_of(document) is not None
+            or bool(self._late_outcomes())
+            or awaits_on_failure(document)
+            or self._lacks_mark()
+            or self._follows_clean_up()
+        )
 
-    def _late(self) -> list[OutcomeId]:
+    def _late_outcomes(self) -> list[OutcomeId]:
         is_closing = self.is_cleaning or is_ending(self._session._document)
         is_due = is_closing and not self._session._effects.is_replayed and self.may_step()
         return late_outcomes(self._session._ledger_writer()) if is_due else []
@@ -444,8 +477,8 @@ class StepCycle:
             return False
         return self.may_step() and not (self.is_cleaning or self.undecided_clean_up())
 
-    def _look(self) -> bool:
-        """Take in the stored wait; whether there is anything to catch up on."""
+    def _review_state(self) -> bool:
+        """After a step: read the stored wait. Returns whether :meth:`_catch_up` has work."""
         session = self._session
         self._wait = wait_of(session._document)
         if is_ending(session._document):
@@ -473,7 +506,7 @@ class StepCycle:
             with self._session.change(level=EVENTUAL) as state:
                 for each in self._marks:
                     set_runtime(state._recorder, each, True)
-        if late := self._late():
+        if late := self._late_outcomes():
             self._session._effects.unsent.update(late)
             self._session._ledger_writer().write(level=EVENTUAL)
         if awaits_on_failure(self._session._document):

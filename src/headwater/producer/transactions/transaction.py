@@ -150,7 +150,7 @@ class FreeAgent(SessionBase):
 
     def _prepare_retry(self) -> None:
         """After an abort: read the agent again. Raises :class:`Conflict` if it has changed."""
-        recovered = self._context.recovery.look(self.agent_id)
+        recovered = self._context.recovery.recover_or_empty(self.agent_id)
         self._causality.recovered(self._partition, recovered.next_offset)
         before = self._head
         self._take_in(recovered)
@@ -170,7 +170,7 @@ class FreeAgent(SessionBase):
     def _follow_up(self) -> None:
         """After the commit: start its children. Raises nothing; the compactor does the rest."""
         try:
-            found = self._context.recovery.look(self.agent_id)
+            found = self._context.recovery.recover_or_empty(self.agent_id)
         except HeadwaterError as error:
             log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
             return
@@ -591,7 +591,7 @@ class Transaction:
     def _free(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
         if self._upgrade is not None:
             self._upgrade(agent_id).release()
-        recovered = self._context.recovery.look(agent_id)
+        recovered = self._context.recovery.recover_or_empty(agent_id)
         who = same_session(recovered)
         if session_id is not None:
             who = replace(who, session_id=as_id(session_id, "session"))

@@ -47,14 +47,14 @@ class FollowedAgent:
     def recover(self, until: int | None = None) -> None:
         """Begin anew: at the end of the log, or with at least the records below ``until``."""
         self.is_loaded = False
-        self.adopt(self._recovery.look(self._agent_id, until=until))
+        self.adopt(self._recovery.recover_or_empty(self._agent_id, until=until))
 
     def glance(self) -> bool:
         """Begin where the follower is, if the agent is not loaded and that is enough to load it;
-        whether it is loaded now. See :meth:`Recovery.glance`.
+        whether it is loaded now. See :meth:`Recovery.recover_recent`.
         """
         if not self.is_loaded and (
-            found := self._recovery.glance(self._agent_id, self.next_offset)
+            found := self._recovery.recover_recent(self._agent_id, self.next_offset)
         ):
             self.adopt(found)
         return self.is_loaded

@@ -16,7 +16,7 @@ def unread_messages(recovery: Recovery, agent_id: str) -> list[Message]:
     """The messages that an agent has not taken, oldest first, with those that are set aside.
     Writes nothing. Raises :class:`AgentNotFound`.
     """
-    inbox = recovery.look(inbox_id(agent_id, recovery.partitions))
+    inbox = recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions))
     cursor = InboxCursor.of(runtime_of(recovery.recover(agent_id).agent.document))
     stored = messages_of(inbox.agent.document)
     return [cursor.load(each, recovery.types) for each in stored if cursor.is_unread(each.id)]

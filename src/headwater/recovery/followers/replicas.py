@@ -158,8 +158,8 @@ class StateReplicas:
             if (state := self.read(agent_id, end, deadline_s)) is not None:
                 agent, size = state.agent.share(), state.size_bytes
                 return replace(state.found, agent=agent, next_offset=state.end, _state_bytes=size)
-        if (found := recovery.glance(agent_id, None)) is None:
-            found = recovery.look(agent_id)
+        if (found := recovery.recover_recent(agent_id, None)) is None:
+            found = recovery.recover_or_empty(agent_id)
         recovery.check_position(found.partition)
         self.follow([replace(found, agent=found.agent.share())])
         return found

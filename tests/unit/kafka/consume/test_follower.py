@@ -107,7 +107,7 @@ def test_an_agent_in_memory_is_the_newest_though_the_follower_is_stuck(process, 
     append(session, 1)
     before = replica.newest(AGENT)
     process.log.following = False
-    monkeypatch.delattr(type(process.log), "look")
+    monkeypatch.delattr(type(process.log), "recover_or_empty")
     append(session, 2)
     assert replica.newest(AGENT).state.messages == [1, 2]
     assert before.state.messages == [1]
@@ -115,7 +115,7 @@ def test_an_agent_in_memory_is_the_newest_though_the_follower_is_stuck(process, 
 
 def test_an_open_transaction_delays_only_its_own_agent(process, monkeypatch):
     log, session, replica = process.log, process.open(), process.context.replica
-    replica.follow([log.look(AGENT), log.look("stock")])
+    replica.follow([log.recover_or_empty(AGENT), log.recover_or_empty("stock")])
     asked, decided = threading.Event(), threading.Event()
 
     def counted(_, records):

@@ -58,7 +58,7 @@ def set_step(session, step):
 
 
 def logged(process):
-    return process.log.look(AGENT).agent.document
+    return process.log.recover_or_empty(AGENT).agent.document
 
 
 def results(process):

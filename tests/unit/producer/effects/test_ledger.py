@@ -84,7 +84,9 @@ def test_a_finished_effect_is_not_made_again(process: MemoryProcess, tool: Tool)
     session = process.open()
     with session.effect("send", key="invoice-1") as effect:
         assert effect.token == (1, 1)
-        (intent,) = recorded_effects(process.log.look(AGENT).agent.document["tool_contexts"])
+        (intent,) = recorded_effects(
+            process.log.recover_or_empty(AGENT).agent.document["tool_contexts"]
+        )
         assert not intent.finished and intent.token == effect.token
         assert effect.run(tool, 1) == ["receipt", 1]
     for again in (session, another_process(process)):
@@ -234,7 +236,7 @@ def test_changes_of_the_state_leave_the_ledger_alone(process: MemoryProcess, too
     """Whole states, too; and what is restored has the ledger of now."""
     session = process.open()
     append(session, "one")
-    before = process.log.look(AGENT)
+    before = process.log.recover_or_empty(AGENT)
     for key in ("k", "j"):
         with session.effect("send", key=key) as effect:
             effect.run(tool)
@@ -253,7 +255,7 @@ def test_changes_of_the_state_leave_the_ledger_alone(process: MemoryProcess, too
     unchecked: Any = PastState(recovered=before, checkpoint=None)
     assert session._restore_to(unchecked).changed
     restored = session.copy().tool_contexts
-    assert restored == process.log.look(AGENT).state.tool_contexts
+    assert restored == process.log.recover_or_empty(AGENT).state.tool_contexts
     assert LedgerEntries(restored).count_rounds()  # which removes the restore's own note
     assert restored == ledger
     assert session.copy().messages == ["one"]

@@ -24,7 +24,7 @@ NONCE = b"n" * 16
 class Heads(HeadsOnly):
     """Every agent has the same claim; the partition of "lost" cannot be read."""
 
-    def look(self, agent_id: str, **_: Any) -> Recovered:
+    def recover_or_empty(self, agent_id: str, **_: Any) -> Recovered:
         """The agent's head."""
         if agent_id == "lost":
             raise Unavailable("no leader")

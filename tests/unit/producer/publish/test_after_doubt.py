@@ -28,7 +28,7 @@ def session(request, process):
 
 
 def logged(process):
-    return process.log.look(AGENT).state.messages
+    return process.log.recover_or_empty(AGENT).state.messages
 
 
 def add(session, text):

@@ -43,7 +43,7 @@ def test_the_second_of_two_equal_changes_is_a_conflict(process, write):
     with pytest.raises(Conflict):
         write(second)
     write(second)
-    assert process.log.look(AGENT).state.messages == ["same", "same"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["same", "same"]
 
 
 def test_a_session_does_not_take_an_equal_transaction_for_its_change(process):
@@ -89,7 +89,7 @@ def test_a_record_in_doubt_is_resolved(process, fault):
         writer.outcome()
     process.log.losing, process.log.reporting = False, True
     assert writer.resolve() is (fault == "reporting")
-    assert writer.head == process.log.look(AGENT).head
+    assert writer.head == process.log.recover_or_empty(AGENT).head
 
 
 def test_an_update_whose_outcome_the_log_no_longer_tells_is_not_made_again(process, monkeypatch):
@@ -107,7 +107,7 @@ def test_an_update_whose_outcome_the_log_no_longer_tells_is_not_made_again(proce
     process.log.following = False
     with pytest.raises(OutcomeUnknown):
         update(hw, AGENT, lambda state: state.messages.append("once"))
-    assert process.log.look(AGENT).state.messages == ["once", "other"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["once", "other"]
 
 
 def test_consecutive_changes_of_a_session_take_the_fast_path(process):
@@ -117,4 +117,4 @@ def test_consecutive_changes_of_a_session_take_the_fast_path(process):
     first, *rest = (record.value() for record in process.log.records)
     moving.take(parse(AGENT.encode(), first), first)
     assert all(moving.extend(value) for value in rest)
-    assert moving.head == process.log.look(AGENT).head
+    assert moving.head == process.log.recover_or_empty(AGENT).head

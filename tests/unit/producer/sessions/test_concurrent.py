@@ -40,7 +40,7 @@ def other():
 
 
 def logged(process):
-    return process.log.look(AGENT).state.messages
+    return process.log.recover_or_empty(AGENT).state.messages
 
 
 async def add(agent, value, level=None):
@@ -64,7 +64,7 @@ def test_threads_take_turns(process, session, often_switching):
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(work, range(200)))
     assert sorted(logged(process)) == [number for number in range(200) if number % 5]
-    assert session.copy() == process.log.look(AGENT).state
+    assert session.copy() == process.log.recover_or_empty(AGENT).state
 
 
 def test_a_reading_thread_sees_no_draft(process, often_switching):
@@ -234,7 +234,7 @@ def test_release_waits_for_earlier_changes_and_refuses_later_ones(process, sessi
         return await asyncio.gather(*calls, return_exceptions=True)
 
     assert [end and type(end) for end in asyncio.run(run())] == [None, None, SessionClosed, None]
-    assert logged(process) == ["early"] and not process.log.look(AGENT).head.owned
+    assert logged(process) == ["early"] and not process.log.recover_or_empty(AGENT).head.owned
 
 
 def test_a_change_does_not_return_behind_a_release_in_the_background(process, session, other):
@@ -370,7 +370,7 @@ def test_without_a_claim_nothing_is_decided_from_a_stale_copy(process, decide):
         decide(state)
     with session.change() as state:
         decide(state)
-    assert process.log.look(AGENT).version == 3
+    assert process.log.recover_or_empty(AGENT).version == 3
 
 
 def test_replace_without_a_claim_is_a_compare_and_set(process):

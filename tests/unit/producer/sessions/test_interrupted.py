@@ -174,11 +174,11 @@ def check(process: MemoryProcess, session: Session | UnclaimedSession, where: st
     for i in range(3):
         with session.change(level=STRONG if i == 2 else EVENTUAL) as state:
             state.messages.append(i)
-    found = process.log.look(AGENT)
+    found = process.log.recover_or_empty(AGENT)
     assert found.state.messages[before:] == [0, 1, 2], where
     assert (found.state, found.version) == (session.copy(), session.version), where
     session.release()
-    assert not process.log.look(AGENT).head.owned, where
+    assert not process.log.recover_or_empty(AGENT).head.owned, where
 
 
 def await_reports(process: MemoryProcess, session: Session) -> None:
@@ -202,7 +202,7 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
         # reading the state of a session in doubt does not take its change back.
         copied = session.copy()
         was_in_doubt = session._needs_settling
-        assert was_in_doubt or copied == process.log.look(AGENT).state, where
+        assert was_in_doubt or copied == process.log.recover_or_empty(AGENT).state, where
         if claim and number % 2:  # the acknowledgement arrives before the program continues
             await_reports(process, session)
         try:
@@ -213,7 +213,7 @@ def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool)
         else:
             assert was_in_doubt or session.copy() == copied, where
         assert session.copy() in made, where
-        assert session.copy() == process.log.look(AGENT).state, where
+        assert session.copy() == process.log.recover_or_empty(AGENT).state, where
         check(process, session, where)
     assert number > 50
 
@@ -271,7 +271,7 @@ def test_replace_does_not_overwrite_an_interrupted_change(process, monkeypatch, 
     with pytest.raises(Conflict, match="interrupted change is in the log"):
         replace(session)
     replace(session)
-    assert process.log.look(AGENT).state.messages == ["kept", "interrupted", "replaced"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["kept", "interrupted", "replaced"]
 
 
 @pytest.mark.long

@@ -41,7 +41,7 @@ def test_a_change_whose_report_was_lost_is_settled_at_once(process: MemoryProces
     assert session.flush().applied == (1,)
     assert 0 < flush.call_count < 5
     append(session, "next")
-    assert process.log.look(AGENT).state.messages == ["made", "next"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["made", "next"]
 
 
 def test_a_draft_that_was_left_open_is_taken_back(process: MemoryProcess) -> None:
@@ -55,7 +55,7 @@ def test_a_draft_that_was_left_open_is_taken_back(process: MemoryProcess) -> Non
         append(session, "two")
     session.flush()
     append(session, "two")
-    assert process.log.look(AGENT).state.messages == ["one", "two"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["one", "two"]
 
 
 def test_a_draft_that_was_left_open_is_in_no_later_event(process: MemoryProcess) -> None:
@@ -68,7 +68,7 @@ def test_a_draft_that_was_left_open_is_in_no_later_event(process: MemoryProcess)
     session.replace(whole)
     session.change().__enter__().status = "lost"
     session.checkpoint()
-    assert process.log.look(AGENT).state == session.copy() == whole
+    assert process.log.recover_or_empty(AGENT).state == session.copy() == whole
 
 
 def _beyond(state: StateView | AgentState) -> None:
@@ -94,15 +94,15 @@ def test_an_invalid_state_is_refused_when_it_is_made(
     """The error names the check, the change is withdrawn, and the session continues."""
     session = process.open() if claim else process.open_unclaimed()
     append(session, "one")
-    before = process.log.look(AGENT).head
+    before = process.log.recover_or_empty(AGENT).head
     with pytest.raises(InvalidState) as caught, session.change() as state:
         state.messages.append("refused")
         spoil(state)
     assert caught.value.check == check
-    assert (session.version, process.log.look(AGENT).head) == (1, before)
+    assert (session.version, process.log.recover_or_empty(AGENT).head) == (1, before)
     assert session.state.messages == ["one"]
     append(session, "two")
-    assert process.log.look(AGENT).state.messages == ["one", "two"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["one", "two"]
 
 
 def test_an_invalid_whole_state_is_refused(process: MemoryProcess) -> None:
@@ -114,7 +114,7 @@ def test_an_invalid_whole_state_is_refused(process: MemoryProcess) -> None:
     with pytest.raises(InvalidState, match="beyond max_steps"):
         session.replace(whole)
     append(session, "two")
-    assert process.log.look(AGENT).state.messages == ["one", "two"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["one", "two"]
 
 
 def test_an_invalid_state_of_the_log_is_restored_and_reported(process: MemoryProcess) -> None:
@@ -123,14 +123,14 @@ def test_an_invalid_state_of_the_log_is_restored_and_reported(process: MemoryPro
     append(session, "one")
     document = session.copy().to_document()
     session._put({**document, "step": 5, "max_steps": 4})
-    found = process.log.look(AGENT)
+    found = process.log.recover_or_empty(AGENT)
     assert found.invalid is not None and found.invalid.check == "max_steps"
     PastState(recovered=found).check_usable()
     with pytest.raises(InvalidState):
         append(session, "refused")
     with session.change() as state:
         state.max_steps = None
-    assert process.log.look(AGENT).invalid is None
+    assert process.log.recover_or_empty(AGENT).invalid is None
 
 
 def test_an_agent_without_changes_is_valid_and_has_nothing_to_restore(
@@ -138,7 +138,7 @@ def test_an_agent_without_changes_is_valid_and_has_nothing_to_restore(
 ) -> None:
     """A claim alone makes no state."""
     process.open()
-    found = process.log.look(AGENT)
+    found = process.log.recover_or_empty(AGENT)
     assert found.invalid is None
     with pytest.raises(InvalidState, match="no state yet"):
         PastState(recovered=found).check_usable()
@@ -169,7 +169,7 @@ def test_strong_means_that_the_chain_passes_through_the_change(process: MemoryPr
     assert caught.value.versions == (2,)
     with session.change(level=STRONG) as state:
         state.messages.append("kept")
-    assert process.log.look(AGENT).state.messages == session.state.messages == ["kept"]
+    assert process.log.recover_or_empty(AGENT).state.messages == session.state.messages == ["kept"]
     process.open()
     with pytest.raises(Fenced), session.change(level=STRONG) as state:
         state.messages.append("refused")
@@ -187,7 +187,7 @@ def test_a_change_that_flush_took_back_is_not_made(process: MemoryProcess) -> No
 def test_a_session_that_is_dropped_gives_its_claim_up(process: MemoryProcess) -> None:
     """No caller can release it any more."""
     session = process.open()
-    nonce = process.log.look(AGENT).head.nonce or b""
+    nonce = process.log.recover_or_empty(AGENT).head.nonce or b""
     assert nonce in process.claims
     del session
     assert nonce not in process.claims and process.claims.given_up == {nonce}
@@ -265,7 +265,7 @@ def test_an_owner_cancelled_at_any_await(process: MemoryProcess) -> None:
         assert before == ["a", "b", "c", "d"][: len(before)], number
         async with agent.change(level=STRONG) as state:
             state.messages.append("next")
-        found = process.log.look(AGENT)
+        found = process.log.recover_or_empty(AGENT)
         assert found.state.messages == [*before, "next"], number
         assert (found.state, found.version) == (agent.copy(), agent.version), number
         return cancelled
@@ -295,7 +295,7 @@ def test_a_cancelled_replace_that_waits_for_the_send_buffer_sends_nothing(
         assert agent.state.status == "new"
 
     asyncio.run(run())
-    found = process.log.look(AGENT).state
+    found = process.log.recover_or_empty(AGENT).state
     assert (found.status, found.messages) == ("new", ["next"])
 
 
@@ -318,7 +318,7 @@ def test_an_owner_whose_reader_is_behind_what_is_kept(process: MemoryProcess) ->
     for value in ("two", "three"):
         with session.change(level=STRONG) as state:
             state.messages.append(value)
-    assert process.log.look(AGENT).state.messages == ["one", "two", "three"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["one", "two", "three"]
 
 
 def test_a_session_without_a_claim_whose_reader_is_behind(process: MemoryProcess) -> None:
@@ -332,7 +332,7 @@ def test_a_session_without_a_claim_whose_reader_is_behind(process: MemoryProcess
         append(session, "two")
     assert caught.value.newer.messages == ["one", 0, 1]
     append(session, "two")
-    assert process.log.look(AGENT).state.messages == ["one", 0, 1, "two"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["one", 0, 1, "two"]
 
 
 def test_a_watcher_that_is_behind_continues_with_the_newest_version(
@@ -359,7 +359,7 @@ def test_a_change_for_another_version_is_refused(process: MemoryProcess, claim: 
         session.change(expected_version=1).__enter__()
     assert caught.value.newer.messages == ["one", "two"]
     append(session, "three")
-    assert process.log.look(AGENT).state.messages == ["one", "two", "three"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["one", "two", "three"]
 
 
 def test_a_version_that_a_session_has_not_read_yet_can_be_expected(process: MemoryProcess) -> None:
@@ -368,7 +368,7 @@ def test_a_version_that_a_session_has_not_read_yet_can_be_expected(process: Memo
     append(other, "other")
     with visitor.change(expected_version=1) as state:
         state.messages.append("visitor")
-    assert process.log.look(AGENT).state.messages == ["other", "visitor"]
+    assert process.log.recover_or_empty(AGENT).state.messages == ["other", "visitor"]
 
 
 def test_a_change_without_claim_is_never_weak(process: MemoryProcess) -> None:
@@ -376,6 +376,6 @@ def test_a_change_without_claim_is_never_weak(process: MemoryProcess) -> None:
     process.context = replace(process.context, config=process.log.config.with_(level=WEAK))
     session = process.open_unclaimed()
     append(session, "one")
-    assert process.log.look(AGENT).version == 1
+    assert process.log.recover_or_empty(AGENT).version == 1
     with pytest.raises(ChangeRejected, match="requires a claim"):
         append(session, "two", level=WEAK)

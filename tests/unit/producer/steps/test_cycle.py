@@ -43,7 +43,7 @@ class Stage:
         return self.cycle.end(result)
 
     def logged(self):
-        return self.process.log.look(AGENT).agent.document
+        return self.process.log.recover_or_empty(AGENT).agent.document
 
 
 @pytest.fixture

@@ -35,7 +35,7 @@ def process(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryProcess]:
 
 def messages(process: MemoryProcess) -> list[list[object]]:
     """Those of both agents."""
-    return [process.log.look(name).state.messages for name in (AGENT, FREE)]
+    return [process.log.recover_or_empty(name).state.messages for name in (AGENT, FREE)]
 
 
 def test_losers_continue_one_at_each_commit(monkeypatch):
@@ -99,7 +99,7 @@ def test_a_rival_transaction_that_is_aborted_delays_only(
         begin(writer)
         if not rivals:
             rivals.append(writer)
-            head = process.log.look(FREE).head
+            head = process.log.recover_or_empty(FREE).head
             who = Claimant(agent_id=FREE, session_id="rival", request_id=None)
             encoder = process.context.claimer.encoder(who, head.epoch, None)
             value = encoder.record("CHANGE", head.hash, 1, b"\x90", 0)
@@ -168,17 +168,17 @@ def test_an_agent_that_is_left_unchanged_is_validated(process, writes, assigned,
             tx.change(FREE).step = 1
         set_steps(process, read=2)
     assert (tx.committed, caught.value.newer.step) == (False, 2)
-    assert not process.log.look(FREE).head.exists
+    assert not process.log.recover_or_empty(FREE).head.exists
 
 
 def test_readers_neither_conflict_nor_make_versions(process):
     set_steps(process, read=1)
-    head = process.log.look("read").head
+    head = process.log.recover_or_empty("read").head
     with process.transaction() as tx:
         tx.change(FREE).step = tx.change("read").step
         set_steps(process, read=1, other=1)
     assert tx.committed
-    assert process.log.look("read").head == head
+    assert process.log.recover_or_empty("read").head == head
 
 
 def test_write_skew_is_found_before_the_rival_has_committed(process, monkeypatch):
@@ -204,7 +204,7 @@ def test_an_owned_agent_that_is_only_read_needs_the_lease(process, monkeypatch):
     with pytest.raises(Unavailable, match="lease"), process.transaction() as tx:
         tx.change(FREE).step = tx.change(session).step + 1
         monkeypatch.setattr(process.log, "holds", lambda generation: False)
-    assert not process.log.look(FREE).head.exists
+    assert not process.log.recover_or_empty(FREE).head.exists
 
 
 def test_an_exception_about_states_that_never_existed_together_is_a_conflict(process):
@@ -222,7 +222,7 @@ def test_a_uuid_names_the_same_agent_as_its_text(process):
     with process.transaction() as tx:
         tx.change(name, session=name).step += 1
         tx.change(str(name)).step += 1
-    state = process.log.look(str(name)).state
+    state = process.log.recover_or_empty(str(name)).state
     assert (state.step, state.session_id) == (2, str(name))
 
 
@@ -243,8 +243,10 @@ def test_more_tasks_than_threads_run_transactions_on_one_session(process):
 
 
 def test_threads_that_add_the_same_agent_get_one_draft(process, monkeypatch):
-    look, both = process.log.look, threading.Barrier(2)
-    monkeypatch.setattr(process.log, "look", lambda name: (both.wait(30), look(name))[1])
+    look, both = process.log.recover_or_empty, threading.Barrier(2)
+    monkeypatch.setattr(
+        process.log, "recover_or_empty", lambda name: (both.wait(30), look(name))[1]
+    )
     tx = process.transaction()
     first, second = at_once([lambda: tx.change(FREE)] * 2)
     assert first is second
