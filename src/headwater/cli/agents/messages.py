@@ -163,16 +163,21 @@ def redeliver(
             if delivered.get(name):
                 audit_request(client, "redelivery", name, options["reason"])
     _print_redelivered(delivered, options["as_json"])
-    if not (options["as_json"] or any(delivered.values()) or missing or cancelled):
+    found_any = any((*delivered.values(), missing, cancelled))
+    if not found_any and not options["as_json"]:
         say("no such message is set aside" if message_ids else "no message is set aside")
     if cancelled:
-        listed = ", ".join(map(repr, cancelled))
-        raise TerminalError(
-            f"not redelivered, since a cancelled agent never runs again: {listed}. "
-            "To end its alert, read `headwater inbox ID`, and then run `headwater delete ID`"
-        )
+        raise _not_redelivered(cancelled)
     if missing is not None:
         raise missing
+
+
+def _not_redelivered(cancelled: list[str]) -> TerminalError:
+    listed = ", ".join(map(repr, cancelled))
+    return TerminalError(
+        f"not redelivered, since a cancelled agent never runs again: {listed}. "
+        "To end its alert, read `headwater inbox ID`, and then run `headwater delete ID`"
+    )
 
 
 def _print_redelivered(delivered: dict[str, list[int]], as_json: bool) -> None:
