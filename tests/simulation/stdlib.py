@@ -287,6 +287,8 @@ def _install_threads() -> None:
     names: Any = threading
     names.Lock = names._allocate_lock = Lock
     names.RLock = names._CRLock = names._PyRLock = RLock
+    primitives: Any = _thread
+    primitives.RLock = RLock  # the base of SafeLock
     names.get_ident = get_ident
     names._DeleteDummyThreadOnDel = lambda _: None  # all threads here share one real thread
     names._start_joinable_thread, names._set_name = start_joinable_thread, None
