@@ -198,7 +198,8 @@ class ExpiryRounds:
 
     def _note(self, candidate: ExpiryCandidate, outcome: ExpiryOutcome, now_ms: int) -> None:
         name, again_at = candidate.agent_id, now_ms + max(candidate.keep // _MS // _CHECKS, 1)
-        self._share.expired += outcome is ExpiryOutcome.ERASED
+        if outcome is ExpiryOutcome.ERASED:
+            self._share.expired += 1
         if outcome is ExpiryOutcome.FAILED:
             self._failed[name] = min(again_at, now_ms + _RETRY_MS)
         elif outcome is not ExpiryOutcome.UNDECIDED:

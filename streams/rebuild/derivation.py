@@ -99,7 +99,8 @@ class Derivation:
         for name, problem in found.staged.prove():
             if problem is not None:
                 found.unprovable.setdefault(name, problem)
-            found.agents += problem is None and not is_inbox(name)
+            elif not is_inbox(name):
+                found.agents += 1
         return found
 
     def _show(self, events: PartitionEvents, text: str) -> None:

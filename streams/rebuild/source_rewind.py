@@ -135,7 +135,12 @@ class RewoundSource:
 def _read_ranges(progress: SourceProgress) -> OffsetRanges:
     """The offsets below its position, without the ones that it has passed over."""
     marks, unfinished = progress.marks, max(0, progress.next_offset)
-    start = marks[0].offset + (marks[0].earliest_ms is None) if marks else unfinished
+    if not marks:
+        start = unfinished
+    elif marks[0].earliest_ms is None:  # its records were passed over
+        start = marks[0].offset + 1
+    else:
+        start = marks[0].offset
     ranges: OffsetRanges = ((min(start, unfinished), progress.position),)
     for before, mark in pairwise(marks):
         if mark.earliest_ms is None and mark.offset < unfinished:

@@ -638,7 +638,7 @@ _OF_SCALE = (
         name="deleted-run-started-again",
         module="headwater.node.schedules",
         replace={
-            "look(agent_id).head.epoch:": "look(agent_id).head.owned:",
+            "(agent_id).head.epoch:": "(agent_id).head.owned:",
             "head.sequence:": "head.exists:",
         },
         seeds=30,

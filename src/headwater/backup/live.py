@@ -153,7 +153,8 @@ def _sum_up(found: Live, contents: Sequence[Sequence[Item]]) -> None:
     for picked, items in zip(found.segments, contents, strict=True):
         for item, counts in zip(items, picked.counts, strict=True):
             if counts:
-                found.records[item.topic] += not item.key.startswith(b"!")
+                if not item.key.startswith(b"!"):
+                    found.records[item.topic] += 1
                 found.has_lives |= item.key.startswith(LIFE_KEY)
                 found.size_bytes += len(item.key) + item.size
                 if item.topic == SNAPSHOTS:

@@ -107,7 +107,8 @@ def _values_at(
 def next_generation(names: Sequence[SegmentName], *, whole: bool) -> int:
     """The generation of the segments that replace these: even for a ``whole`` chain, else odd."""
     generation = max(name.generation for name in names) + 1
-    return generation + ((generation % 2 == 1) == whole)
+    is_even = generation % 2 == 0
+    return generation if is_even == whole else generation + 1
 
 
 def clean(archive: Archive, partition: int) -> int:

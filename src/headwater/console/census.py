@@ -197,5 +197,6 @@ def _counted(
             ids[status].append(name)
         if not is_built_in(name):
             counts[LifeStatus.FAILED if status is LifeStatus.CANCELLED else status] += 1
-            asleep += each.life.sleep is not None
+            if each.life.sleep is not None:
+                asleep += 1
     return _PartitionCount(lists, statuses, {k: sorted(v) for k, v in ids.items()}, counts, asleep)

@@ -117,7 +117,8 @@ def _look_at_code(sources: list[bytes]) -> dict[str, int]:
         for node in ast.walk(tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
                 counts["definitions"] += 1
-                counts["documented"] += ast.get_docstring(node, clean=False) is not None
+                if ast.get_docstring(node, clean=False) is not None:
+                    counts["documented"] += 1
     return counts
 
 

@@ -27,7 +27,6 @@ _NONCE_AT = _SALT_AT + SALT_BYTES
 _FLAGS_AT = _NONCE_AT + NONCE_BYTES
 _LENGTH_AT = _FLAGS_AT + 2
 _SHORTEST_BYTES = _LENGTH_AT + 1 + TAG_BYTES
-_FLAGS = ((b"\0\0", b"\0\1"), (b"\1\0", b"\1\1"))
 _COMPRESS_FROM_BYTES = 2048  # less gains little, and costs more than encrypting it
 _SIZE_BYTES = 4
 _KEPT_CIPHERS = 4096
@@ -65,7 +64,7 @@ class RecordSealer:
             block = compress_block(value)
             if is_compressed := len(block) + _SIZE_BYTES < len(value):
                 value = len(value).to_bytes(_SIZE_BYTES) + block
-        flags = _FLAGS[is_compressed][bool(headers)]
+        flags = (b"\1" if is_compressed else b"\0") + (b"\1" if headers else b"\0")
         nonce = _nonce(time.time_ns(), next(self._numbers) & 0xFFFFFFFF)
         ciphertext = self._encrypt(nonce, value, flags + place)
         return b"".join((self._start, nonce, flags, _avro_length(len(ciphertext)), ciphertext))

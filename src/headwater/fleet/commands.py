@@ -73,7 +73,11 @@ def epochs_of(routes: Iterable[Route | None]) -> dict[str, int]:
     """An epoch of the life that each route names. A route without a node may have the last epoch of
     the life before, and a restored one has none.
     """
-    return {r.agent_id: r.epoch + (not r.node_id) for r in routes if r is not None and r.epoch}
+    return {
+        route.agent_id: route.epoch if route.node_id else route.epoch + 1
+        for route in routes
+        if route is not None and route.epoch
+    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

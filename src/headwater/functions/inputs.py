@@ -54,6 +54,6 @@ def _as_model(cls: Any, value: Any) -> Any:
     try:
         return cls.model_validate_json(msgspec.json.encode(value))
     except ValueError as error:  # Pydantic's own text quotes the input
-        found: Any = getattr(error, "errors", list)()
+        found: Any = error.errors() if hasattr(error, "errors") else ()
         lines = (f"{'.'.join(map(str, e['loc'])) or cls.__name__}: {e['msg']}" for e in found)
         raise ValueError(", ".join(lines)) from None

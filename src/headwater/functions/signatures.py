@@ -18,7 +18,8 @@ from headwater.state.values.objects import classes_in
 def check_options(call: partial[Any], options: list[str]) -> None:
     """Refuse an option of ``ctx.run`` that could be meant for the called function."""
     if options and (code := getattr(target_of(call.func), "__code__", None)) is not None:
-        given = min(len(call.args) + inspect.ismethod(call.func), code.co_argcount)
+        bound = 1 if inspect.ismethod(call.func) else 0  # its `self`
+        given = min(len(call.args) + bound, code.co_argcount)
         free = code.co_varnames[given : code.co_argcount + code.co_kwonlyargcount]
         for name in (each for each in options if each in free and each not in call.keywords):
             raise ConfigError(

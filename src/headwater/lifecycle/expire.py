@@ -146,7 +146,8 @@ def _surveying(
             if each.agent_id not in family and not each.agent_id.startswith(PAGE_PREFIX)
         ]
         # A descendant that is also attached is checked as a descendant.
-        members = sorted(filter(None, (yield from gathering(reads))), key=lambda m: -m.is_attached)
+        members = [each for each in (yield from gathering(reads)) if each]
+        members.sort(key=lambda member: member.is_attached, reverse=True)
         level = list({each.found.agent_id: each for each in members}.values())
     return list(family.values())
 

@@ -102,7 +102,7 @@ def write_cluster_file(path: Path, cluster: Cluster) -> None:
 
 
 def read_running(path: Path) -> dict[int, Identity]:
-    """The processes noted down for this directory, by node; they need not be alive any more."""
+    """The processes recorded for this directory, by node. They may have ended since."""
     data = _read_json(path / RUNNING_FILE) or {}
     return {
         int(node): Identity(pid=entry["pid"], began=entry["began"])

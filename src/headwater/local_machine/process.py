@@ -48,7 +48,8 @@ class Identity:
         """
         busy = 0
         for _ in range(_SAMPLES):
-            busy += any(each in b"RD" for each in _thread_states(self.pid) or ())
+            if any(each in b"RD" for each in _thread_states(self.pid) or ()):
+                busy += 1
             time.sleep(_POLL_S)
         return 2 * busy >= _SAMPLES
 

@@ -217,28 +217,27 @@ class CommandExecutor:
         paused: dict[str, tuple[str, Cause | None]] = {}
         known = epochs(command.arguments)
         free = (self._host.max_agents or MOST_AGENTS) - len(self._host.slots)
+        forced = bool(command.arguments.get("force"))
         explicit = cause_of(command) == PERSON
         routes = self._routes([each.agent_id for each in command.agents], explicit)
         for each in command.agents:
             route = routes[each.agent_id]
             name = each.kind or (route.kind if route is not None else "")
             kind = self._host.kinds_by_name.get(name)
-            forced = bool(command.arguments.get("force"))
             slot = self._host.slots.get(each.agent_id)
             here = slot is not None
             if slot is not None and (error := self._wrong_life(slot, known)):
                 reply.add(failed(each.agent_id, error))
             elif kind is None:
                 reply.add(failed(each.agent_id, f"this node does not run agents of kind {name!r}"))
-            elif route is not None and route.status is RouteStatus.QUARANTINED and not forced:
-                error = f"it is quarantined: {route.reason}; `headwater start --force` starts it"
+            elif not forced and (error := _quarantine_refusal(route)):
                 reply.add(failed(each.agent_id, error))
             elif not here and free <= 0:
                 error = f"the node is full: it has {len(self._host.slots)} agents"
                 reply.add(failed(each.agent_id, error, cause=NO_ROOM))
             else:
                 wanted[each.agent_id] = kind
-                free -= not here
+                free -= 0 if here else 1
                 if route is not None and route.status is RouteStatus.PAUSED:
                     paused[each.agent_id] = route.reason, each.cause or route.cause
                 elif each.agent_id in listed:
@@ -681,3 +680,10 @@ def number(arguments: Mapping[str, Any], name: str, default: float) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or not value >= 0:
         raise CommandRefused(f"{name} must be a number, 0 or more, not {value!r}")
     return float(value)
+
+
+def _quarantine_refusal(route: Route | None) -> str:
+    """Why a start without ``force`` is refused; empty if the agent is not quarantined."""
+    if route is None or route.status is not RouteStatus.QUARANTINED:
+        return ""
+    return f"it is quarantined: {route.reason}; `headwater start --force` starts it"

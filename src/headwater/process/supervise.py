@@ -266,7 +266,8 @@ class Worker:
         if now_s - self._started_s >= self.patience.steady_s or by_outage != self._ended_by_outage:
             self._waits = self._ends = 0
         self._ended_by_outage = by_outage
-        self._ends += not by_outage
+        if not by_outage:
+            self._ends += 1
         self._wait(now_s)
         self._environment[_KILLED_BY] = signal_name(status) if status < 0 else ""
 

@@ -168,7 +168,8 @@ def _plan_lives(plan: RestorePlan, hosted: Sequence[HostedRoute], advance: Advan
         if complete_lives(view, part, saved[number]):
             plan.partitions[number] = view.again(part)
         for route in routes_of(view, plan.partitions[number]):
-            plan.hosted += not route.agent_id.startswith("!")
+            if not route.agent_id.startswith("!"):
+                plan.hosted += 1
             plan.has_routes = True
         plan.has_routes = plan.has_routes or has_fleet(view, plan.partitions[number])
 

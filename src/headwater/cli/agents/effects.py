@@ -172,7 +172,8 @@ def allow(dry_run: bool, yes: bool, reason: str, as_json: bool) -> Exit:
             )
             for agent_id in _stopped_by_restore(client):
                 try:
-                    continued += [agent_id] * _continue(client, agent_id)
+                    if _continue(client, agent_id):
+                        continued.append(agent_id)
                 except HeadwaterError as error:
                     say(f"{agent_id}: {error}")
                     code = Exit.FAILED

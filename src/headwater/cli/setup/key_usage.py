@@ -165,7 +165,8 @@ def _count_records(
             location.count_plain(record.timestamp()[1])
         elif key_id in keys:
             location.masters[keys[key_id].key.master] += 1
-            location.former_data_keys += key_id != current
+            if key_id != current:
+                location.former_data_keys += 1
         else:
             location.unreadable += 1
 

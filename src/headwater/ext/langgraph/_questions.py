@@ -41,7 +41,8 @@ class AskingTask(NamedTuple):
     @property
     def depth(self) -> tuple[int, int]:
         """A question passes through the tasks that have called the asking one, the deepest."""
-        return self.ns.count("|") + bool(self.ns), len(self.path)
+        subgraphs = len(self.ns.split("|")) if self.ns else 0
+        return subgraphs, len(self.path)
 
     @property
     def node(self) -> str:

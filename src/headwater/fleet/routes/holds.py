@@ -33,7 +33,7 @@ def end_epoch(head: Head) -> int:
     """The first epoch in which an agent can be deleted. Its life began in an earlier one, and no
     later life of its id does.
     """
-    return head.epoch + (not head.owned)
+    return head.epoch if head.owned else head.epoch + 1
 
 
 def needs_hold(life: LifeEntry) -> bool:

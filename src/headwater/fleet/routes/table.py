@@ -190,11 +190,12 @@ class RouteTable:
                 self.labels[name] = RecordedLabels(labels, route.updated_at, is_derived)
 
     def _set_pending(self, agent_id: str, route: Route | None) -> None:
-        if (before := self._pending.pop(agent_id, None)) is not None:
-            self.pending_counts[before.kind] -= not before.needed_version
+        before = self._pending.pop(agent_id, None)
+        if before is not None and not before.needed_version:
+            self.pending_counts[before.kind] -= 1
         if route is not None:
             self._pending[agent_id] = route
-            self.pending_counts[route.kind] += not route.needed_version
+            self.pending_counts[route.kind] += 0 if route.needed_version else 1
         if before is not None or route is not None:
             self.on_pending(agent_id, route)
 

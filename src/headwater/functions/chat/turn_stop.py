@@ -102,8 +102,10 @@ class TurnStop(StopPoints):
         journal = self._journal
         for stop in self.unread():
             number, first = input_of(journal.get(OPENING, ""), journal.record)
-            is_next = stop.sender == str(number + bool(first))
-            if type(step := unpack(stop.payload)) is not int or step + is_next <= journal.turn:
+            next_number = number + 1 if first else number
+            last_turn = journal.turn - 1 if stop.sender == str(next_number) else journal.turn
+            step = unpack(stop.payload)
+            if type(step) is not int or step <= last_turn:
                 journal.take(stop)
 
     def take_stale(self, wait: Suspension) -> None:

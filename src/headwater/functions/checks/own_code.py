@@ -146,7 +146,9 @@ def _is_installed(file: str, module: str) -> bool:
         return True
     if not {"site-packages", "dist-packages"}.isdisjoint(path.parts):
         return True
-    depth = module.count(".") + (path.stem == "__init__")
+    depth = module.count(".")
+    if path.stem == "__init__":  # a package's file is one folder deeper
+        depth += 1
     return any(any(root.glob("*.dist-info")) for root in path.parents[depth : depth + 1])
 
 

@@ -61,13 +61,14 @@ class Lockstep:
                 _lockstep.reset(token)
                 with self._changed:
                     left -= 1
-                    self._running -= bool(left)  # the caller continues in place of the last one
+                    if left:  # the caller continues in place of the last one
+                        self._running -= 1
                     self._changed.notify_all()
 
         with self._changed:
             self._running += left - 1
         # None runs on the caller's thread, where a signal could end a read that others wait for.
-        return together(list, *(partial(member, call) for call in calls))[1:]
+        return together(lambda: None, *(partial(member, call) for call in calls))[1:]
 
     def share(
         self, read: Callable[[U, Any], Mapping[int, T]], topic: U, partition: int, asked: object

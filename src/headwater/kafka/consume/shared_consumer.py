@@ -88,7 +88,7 @@ class SharedConsumer:
     ) -> None:
         self.arrived = threading.Event()
         """Set whenever a queue gets messages or an error."""
-        self.overrides: Callable[[], dict[str, Any]] = dict
+        self.overrides: Callable[[], dict[str, Any]] = lambda: {}  # noqa: PIE807
         """Returns what is added to the tuning for now. Each change costs a new client."""
         self._config = config
         self._tuning = tuning

@@ -50,5 +50,6 @@ def checking(
 
     yield from apart()
     with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
-        if reason := confirmed(context, agent_id, read, is_terminal=bool):
+        reason = confirmed(context, agent_id, read, is_terminal=lambda found: found is not None)
+        if reason:
             raise AnswerRefused(f"the answer to agent {agent_id!r} was not sent: {reason}")

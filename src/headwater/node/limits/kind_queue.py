@@ -341,7 +341,8 @@ class KindQueue:
                 self._withdraw(waiter)
             elif waiter.ticket is not None or (own not in listed and is_mine(waiter)):
                 self._ask_for(waiter, (*waiter.shares, own), self._on_change)
-                room -= not waiter.is_blocked
+                if not waiter.is_blocked:
+                    room -= 1
 
     def _ask_for(self, waiter: PlaceWaiter, shares: Shares, notify: Callable[[], object]) -> None:
         if waiter.ticket is None:

@@ -75,7 +75,7 @@ class HeartbeatReporter:
         self.address = ""
         self.saturated = False
         self.resources: Resources | None = None
-        self.peers: Callable[[], list[PeerReport]] = list
+        self.peers: Callable[[], list[PeerReport]] = lambda: []  # noqa: PIE807
         self.sources: Callable[[str], list[SourceReport]] = lambda _: []
         self.limits: list[LimitReport] = []
 

@@ -125,7 +125,8 @@ def start_gate(
             may = room > 0 and not is_congested
         else:
             may = room > 0 or (room > -most and queue.count(labels) < most_pending)
-        room -= may
+        if may:
+            room -= 1
         return may
 
     return may_start

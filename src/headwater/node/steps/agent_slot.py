@@ -516,7 +516,8 @@ class AgentSlot:
             run.invalidate(SessionClosed(f"agent {self.agent_id!r}: its step failed"))
             self.last_error, self.backing_off = clean_text(error, _LONGEST_ERROR), True
             self.next_step_s = self._retry_s = self._clock() + seconds
-            self.deferred_steps += counts
+            if counts:
+                self.deferred_steps += 1
             return True
 
     def set_error(self, text: str, cause: Cause) -> None:
@@ -531,7 +532,8 @@ class AgentSlot:
         """How many steps in a row have blocked an event loop, of which the state has ``stored``.
         They count as failed steps.
         """
-        if blocks := stored + self.has_blocked:
+        blocks = stored + 1 if self.has_blocked else stored
+        if blocks:
             self.restarts = max(self.restarts, blocks)
             if not self.last_error:
                 self.set_error(BLOCKED.text, BLOCKED.cause)

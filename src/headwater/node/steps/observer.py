@@ -64,7 +64,8 @@ class FailureNotes:
         """
         if not 0 <= now_ms - self._since_ms < TRACEBACKS_MS:
             self._counts, self._since_ms = Counter(), now_ms
-        self._counts[session.agent_id] += cause is not None
+        if cause is not None:
+            self._counts[session.agent_id] += 1
         marks, text = SessionControl(session).step_marks, ""
         if self._counts[session.agent_id] <= MOST_TRACEBACKS:
             with suppress(Exception):  # an exception's own code runs, and a stack may change
