@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 from langgraph.checkpoint.base import empty_checkpoint
+from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Send
 
@@ -33,6 +34,15 @@ def test_a_state_of_the_last_release_has_its_objects(allowed):
 
 def test_a_state_is_stored_as_the_last_release_reads_it():
     assert dump(JsonPlusSerializer(), STATE) == ("msgpack", STORED)
+
+
+def test_names_are_translated_within_a_ciphertext():
+    serde = EncryptedSerializer.from_pycryptodome_aes(JsonPlusSerializer(), key=bytes(16))
+    name, ciphertext = serde.cipher.encrypt(STORED)
+    assert load(serde, (f"msgpack+{name}", ciphertext)) == STATE
+
+    type_, written = dump(serde, STATE)
+    assert (type_, serde.cipher.decrypt(name, written)) == (f"msgpack+{name}", STORED)
 
 
 def test_a_thread_keeps_them_in_its_values_and_its_writes():

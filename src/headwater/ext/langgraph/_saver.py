@@ -33,20 +33,18 @@ from langgraph.checkpoint.base import (
     get_checkpoint_metadata,
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
-from langgraph.checkpoint.serde.encrypted import EncryptedSerializer
 
 from headwater import AgentNotFound, AsyncClient, Client, ConfigError, Conflict
 from headwater.concurrency.threads import WakeUp
 from headwater.errors import describe
 from headwater.ext._common import client_of
 from headwater.ext._owned import attach_to_owner, attach_to_owner_async
-from headwater.ext._serialized import load
+from headwater.ext._serialized import load, unwrapped
 from headwater.ext.graph_threads.history import ThreadHistory
 from headwater.ext.graph_threads.segment import (
     BlockCodec,
     CheckpointInfo,
     CheckpointKey,
-    Cipher,
     WholeCheckpoint,
 )
 from headwater.ext.graph_threads.store import StoredThread, ThreadStore, ThreadWrite
@@ -156,7 +154,8 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
 
     @property
     def _store(self) -> ThreadStore:
-        cipher = _unwrapped(self.serde)[1]
+        # Ciphertexts have no deltas, so the thread encrypts its deltas instead.
+        cipher = unwrapped(self.serde)[1]
         key = os.getpid(), self._hw, id(cipher)
         if (store := self._pinned or self._stores.get(key)) is None:
             for old in [each for each in [*self._stores] if each[1] and each[1]._blocked]:
@@ -168,7 +167,7 @@ class HeadwaterSaver(BaseCheckpointSaver[Any]):
 
     @property
     def _serde(self) -> SerializerProtocol:
-        return _unwrapped(self.serde)[0]
+        return unwrapped(self.serde)[0]
 
     def _with_default(self, hw: Client) -> Self:
         """This saver, with ``hw`` unless it was given a connection."""
@@ -587,16 +586,6 @@ async def _result_of[T](future: Future[T]) -> T:
 def as_names(given: Iterable[object] | UUID) -> list[str]:
     """Several names, or one: a text is not taken for its characters."""
     return [str(given)] if isinstance(given, str | UUID) else [str(each) for each in given]
-
-
-def _unwrapped(serde: SerializerProtocol) -> tuple[SerializerProtocol, Cipher | None]:
-    """Serializer and cipher. Ciphertexts have no deltas, so the deltas are encrypted instead."""
-    if (
-        isinstance(serde, EncryptedSerializer)
-        and type(serde).dumps_typed is EncryptedSerializer.dumps_typed
-    ):
-        return serde.serde, serde.cipher
-    return serde, None
 
 
 def _listed(
