@@ -29,7 +29,7 @@
     │   │   └── TurnStopped             because its turn was stopped
     │   ├── AttemptsExhausted       a read or model has failed as often as its attempts allow
     │   ├── ReplyExpired            a call's message was taken, and its reply is no longer kept
-    │   ├── Unprovable              nothing in the log proves a state of this agent
+    │   ├── Unprovable              no state of this agent can be verified
     │   ├── UndecodableRecord       bytes that no known schema can read
     │   ├── UnsupportedFormat       data in a format that this release cannot read
     │   ├── StateTooNew             a state whose version is newer than the code's
@@ -297,7 +297,7 @@ class ReplyExpired(TerminalError):
 
 
 class Unprovable(TerminalError):
-    """Nothing in the log proves a state of this agent; ``tried`` lists what was refused and why."""
+    """No state of this agent can be verified; ``tried`` lists what was refused and why."""
 
     def __init__(self, message: str, tried: Sequence[str] = ()) -> None:
         super().__init__(message)

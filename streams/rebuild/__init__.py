@@ -1,6 +1,6 @@
 """``headwater rebuild``: derives ``snapshots`` and ``index`` again, by replaying ``events``.
 
-The compactor's code folds each partition into temporary files, where every state is proved. Only
+The compactor's code folds each partition into temporary files, where every state is verified. Only
 then are the two topics replaced. See docs/decisions/recovery.md.
 
 ``events``, ``checkpoints``, ``layout`` and, with encryption, ``keys`` must be intact. Checkpoints,

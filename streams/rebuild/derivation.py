@@ -1,4 +1,4 @@
-"""Derives the tables of one partition after the other into a spool, and proves each state."""
+"""Derives the tables of one partition after the other into a spool, and verifies each state."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .table_replay import TableReplay
 
 @dataclass(slots=True, kw_only=True)
 class DerivedPartition:
-    """The ``staged`` records, which prove so many ``agents`` after so many ``replayed`` events.
+    """The ``staged`` records, which verify so many ``agents`` after so many ``replayed`` events.
 
     The events in ``gap`` are lost. The ids in ``salvaged`` lack changes, and are blocked. These are
     ``unprovable``, as are damaged ones. The ``uncertain`` ones may lack changes.
@@ -96,7 +96,7 @@ class Derivation:
                 unprovable=reasons,
                 warnings=warnings,
             )
-        for name, problem in found.staged.prove():
+        for name, problem in found.staged.verify():
             if problem is not None:
                 found.unprovable.setdefault(name, problem)
             elif not is_inbox(name):

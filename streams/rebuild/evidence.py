@@ -233,8 +233,8 @@ class ReplayEvidence:
         return reasons
 
     def block(self, key: bytes) -> None:
-        """Give an outdated agent a head that nothing proves, so that it waits for a repair instead
-        of repeating its work.
+        """Give an outdated agent a head that nothing verifies, so that it waits for a repair
+        instead of repeating its work.
         """
         head, seen = self._head(key), self._ahead[key]
         sequence = max(seen.sequence, seen.version, head.sequence + 1)

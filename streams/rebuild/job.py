@@ -44,12 +44,12 @@ LEASE_S = 2.0
 class RebuiltTables:
     """What a rebuild has found, and whether it has ``replaced`` the tables.
 
-    ``agents`` were proved, by replaying ``events``. The partitions ``from_backup`` started from the
-    backup. ``gaps`` describe events that neither Kafka nor the backup has, in which the agents that
-    are ``uncertain`` may have changed, and the ones in ``uncertain_inboxes`` may have got messages.
-    ``unprovable`` has reasons by agent id. ``losses`` are known from other records. If it
-    ``is_whole``, every state was proved at its newest version. ``refused`` says why the tables were
-    not replaced, or would not be.
+    ``agents`` were verified, by replaying ``events``. The partitions ``from_backup`` started from
+    the backup. ``gaps`` describe events that neither Kafka nor the backup has, in which the agents
+    that are ``uncertain`` may have changed, and the ones in ``uncertain_inboxes`` may have got
+    messages. ``unprovable`` has reasons by agent id. ``losses`` are known from other records. If it
+    ``is_whole``, every state was verified at its newest version. ``refused`` says why the tables
+    were not replaced, or would not be.
     """
 
     partitions: int
@@ -77,7 +77,7 @@ def rebuild(
     with_backup: bool = True,
     advance: Callable[[str], None] = lambda text: None,
 ) -> RebuiltTables:
-    """Derive and prove both tables, and replace them if they are whole or ``partial`` is set.
+    """Derive and verify both tables, and replace them if they are whole or ``partial`` is set.
 
     Raises :class:`Conflict` if another process runs, :class:`TopicsReplaced` if more than the
     tables was lost, :class:`ConfigError` if the brokers would refuse the new tables, and the errors

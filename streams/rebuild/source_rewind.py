@@ -40,8 +40,8 @@ _MOST_RANGES = 40_000
 
 
 class RewoundSource:
-    """Returns a partition from its ``newest`` proved progress to the ``earlier`` one in the backup,
-    or else to its first record. It leaves out the records that an operator has skipped.
+    """Returns a partition from its ``newest`` verified progress to the ``earlier`` one in the
+    backup, or else to its first record. It leaves out the records that an operator has skipped.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Turns a scratch store into the records for Kafka, and proves each state from exactly these."""
+"""Turns a scratch store into the records for Kafka, and verifies each state from exactly these."""
 
 from __future__ import annotations
 
@@ -68,11 +68,11 @@ class StagedPartition:
         return ((key, value) for _, _, key, value in self.index if key and value)
 
     def agent(self, entry: IndexEntry) -> FoldedAgent | HeadwaterError:
-        """The agent of an entry, or why its snapshots do not prove it."""
+        """The agent of an entry, or why its snapshots do not verify it."""
         return agent_at(SnapshotReader(self.number, self.snapshots.fetch), entry)
 
-    def prove(self) -> Iterator[tuple[str, str | None]]:
-        """Each existing agent and inbox, with the reason if its snapshots do not prove it."""
+    def verify(self) -> Iterator[tuple[str, str | None]]:
+        """Each existing agent and inbox, with the reason if its snapshots do not verify it."""
         for key, value in self.entries():
             if key.startswith(b"!"):
                 continue

@@ -23,7 +23,7 @@ from headwater import Config
 from headwater.backup import Archive
 from headwater.backup.pin import BACKUP_KEY, decode_pin, read_pins
 from headwater.backup.restore.cluster import Target
-from headwater.backup.verify import Proved, prove
+from headwater.backup.verify import AgentVerification, verify_states
 from headwater.cli import cli
 from headwater.concurrency.clock import wall_ms
 from headwater.fleet.records import RecoveryStatus
@@ -84,9 +84,9 @@ def test_killed_again_and_again_it_copies_everything_once(
         last.end()
     _check_exactly_once(stage, url)
     with open_tier(url) as tier:
-        proved = list(prove(Archive(tier)))
+        proved = list(verify_states(Archive(tier)))
     assert proved
-    assert all(isinstance(p, Proved) and p.problem is None for p in proved)
+    assert all(isinstance(p, AgentVerification) and p.problem is None for p in proved)
     new = fresh_config(headwater_kafka, partitions=None)
     restored(new, url)
     with headwater.connect(config) as here, headwater.connect(new) as there:

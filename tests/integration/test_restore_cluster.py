@@ -18,7 +18,7 @@ from headwater.backup import Archive
 from headwater.backup.discover import restore_advice
 from headwater.backup.pin import BACKUP_KEY
 from headwater.backup.restore.cluster import plan_restore, restore
-from headwater.backup.verify import Proved, prove
+from headwater.backup.verify import AgentVerification, verify_states
 from headwater.cli import cli
 from headwater.errors import ConfigError, Conflict, CorruptData, Fenced, NotEmpty
 from headwater.fleet.records import ProcessRole
@@ -187,7 +187,7 @@ def test_a_corrupt_backup_gives_no_wrong_state(
         restored(new, url)
     with open_tier(url) as tier:
         archive = Archive(tier)
-        proved = {p.agent_id: p for p in prove(archive) if isinstance(p, Proved)}
+        proved = {p.agent_id: p for p in verify_states(archive) if isinstance(p, AgentVerification)}
         done = restore(archive, new, plan_restore(archive, partial=True), partial=True)
     assert len(done.damaged) == 1
     with headwater.connect(new) as there:

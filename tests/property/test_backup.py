@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from headwater.backup.format import SNAPSHOTS
 from headwater.backup.names import Manifest
-from headwater.backup.verify import Proved, prove
+from headwater.backup.verify import AgentVerification, verify_states
 from headwater.log.snapshots.chunks import decode_snapshot
 from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.state.model import state_hash
@@ -103,8 +103,8 @@ def _check_proved(bench: Bench) -> None:
     bench.archive.begin(Manifest(partitions=1, prefix="", cluster_id="", created_at=0))
     truth = folded(bench.rig.store.events, len(bench.rig.store.events))
     found = {}
-    for each in prove(bench.archive):
-        assert isinstance(each, Proved)
+    for each in verify_states(bench.archive):
+        assert isinstance(each, AgentVerification)
         assert each.problem is None
         found[each.agent_id] = each.hash, each.state_hash
     assert found == {
@@ -153,7 +153,11 @@ def test_a_backup_that_was_stopped_for_long_copies_everything_again() -> None:
     bench.restart(days=1.1)
     for calls in range(8):
         bench.copy(calls)
-        assert [each.problem for each in prove(bench.archive) if isinstance(each, Proved)] == [None]
+        assert [
+            each.problem
+            for each in verify_states(bench.archive)
+            if isinstance(each, AgentVerification)
+        ] == [None]
     assert deleted not in copied(bench)
     _check_once(bench)
     _check_proved(bench)

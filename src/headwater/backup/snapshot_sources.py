@@ -50,7 +50,7 @@ class ProofSource(Protocol):
 
 
 def is_answer(error: HeadwaterError) -> bool:
-    """Whether a source that raised this was read, and cannot prove a state. Any other error leaves
+    """Whether a source that raised this was read, and cannot verify a state. Any other error leaves
     that unknown: no connection, no rights, a wrong setting, a missing package, a newer format.
     """
     if isinstance(error, CorruptData):

@@ -1,4 +1,4 @@
-"""Verifies a backup: proves the state of every agent from the backup alone."""
+"""Verifies a backup: checks the state of every agent from the backup alone."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _PORTION_BYTES, _OVERHEAD_BYTES = 128 << 20, 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Proved:
+class AgentVerification:
     """One agent of a backup, with the hashes of its chain and state (32 bytes).
 
-    ``problem`` says why the state cannot be proved, or is None.
+    ``problem`` says why the state cannot be verified, or is None.
     """
 
     agent_id: str
@@ -87,7 +87,9 @@ def _snapshots(segment: Segment) -> dict[int, bytes]:
     return {item.offset: value for item, value in found if value is not None}
 
 
-def prove(archive: Archive, advance: Advance = lambda text: None) -> Iterator[Proved | str]:
+def verify_states(
+    archive: Archive, advance: Advance = lambda text: None
+) -> Iterator[AgentVerification | str]:
     """Every agent of the backup, and a message for each segment that cannot be read."""
     view = archive if isinstance(archive, BackupView) else BackupView(archive, partial=True)
     yield from view.damaged
@@ -101,12 +103,12 @@ def prove(archive: Archive, advance: Advance = lambda text: None) -> Iterator[Pr
             try:
                 entries.append(decode_entry(value))
             except UndecodableRecord as error:
-                yield Proved(agent_id=agent_id, version=0, hash=b"", problem=str(error))
+                yield AgentVerification(agent_id=agent_id, version=0, hash=b"", problem=str(error))
         for done, (entry, agent) in enumerate(states_of(view, partition, entries)):
             if not done % 100:
                 advance(f"partition {partition}: {done:,} of {part.agents:,} agents")
             head = entry.head
-            found = Proved(agent_id=head.agent_id, version=head.version, hash=head.hash)
+            found = AgentVerification(agent_id=head.agent_id, version=head.version, hash=head.hash)
             if isinstance(agent, FoldedAgent):
                 yield replace(found, state_hash=state_hash(head.agent_id, agent.document))
             else:
@@ -122,7 +124,7 @@ def _entries(archive: Archive, part: Live) -> Iterator[tuple[str, bytes]]:
 def states_of(
     archive: Archive, partition: int, entries: Iterable[IndexEntry]
 ) -> Iterator[tuple[IndexEntry, FoldedAgent | HeadwaterError]]:
-    """The agents of these entries, or why they cannot be proved, in another order."""
+    """The agents of these entries, or why they cannot be verified, in another order."""
     records = Records(archive)
     for portion in _portions(entries):
         # In the order of their offsets, so that each segment is read once.
@@ -146,7 +148,7 @@ def _portions(entries: Iterable[IndexEntry]) -> Iterator[list[IndexEntry]]:
 
 
 def agent_at(reader: SnapshotReader, entry: IndexEntry) -> FoldedAgent | HeadwaterError:
-    """The agent of an index entry, or why its snapshots do not prove it."""
+    """The agent of an index entry, or why its snapshots do not verify it."""
     try:
         check_head(entry)
         if not entry.snapshots:

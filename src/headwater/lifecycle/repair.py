@@ -1,4 +1,4 @@
-"""Repairs agents whose state the log no longer proves, and reconstructs states from others."""
+"""Repairs agents whose state the log no longer verifies, and reconstructs states from others."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ _CLAIM_TIMEOUT = timedelta(seconds=30)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dropped:
-    """An event that a repair leaves out, since nothing proves the state that it applied to."""
+    """An event that a repair leaves out, since nothing verifies the state that it applied to."""
 
     offset: int
     kind: str
@@ -66,7 +66,7 @@ class Dropped:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Repaired:
     """What a repair did, or would do. ``version`` is the version that is kept, and ``head`` the
-    version that cannot be proved. They are equal if nothing was broken. ``dropped`` lists the
+    version that cannot be verified. They are equal if nothing was broken. ``dropped`` lists the
     retained events between them, which the repair copies to dead-letters.
 
     No version is lost if a declared derivation recomputes the state from the agents and topics in
@@ -151,7 +151,7 @@ class Repairer:
         return repaired
 
     def _intact(self, agent_id: str, until: int | None = None) -> Repaired | None:
-        """The result for an agent that needs no repair; None if every source fails to prove it."""
+        """The result for an agent that needs no repair; None if every source fails to verify it."""
         try:
             found = self._recovery.recover(agent_id, until=until)
         except Unprovable:
@@ -321,7 +321,7 @@ class Repairer:
             yield event.offset, event.value
 
     def _newest(self, agent_id: str) -> Recovered:
-        """An agent's head without its state, whether or not that can be proved."""
+        """An agent's head without its state, whether or not that can be verified."""
         heads = HeadsOnly(self._context.config, self._recovery.partitions)
         try:
             return heads.recover_or_empty(agent_id)
@@ -381,7 +381,7 @@ class Repairer:
             session._put(document)
 
     def rebuild(self, agent_id: str) -> Document | None:
-        """What a recovery asks for where nothing else proves a state."""
+        """What a recovery asks for where nothing else verifies a state."""
         derivation = self._derivations.get(agent_id)
         return None if derivation is None else self._derived(derivation)
 

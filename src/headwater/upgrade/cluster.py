@@ -92,7 +92,7 @@ def upgrade_cluster(
     result of the translation, if this call made one.
 
     Raises :class:`Conflict` if the installation or another upgrade is running, and, unless
-    ``partial``, :class:`Unprovable` if the state of an agent cannot be proved.
+    ``partial``, :class:`Unprovable` if the state of an agent cannot be verified.
     """
     translated = None
     if cluster_format(config) == OLD_FORMAT:

@@ -42,14 +42,14 @@ class OldAgent:
     """An agent as a reader of format 1 has it, with the old chain hashes.
 
     Where retention has deleted events, it continues at the next snapshot, or at the index entry,
-    which includes all events below ``position``. ``proved`` says whether the state is known.
+    which includes all events below ``position``. ``is_verified`` says whether the state is known.
     """
 
     def __init__(
         self, agent_id: str, snapshots: ProvedSnapshots, entry: IndexEntry | None, position: int
     ) -> None:
         self.agent = new_agent(agent_id)
-        self.proved = True
+        self.is_verified = True
         self.snapshots = snapshots
         self._ahead = snapshots.newest_first()
         self._candidates: list[FoldedAgent] | None = None
@@ -71,10 +71,10 @@ class OldAgent:
             self.agent.head = entry.head
 
     def _is_at(self, reached: bytes) -> bool:
-        return self.proved and self.agent.head.hash == reached
+        return self.is_verified and self.agent.head.hash == reached
 
     def _continue_at(self, agent: FoldedAgent | None) -> None:
-        self.agent, self.proved = agent or self.agent, agent is not None
+        self.agent, self.is_verified = agent or self.agent, agent is not None
 
     def try_checkpoints(self, change: StateChange) -> list[bytes]:
         """Continue at a checkpoint's own snapshot if the record extends it, and not the head. For
@@ -101,7 +101,7 @@ class OldAgent:
         lost = change.patch == _DELETED_PATCH
         admitted = _fold(self.agent, replace(change, patch=NO_PATCH) if lost else change)
         if admitted and change.kind in RESETTING:
-            self.proved = not lost
+            self.is_verified = not lost
         return admitted
 
 
@@ -166,7 +166,12 @@ class EventTranslation:
         before = stored.prev or old.agent.head.hash
         change = self._converted(old, stored, record.offset)
         admitted = old.take(change)
-        if admitted and stored.kind != change.kind and old.proved and not old.agent.inapplicable:
+        if (
+            admitted
+            and stored.kind != change.kind
+            and old.is_verified
+            and not old.agent.inapplicable
+        ):
             change = replace(change, kind="RESTORE", patch=whole_patch(old.agent.document))
         if admitted or (change.kind == "BARRIER" and old.agent.head.exists):
             with suppress(UndecodableRecord):
@@ -208,7 +213,7 @@ class EventTranslation:
         if note is None:
             return change.patch
         digest = note.state_hash
-        if digest is not None and old.proved:
+        if digest is not None and old.is_verified:
             with suppress(InvalidState):
                 current = convert_hash(change.agent_id, old.agent.document, digest)
                 self.state_hashes[digest] = current

@@ -61,7 +61,7 @@ class Translated:
     """The result of a translation.
 
     ``states`` has the version and the state hash of each agent that exists, by the rules of format
-    1. ``unprovable`` are agents whose newest state nothing proves. ``damaged`` describes records
+    1. ``unprovable`` are agents whose newest state nothing verifies. ``damaged`` describes records
     that cannot be read, and ``records`` counts the others by topic.
     """
 
@@ -121,7 +121,7 @@ class _PartitionTranslation:
             head = self._agents.pop(agent_id).agent.head
             if not head.exists or partition_of(agent_id.encode(), partitions) != self._number:
                 continue
-            if old.proved:
+            if old.is_verified:
                 digest = state_hash(agent_id, old.agent.document)
                 self._result.states[agent_id] = head.version, digest
             else:

@@ -4,7 +4,7 @@ import pytest
 
 from headwater.backup.moment import TAILS, load_moment, load_tail, save_moment, tail_names
 from headwater.backup.restore.cluster import plan_restore
-from headwater.backup.verify import Proved, prove
+from headwater.backup.verify import AgentVerification, verify_states
 from headwater.errors import CorruptData
 from headwater.log.lifecycle.deletions import ERASES
 from headwater.state.patch import SET, encode_patch
@@ -19,8 +19,8 @@ def bench():
 
 
 def heads(bench):
-    found = list(prove(bench.archive))
-    assert all(isinstance(each, Proved) and not each.problem for each in found), found
+    found = list(verify_states(bench.archive))
+    assert all(isinstance(each, AgentVerification) and not each.problem for each in found), found
     return {each.agent_id: each.hash for each in found}
 
 
@@ -83,10 +83,10 @@ def test_a_large_change_has_its_parts_from_below_the_position(bench):
     rig.take((author.key, author.large("CHANGE", patch, [1, 2, 3])))
     for _ in range(2):
         bench.copy(moment=True)
-        (restored,) = prove(bench.archive)
+        (restored,) = verify_states(bench.archive)
     rig.commit()
     bench.copy(moment=True)
-    assert (list(prove(bench.archive)), restored.problem) == ([restored], None)
+    assert (list(verify_states(bench.archive)), restored.problem) == ([restored], None)
 
 
 def test_an_erasure_reaches_a_tail_that_is_compacted_in_part():

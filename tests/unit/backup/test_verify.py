@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from headwater.backup.names import Manifest
-from headwater.backup.verify import Proved, prove
+from headwater.backup.verify import AgentVerification, verify_states
 from headwater.errors import Unavailable
 from headwater.log.snapshots.full_and_incremental import encode_entry
 from tests.support.backup import Bench
@@ -22,16 +22,16 @@ def test_a_head_behind_the_last_snapshot_is_proved_and_a_changed_one_refused() -
     rig.add(a, a.claim(), a.say("1"))
     rig.add(a, a.raw("RELEASE"))
     bench.copy()
-    (found,) = prove(bench.archive)
-    assert isinstance(found, Proved)
+    (found,) = verify_states(bench.archive)
+    assert isinstance(found, AgentVerification)
     assert (found.hash, found.problem) == (a.hash, None)
 
     entry = rig.store.entry("a")
     other = msgspec.structs.replace(entry.head, hash=bytes(32))
     rig.store.index[b"a"] = encode_entry(msgspec.structs.replace(entry, head=other))
     bench.copy()
-    (found,) = prove(bench.archive)
-    assert isinstance(found, Proved)
+    (found,) = verify_states(bench.archive)
+    assert isinstance(found, AgentVerification)
     assert "indexed head" in (found.problem or "")
 
 

@@ -22,7 +22,7 @@ from headwater.backup.names import Manifest
 from headwater.backup.newest import newest_records
 from headwater.backup.restore.cluster import plan_restore
 from headwater.backup.snapshot_sources import ReplicaSource, is_answer
-from headwater.backup.verify import prove
+from headwater.backup.verify import verify_states
 from headwater.diagnostics.text import Content
 from headwater.encryption import Keyring
 from headwater.encryption.exports import decrypt_export, encrypt_export
@@ -138,7 +138,9 @@ class BackedUp:
         return copier
 
     def proved(self, key):
-        return {each.agent_id for each in prove(Archive(self.tier(key))) if not each.problem}
+        return {
+            each.agent_id for each in verify_states(Archive(self.tier(key))) if not each.problem
+        }
 
     def masters(self):
         tier = self.tier(None)

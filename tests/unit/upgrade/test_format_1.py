@@ -9,7 +9,7 @@ from msgspec.msgpack import Ext, encode
 from headwater import Config
 from headwater.backup.archive import Archive
 from headwater.backup.names import Manifest, decode_manifest, encode_manifest
-from headwater.backup.verify import prove
+from headwater.backup.verify import verify_states
 from headwater.errors import ConfigError, CorruptData, UnsupportedFormat
 from headwater.log.checkpoints import decode_checkpoint
 from headwater.log.records import parse
@@ -31,7 +31,7 @@ def test_a_backup_proves_the_hashes_that_the_same_program_got_in_format_2(number
     part = "backup" if number < 4 else "whole"  # with the events that were not compacted
     expected = {name: both[1] for name, both in read_fixture(2)[part]["hashes"].items()}
     with open_backup(saved(read_fixture(number)["backup"], tmp_path), NO_KAFKA) as (tier, damaged):
-        found = {each.agent_id: each.state_hash for each in prove(Archive(tier))}
+        found = {each.agent_id: each.state_hash for each in verify_states(Archive(tier))}
     assert ({name: found[name] for name in expected}, damaged) == (expected, [])
 
 
@@ -44,7 +44,7 @@ def test_a_damaged_backup_is_opened_only_if_a_part_is_asked_for(tmp_path):
         pass
     with open_backup(url, NO_KAFKA, partial=True) as (tier, damaged):
         assert key in damaged[0]
-        assert any(each.problem is None for each in prove(Archive(tier)))
+        assert any(each.problem is None for each in verify_states(Archive(tier)))
 
 
 def test_an_export_whose_state_does_not_match_its_hash_is_refused():

@@ -116,7 +116,7 @@ def _deletions(archive: Archive, part: Live) -> dict[str, Deletion]:
 def _reviewed(
     life: LifeEntry, head: Head, agent: FoldedAgent | None, records: Sequence[HostedRoute]
 ) -> LifeEntry:
-    """Without the ``agent``, whose state is not proved, the reconciler reviews it later."""
+    """Without the ``agent``, whose state is not verified, the reconciler reviews it later."""
     # After a loss, the entry may be from after the state; so may a saved route.
     life = replace(
         NO_LIFE if life.born_version > head.version else life, epoch=min(life.epoch, head.epoch)

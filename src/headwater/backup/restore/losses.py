@@ -98,7 +98,7 @@ class Losses:
 @dataclass(slots=True, kw_only=True)
 class Remnants:
     """What is left of a partition. ``states`` returns those of some ids in ``heads``, with None for
-    one that cannot be proved.
+    one that cannot be verified.
     """
 
     heads: dict[str, Head]

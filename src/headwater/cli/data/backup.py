@@ -43,7 +43,7 @@ from headwater.process.services import NO_BACKUP
 if TYPE_CHECKING:
     from headwater.backup.archive import Archive
     from headwater.backup.bucket import BucketCheck
-    from headwater.backup.verify import Proved
+    from headwater.backup.verify import AgentVerification
     from headwater.config import Config
 
 _PROBE_TIMEOUT = timedelta(seconds=1.5)
@@ -210,7 +210,7 @@ def verify(url: str | None, compare: bool, as_json: bool) -> Exit:
     """
     from headwater.backup.archive import Archive
     from headwater.backup.hosted_routes import load_hosted
-    from headwater.backup.verify import prove
+    from headwater.backup.verify import verify_states
     from headwater.backup.view import BackupView
     from headwater.log.messages.inboxes import is_inbox
     from headwater.upgrade.backups import open_backup
@@ -219,7 +219,7 @@ def verify(url: str | None, compare: bool, as_json: bool) -> Exit:
     config = config_without_kafka()
     url = _existing(config, url)
     bucket = _checked_bucket(url)
-    agents: list[Proved] = []
+    agents: list[AgentVerification] = []
     with (
         progress() as advance,
         open_backup(url, config, partial=True, advance=advance) as opened,
@@ -230,7 +230,7 @@ def verify(url: str | None, compare: bool, as_json: bool) -> Exit:
         # Read first: what agents write during the verification is not missing.
         versions, obstacle = _cluster_versions(config, archive, is_required=compare)
         view = BackupView(archive, partial=True)
-        for found in prove(view, advance):
+        for found in verify_states(view, advance):
             if isinstance(found, str):
                 damaged.append(found)
             else:
@@ -266,7 +266,9 @@ def verify(url: str | None, compare: bool, as_json: bool) -> Exit:
     return Exit.OK
 
 
-def _print_findings(damaged: list[str], warnings: list[str], failed: list[Proved]) -> None:
+def _print_findings(
+    damaged: list[str], warnings: list[str], failed: list[AgentVerification]
+) -> None:
     for text in damaged:
         say(f"damaged: {text}")
     for text in warnings:
@@ -297,14 +299,14 @@ def _cluster_versions(
         return {}, error
 
 
-def _agents_json(agents: list[Proved], versions: dict[str, int]) -> dict[str, Any]:
+def _agents_json(agents: list[AgentVerification], versions: dict[str, int]) -> dict[str, Any]:
     return {
         "agents": [_verified_json(each, versions.get(each.agent_id)) for each in agents],
         "missing": sorted(versions.keys() - {each.agent_id for each in agents}),
     }
 
 
-def _verified_json(found: Proved, cluster_version: int | None) -> dict[str, Any]:
+def _verified_json(found: AgentVerification, cluster_version: int | None) -> dict[str, Any]:
     return {
         **record_json(found, "agent_id version state_hash problem", head_hash="hash"),
         "cluster_version": cluster_version,

@@ -23,7 +23,7 @@ _PROGRESS_S = 10.0
 )
 @click.option("--no-backup", is_flag=True, help="Use no backup, because it is gone for good.")
 @click.option(
-    "--partial", is_flag=True, help="Replace the tables even if some agents cannot be proved."
+    "--partial", is_flag=True, help="Replace the tables even if some agents cannot be verified."
 )
 @dry_run_option
 @reason_option
@@ -41,7 +41,7 @@ def rebuild(
     """Recover by replay: derive snapshots and index from events.
 
     Use it after either topic was deleted, truncated or damaged. Stop all processes first. Where
-    retention has deleted events, the replay starts from the backup. Every state is proved before
+    retention has deleted events, the replay starts from the backup. Every state is verified before
     the two topics are replaced. After an interruption, run it again.
     """
     if url and no_backup:

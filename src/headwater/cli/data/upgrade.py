@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @click.command()
 @click.option(
-    "--partial", is_flag=True, help="Continue although the state of some agents cannot be proved."
+    "--partial", is_flag=True, help="Continue although the state of some agents cannot be verified."
 )
 @dry_run_option
 @yes_option
@@ -26,7 +26,7 @@ def upgrade(partial: bool, dry_run: bool, yes: bool) -> Exit:
 
     Keeps states, past versions, checkpoints, routes and the audit under the same prefix. Compares
     the state hash of every agent before it removes anything. After an interruption, run it again.
-    Later formats need no migration. Exits with 1 if the state of an agent cannot be proved.
+    Later formats need no migration. Exits with 1 if the state of an agent cannot be verified.
     """
     from headwater.upgrade import cluster
     from headwater.wire import FORMAT

@@ -34,7 +34,7 @@ class ClaimResult:
     error: str = ""
     cause: Cause = ERROR
     unprovable: bool = False
-    """Whether the error is that nothing proves the agent's state."""
+    """Whether the error is that nothing verifies the agent's state."""
     owned: bool = False
     """Whether the error is that another process has the agent."""
 

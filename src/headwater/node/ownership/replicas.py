@@ -13,7 +13,7 @@ Notes:
   its current node fails. If no other node runs the kind, a node of another kind keeps the replica.
   When the standby changes, the new one waits three seconds before it loads replicas, so that
   takeovers come first.
-- Replicas are also a source for recoveries. If the log can no longer prove an agent's state, the
+- Replicas are also a source for recoveries. If the log can no longer verify an agent's state, the
   node with the replica claims the agent and writes the state back. It does so only if the replica's
   chain hash matches the log.
 """
