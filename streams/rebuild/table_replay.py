@@ -1,4 +1,4 @@
-"""Folds a partition's events into a scratch store, with the compactor's ledger and commits."""
+"""Folds a partition's events into a scratch store, with the compactor's accumulator and commits."""
 
 from __future__ import annotations
 
@@ -37,25 +37,25 @@ class TableReplay:
         self._config, self._partitions, self._store = config, partitions, store
         self._settings = offline_settings("rebuild", _CACHE_BYTES)
         self._window = self._agents = 0
-        self._ledger = self._new_ledger()
-        batches = store.events.batches(self._ledger.next_offset, store.events.end)
+        self._accumulator = self._new_accumulator()
+        batches = store.events.batches(self._accumulator.next_offset, store.events.end)
         self._batches, self._fetched = filter(None, batches), list[Message]()
 
     def run(self, until: int, advance: Callable[[int], None]) -> Parked | None:
         """Replay to offset ``until``, or up to the record that parks the partition. ``advance`` is
         called with the offset that was reached.
         """
-        while self._ledger.parked is None and (batch := self._next_batch(until)):
-            while batch and self._ledger.parked is None:
+        while self._accumulator.parked is None and (batch := self._next_batch(until)):
+            while batch and self._accumulator.parked is None:
                 batch = batch[self._take(batch) :]
-            advance(self._ledger.next_offset)
-        self._ledger.end_at(until)
+            advance(self._accumulator.next_offset)
+        self._accumulator.end_at(until)
         self._commit()
-        return self._ledger.parked
+        return self._accumulator.parked
 
     def reload(self) -> None:
         """After a run: read the index entries again, because some were replaced."""
-        self._agents, self._ledger = 0, self._new_ledger()
+        self._agents, self._accumulator = 0, self._new_accumulator()
 
     def _next_batch(self, until: int) -> list[Message]:
         """All runs share one scan, since there may be one for each agent."""
@@ -66,14 +66,16 @@ class TableReplay:
 
     def _take(self, batch: list[Message]) -> int:
         """Process the records that belong into the next commit; returns their number."""
-        if not self._ledger.pending_events:
+        if not self._accumulator.pending_events:
             self._window = _window_of(batch[0])
-        ledger, count = self._ledger, bisect_right(batch, self._window, key=_window_of)
-        ledger.take(batch[: count if ledger.pending_events else max(count, 1)])
-        if taken := bisect_left(batch, ledger.next_offset, key=offset_of):
+        accumulator, count = self._accumulator, bisect_right(batch, self._window, key=_window_of)
+        accumulator.take(batch[: count if accumulator.pending_events else max(count, 1)])
+        if taken := bisect_left(batch, accumulator.next_offset, key=offset_of):
             self.replayed += taken
             self.last = offset_of(batch[taken - 1]), batch[taken - 1].timestamp()[1]
-        is_full = ledger.pending_bytes >= COMMIT_BYTES or ledger.pending_agents >= KEPT_AGENTS
+        is_full = (
+            accumulator.pending_bytes >= COMMIT_BYTES or accumulator.pending_agents >= KEPT_AGENTS
+        )
         if is_full or taken < len(batch):
             self._commit()
         return taken
@@ -81,13 +83,13 @@ class TableReplay:
     def _commit(self) -> None:
         """Snapshots and dead letters get the time of their events, as if there had been no loss."""
         now_ms = min(self.last[1], wall_ms()) if self.last[1] > 0 else wall_ms()
-        batch = self._ledger.harvest(now_ms)
+        batch = self._accumulator.harvest(now_ms)
         Commit(self._store.events.partition, self._store, self._settings, batch, now_ms).run()
         self._agents += len(batch.agents) + len(batch.records)
-        if self._agents >= KEPT_AGENTS and self._ledger.parked is None:
+        if self._agents >= KEPT_AGENTS and self._accumulator.parked is None:
             self.reload()
 
-    def _new_ledger(self) -> ChangeAccumulator:
+    def _new_accumulator(self) -> ChangeAccumulator:
         store, policies = self._store, self._config.checkpoints
         place = store.events.partition, self._partitions
         return ChangeAccumulator(*place, store.take_over(), PART_BYTES, policies, replays=True)

@@ -126,7 +126,7 @@ def _find_nonlinearizable(
     """A history is linearizable if the operations of each key are (Herlihy and Wing)."""
     searches = [_KeySearch(group, model) for group in _by_key(operations, model)]
     while searches:
-        # All keys have their turn, so that a difficult one does not hide a contradiction elsewhere.
+        # Every key is searched, so that a difficult one does not hide a contradiction elsewhere.
         for each in searches:
             if suspects := each.run():
                 return suspects

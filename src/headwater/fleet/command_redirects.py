@@ -95,7 +95,7 @@ def place_sleepers(config: Config, asleep: Sequence[Route], timeout_s: float) ->
 
 
 def call_to_node(directory: AgentDirectory, route: Route) -> None:
-    """Ask for a node for a sleeping or queued agent. A queued one keeps its turn."""
+    """Ask for a node for a sleeping or queued agent. A queued one keeps its position."""
     name = route.agent_id
     if route.is_asleep:
         directory.set_route(

@@ -155,7 +155,7 @@ class AgentDeleter:
                 raise
 
     def delete_owned(self, session: Session, erase: bool) -> None:
-        """See ``Session.delete``; the caller has the session's turn."""
+        """See ``Session.delete``; the caller holds the session's mutex."""
         how = Duty.ERASE if erase else Duty.DELETE
         with _FamilyDeletion(self._lives, how, CLAIM_TIMEOUT) as deletion:
             stopped = alone(deletion.owned(session, None, has_turn=True))

@@ -163,20 +163,22 @@ class Repairer:
     ) -> tuple[Document, Repaired, _LeftOut]:
         """The state that an agent continues from, and what is left out."""
         kept, repaired, left = self._last(newest)
-        ledger = kept.document
+        verified = kept.document
         if not repaired.broken:
-            return ledger, repaired, left
+            return verified, repaired, left
         patches = list(self._patches(newest.agent_id, left.events))
-        past = copy_value(ledger) if owes_reports else None
-        given = copy_value(runtime_of(ledger))
-        replay_ledger(ledger, patches)
-        replay_runtime(ledger, patches)
-        document, repaired = self._rederived(repaired) or (ledger, repaired)
-        keep_ledger(document, ledger)
-        given = given if document is ledger else runtime_of(document)
-        keep_runtime(document, ledger)
-        keep_calls(document, given, self._context.now_ms(), is_past=document is ledger)
-        if past is not None and document is ledger:  # a derived state has lost nothing
+        past = copy_value(verified) if owes_reports else None
+        given = copy_value(runtime_of(verified))
+        replay_ledger(verified, patches)
+        replay_runtime(verified, patches)
+        document, repaired = self._rederived(repaired) or (verified, repaired)
+        is_past = document is verified
+        keep_ledger(document, verified)
+        if not is_past:
+            given = runtime_of(document)
+        keep_runtime(document, verified)
+        keep_calls(document, given, self._context.now_ms(), is_past=is_past)
+        if past is not None and is_past:  # a derived state has lost nothing
             owe_reports(self._context, newest.agent_id, document, past, newest.version + 1)
         return document, repaired, left
 

@@ -107,7 +107,7 @@ from headwater.state.values.codec import copy_value, pack
 
 
 def restore_owned(session: Session, target: Recovered, reason: str) -> Restored:
-    """See ``Session.restore``; the caller has the session's turn."""
+    """See ``Session.restore``; the caller holds the session's mutex."""
     context, agent_id, before = session._context, session.agent_id, session.version
     present, returning = session._document, Returning()
     if was_deleted := not present["session_id"]:

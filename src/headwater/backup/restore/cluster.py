@@ -314,8 +314,8 @@ class _Writing:
 
     def _read(self, topics: Collection[int]) -> Generator[tuple[int, list[tuple[Item, bytes]]]]:
         """The records of all partitions, by segments in turn, so that all brokers are busy."""
-        for turn in zip_longest(*(p.segments for p in self._plan.partitions)):
-            for part, picked in zip(self._plan.partitions, turn, strict=True):
+        for segments in zip_longest(*(p.segments for p in self._plan.partitions)):
+            for part, picked in zip(self._plan.partitions, segments, strict=True):
                 if picked is not None:
                     found = values(self._archive, [picked], topics)
                     yield part.partition, [(item, v) for item, v in found if v is not None]

@@ -222,15 +222,15 @@ class ReaderPool:
                 return self._take_idle()
             if self._may_add():
                 return self._add()
-            turn: queue.SimpleQueue[_PoolSlot] = queue.SimpleQueue()
-            self._waiting.append(turn)
+            handover: queue.SimpleQueue[_PoolSlot] = queue.SimpleQueue()
+            self._waiting.append(handover)
         try:
-            return self._await(turn)
+            return self._await(handover)
         finally:
             with self._lock, suppress(ValueError):
-                self._waiting.remove(turn)
-            if not turn.empty():
-                self._give_back(turn.get())
+                self._waiting.remove(handover)
+            if not handover.empty():
+                self._give_back(handover.get())
 
     def _take_idle(self) -> _PoolSlot:
         """The last one used, so that the others can be closed; if possible, without a fetch."""
@@ -243,11 +243,11 @@ class ReaderPool:
         self._idle.remove(slot)
         return slot
 
-    def _await(self, turn: queue.SimpleQueue[_PoolSlot]) -> _PoolSlot:
+    def _await(self, handover: queue.SimpleQueue[_PoolSlot]) -> _PoolSlot:
         began_s, timeout_s = time.monotonic(), self._config.read_timeout.total_seconds()
         while True:
             with suppress(queue.Empty):
-                return turn.get(timeout=_STALLED_S)
+                return handover.get(timeout=_STALLED_S)
             check_cancelled()
             patience_s = self._trips.patience_s(_STALLED_S, _READ_TRIPS)
             with self._lock:

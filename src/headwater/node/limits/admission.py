@@ -86,7 +86,7 @@ class Admission:
 
     @property
     def waiting(self) -> int:
-        """The number of steps that wait for their turn."""
+        """The number of steps that wait for admission."""
         return len(self._queue)
 
     @property
@@ -95,7 +95,7 @@ class Admission:
         return bool(self._queue) or self._backlog_s() > _BEHIND_S
 
     def step(self, slot: AgentSlot) -> bool:
-        """Whether a step may begin now. If not, the slot is scheduled again in its turn."""
+        """Whether a step may begin now. If not, the slot is scheduled again once it is admitted."""
         with self._lock:
             # It has stood still since it left its last node, and has waited long enough.
             is_moved, now_s = not (slot.steps or slot.restarts) and slot.epoch > 1, self._clock()
@@ -135,7 +135,7 @@ class Admission:
             return bucket.take(wanted, rate, self._clock())
 
     def tick(self, late_s: float) -> None:
-        """Adjust the rate, and schedule the steps whose turn has come; ``late_s`` too late."""
+        """Adjust the rate, and schedule the steps that are admitted next; ``late_s`` too late."""
         self._late_s = max(self._late_s, self._lease.late_s, late_s)
         self._adjust(self._clock())
         with self._lock:

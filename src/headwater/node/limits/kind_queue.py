@@ -30,7 +30,7 @@ Notes:
   - An agent without the label is not limited by it, but ``max_running`` still applies.
   - If several limits apply, the agent gets all its places at once, and holds none while it waits.
   - Later agents pass a queued agent until all of its labels have room at the same time.
-  - If ``hw.set_labels`` changes a value, a queued agent keeps its turn under the new value. A
+  - If ``hw.set_labels`` changes a value, a queued agent keeps its position under the new value. A
     running agent counts under the old value until it gives up its place.
 """
 

@@ -120,7 +120,7 @@ class Places:
                 del self._routed[slot.agent_id]
                 place.waiter = place.labelled = None if waiter.is_exempt else waiter
         if route is not None and route.status is RouteStatus.RUNNING:
-            # One that is taken over had its turn, and must not wait for the whole backlog again.
+            # One that is taken over has queued before, and must not wait for the backlog again.
             place.due_ms = 0 if route.node_id else self._due_ms(route)
             if is_cause(route.cause, COMMANDED):
                 place.stays_until_s = self._clock() + _COMMAND_S

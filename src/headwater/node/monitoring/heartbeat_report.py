@@ -160,7 +160,7 @@ class HeartbeatReporter:
             rest = [slot.agent_id for slot in in_turn if not slot.waiting]
             self._portions = deque(rest[at : at + most] for at in range(0, len(rest), most))
         elif listed < len(slots) and len(awake) < len(slots):
-            reports.add(awake)  # their turn comes too rarely among many waiting ones
+            reports.add(awake)  # among many waiting ones, they would be listed too rarely
         self._listed_through = left[listed - 1].agent_id if 0 < listed < len(left) else ""
         return {
             "agents_complete": True,

@@ -138,7 +138,7 @@ def _is_same(route: Route, derived: Route) -> bool:
 
 class PendingStarts:
     """Claims agents whose route names no node yet. Where several nodes try, the log accepts one.
-    Kinds take turns, and an agent of a limited kind is claimed once it has a place.
+    Kinds alternate, and an agent of a limited kind is claimed once it has a place.
 
     ``room`` returns how many more agents the node accepts, and ``admit`` how many of so many it
     may claim now.
@@ -280,14 +280,14 @@ class PendingStarts:
             if not self._known:
                 return []
             kinds = [self._host.kinds_by_name[name] for name in self._lines]
-            turns = deque((self.room_for(kind), self._candidates(kind)) for kind in kinds)
+            rotation = deque((self.room_for(kind), self._candidates(kind)) for kind in kinds)
             chosen: list[_PendingStart | None] = []
-            while turns:
-                room, candidates = turn = turns.popleft()
+            while rotation:
+                room, candidates = entry = rotation.popleft()
                 if len(chosen) < min(room, _BATCH):
                     with suppress(StopIteration):
                         chosen.append(next(candidates))
-                        turns.append(turn)
+                        rotation.append(entry)
             return list(filter(None, chosen))
 
     def _candidates(self, kind: AgentKind) -> Iterator[_PendingStart | None]:

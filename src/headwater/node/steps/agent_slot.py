@@ -59,7 +59,7 @@ class StepChecks:
     lease_holds: Callable[[], bool]
     """Whether the lease holds under which the node runs its agents."""
     admit: Callable[[AgentSlot], bool]
-    """Whether the node has capacity for the step. If not, it is scheduled in its turn."""
+    """Whether the node has capacity for the step. If not, it is scheduled later."""
     bars_step: Callable[[AgentSlot, AgentRun], bool]
     """Whether a hold forbids the step. If so, it is scheduled when the hold ends."""
     keep_place: Callable[[AgentRun, float], bool]
@@ -104,7 +104,7 @@ class AgentSlot:
         self.noted: RouteStatus | None = None
         """The status that the agent's log has for its kind, as far as this node knows."""
         self._is_admitted = False
-        """Whether its next step has had its turn, after ``admit`` refused it."""
+        """Whether its next step was admitted, after ``admit`` refused it."""
         self._is_suspect = False
         """Whether it was taken over, and so may have crashed its last node."""
         self._is_reported = False
