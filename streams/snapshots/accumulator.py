@@ -234,8 +234,13 @@ class ChangeAccumulator:
         """Process records in order, until one parks the partition, or has to be read again."""
         if self.parked is not None or not messages:
             return
-        pending, position = self._pending, self._position
-        pending.began_at = pending.began_at or messages[0].timestamp()[1]
+        self._pending.began_at = self._pending.began_at or messages[0].timestamp()[1]
+        self._take_records(messages)
+
+    def _take_records(self, messages: Sequence[Message]) -> None:
+        # The loop runs for each event, so its fast path is inlined and uses local names for speed.
+        agents, pending, position = self._agents, self._pending, self._position
+        skips, segment_bytes = self._skips, self._segment_bytes
         has_loaded_entries = False
         for message in messages:
             offset = offset_of(message)
@@ -247,38 +252,38 @@ class ChangeAccumulator:
                 position.next_offset = offset
             key, value = message.key(), message.value()
             # A record that an operator has skipped must be decoded, and so counts as unknown.
-            agent = None if key is None or offset in self._skips else self._agents.get(key)
+            agent = None if key is None or offset in skips else agents.get(key)
+            if agent is not None and value is not None:
+                # The fast path: admit the same owner's next change without decoding it.
+                if agent.pending_bytes + len(value) > segment_bytes and agent.patches:
+                    agent.seal(offset)  # first: an increment ends at the head before this record
+                patch = agent.extend(value)
+                if patch is not None:
+                    agent.patches.append(patch)
+                    agent.pending_bytes += len(patch)
+                    pending.size_bytes += len(value)
+                    if not agent.dirty:  # `_set_dirty`, inlined
+                        agent.dirty = True
+                        pending.agents.append(agent)
+                    if self._watching or RUNTIME_MARK in patch:
+                        self._inspect_patch(agent, patch)
+                    pending.events += 1
+                    position.next_offset = offset + 1
+                    continue
             if agent is None and not has_loaded_entries:
                 self._load_entries(messages)
                 has_loaded_entries = True
-            is_taken = False
-            if agent is not None and value is not None:
-                is_taken = self._take_next_change(agent, value, offset)
-            if not is_taken and not self._take_slowly(message, offset, key, value):
+            if not self._take_slowly(message, offset, key, value):
                 return
             pending.events += 1
             position.next_offset = offset + 1
 
-    def _take_next_change(self, agent: Tracked, value: bytes, offset: int) -> bool:
-        """The fast path: admit the same owner's next change without decoding it. Returns False for
-        any other record.
-        """
-        if agent.pending_bytes + len(value) > self._segment_bytes and agent.patches:
-            agent.seal(offset)  # first, since an increment ends at the head before this record
-        patch = agent.extend(value)
-        if patch is None:
-            return False
-        agent.patches.append(patch)
-        agent.pending_bytes += len(patch)
-        self._pending.size_bytes += len(value)
-        if not agent.dirty:  # `_set_dirty`, without its call for each event
-            agent.dirty = True
-            self._pending.agents.append(agent)
+    def _inspect_patch(self, agent: Tracked, patch: bytes) -> None:
+        """Apply what a patch on the fast path means for the agent's life and checkpoints."""
         if RUNTIME_MARK in patch:
             self.lives.take_patch(agent.key, patch)
         if self._watching:
             self._checkpoint_if_triggered(agent, patch)
-        return True
 
     def _load_entries(self, messages: Sequence[Message]) -> None:
         """Read the index entries of all their agents at once, instead of one by one."""
