@@ -6,6 +6,7 @@ import time
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -30,8 +31,8 @@ from headwater.state.patch import SET
 from headwater.wire import codec
 
 from .checkpoints.policy import OFF
-from .planner import Draft, Limits, Planner, SnapshotPlan
-from .proof import StateReader
+from .planner import Limits, Planner, SnapshotDraft, SnapshotPlan
+from .proof import CommitReader
 from .store import SnapshotStore, encode_position
 from .strategy import SnapshotStrategy
 from .tracked import Batch, ChangedAgent
@@ -82,35 +83,48 @@ class CommitSettings:
     isolated: Container[str] = ()
 
 
+class _DeferredSnapshot(NamedTuple):
+    """A snapshot whose record contains the offsets of other records, and so is written later."""
+
+    sealed: Sealed
+    plan: SnapshotPlan
+    is_ending: bool
+    """Whether the snapshot is in ``plan.ending``, rather than in ``plan.new``."""
+
+
 class Commit:
-    """Writes one batch. After any error the store must be closed and the partition taken over
-    again, because only the committed records are certain. ``now_ms`` is the snapshots' time.
+    """Writes one batch in one transaction. ``now_ms`` is the timestamp of the snapshots.
+
+    After any error, the store must be closed and the partition taken over again, because only the
+    committed records are certain.
     """
 
     def __init__(
         self,
         partition: int,
         store: SnapshotStore,
-        writing: CommitSettings,
+        settings: CommitSettings,
         batch: Batch,
         now_ms: int | None = None,
     ) -> None:
         self._partition = partition
         self._store = store
-        self._writing = writing
+        self._settings = settings
         self._batch = batch
         self._offsets: dict[str, int] = {}
+        """The offsets of the records written to ``snapshots``, by key. Complete after a settle."""
         self._sizes: dict[str, int] = {}
+        """The payload sizes of the new snapshots, by id."""
         self._counts = Counts(events=batch.events, commits=1)
         self._status_changes = 0
-        self._snapshots = SnapshotReader(partition, store.fetch_snapshots, writing.cache)
-        self._reader = StateReader(store, self._snapshots, batch.skips)
+        self._snapshots = SnapshotReader(partition, store.fetch_snapshots, settings.cache)
+        self._reader = CommitReader(store, self._snapshots, batch.skips)
         self._planner = Planner(
             batch,
             self._reader,
-            writing.strategy,
-            writing.limits,
-            node_id=writing.node_id,
+            settings.strategy,
+            settings.limits,
+            node_id=settings.node_id,
             now_ms=wall_ms() if now_ms is None else now_ms,
         )
 
@@ -118,97 +132,115 @@ class Commit:
         """Write and commit the batch, then update the agents' chains."""
         began_s = time.monotonic()
         agents = self._batch.agents
-        plans = self._plan([dirty for dirty in agents if not dirty.in_parts])
+        plans = self._plan([changed for changed in agents if not changed.in_parts])
         store = self._store
         store.begin()
         self._planner.may_rebuild = False
         self._write_snapshots(plans)
-        plans += [self._write_large(dirty) for dirty in agents if dirty.in_parts]
+        plans += [self._write_large(changed) for changed in agents if changed.in_parts]
         crash_point("compactor.snapshots_flushed")
         self._write_index(plans)
         self._write_checkpoints(plans)
         for letter in self._batch.dead_letters:
             store.put_dead_letter(encode_letter(letter))
             self._counts.dead_letters += 1
-        position, skips = self._batch.position, len(self._batch.skips)
-        value = encode_position(self._partition, position, self._writing.node_id, skips)
-        store.put_index(POSITION_KEY, value)
+        position = encode_position(
+            self._partition, self._batch.position, self._settings.node_id, len(self._batch.skips)
+        )
+        store.put_index(POSITION_KEY, position)
         store.put_commit(self._metrics(time.monotonic() - began_s))
         crash_point("compactor.index_written")
         store.settle()
         crash_point("compactor.before_commit")
         store.commit()
         crash_point("compactor.after_commit")
-        with self._writing.cache.batch():
+        with self._settings.cache.batch():
             for plan in plans:
-                self._adopt(plan)
+                self._update_chain(plan)
         return self._counts
 
     def _plan(self, agents: Iterable[ChangedAgent]) -> list[SnapshotPlan]:
         plans = []
-        for drafts in _portions([self._planner.draft(dirty) for dirty in agents]):
+        for drafts in _portions([self._planner.draft(changed) for changed in agents]):
             self._snapshots.forget()
             self._snapshots.read_ahead(pointer for draft in drafts for pointer in draft.needs)
             for draft in drafts:
                 plans.append(self._planner.finish(draft))
-                # Here, while the processor has the patches in its cache.
-                self._status_changes += count_status_changes(draft.dirty)
+                # Count them now, while the patches are in the processor's cache.
+                self._status_changes += count_status_changes(draft.changed)
         return plans
 
-    def _write_large(self, dirty: ChangedAgent) -> SnapshotPlan:
+    def _write_large(self, changed: ChangedAgent) -> SnapshotPlan:
         """Plan and write an agent with large patches. One agent at a time, to limit memory."""
         try:
-            whole = self._reader.with_whole_patches(dirty)
+            whole = self._reader.with_whole_patches(changed)
         except Unprovable as error:
-            plan = self._planner.gap(dirty, str(error))
+            plan = self._planner.gap(changed, str(error))
         else:
             (plan,) = self._plan([whole])
         self._write_snapshots([plan])
         crash_point("compactor.large_written")
-        plan.dirty, plan.ending = dirty, []
+        # Free the large patches and payloads. The index entry needs only the snapshots' metadata.
+        plan.changed = changed
+        plan.ending = []
         plan.new = [msgspec.structs.replace(snapshot, payload=b"") for snapshot in plan.new]
         return plan
 
     def _write_snapshots(self, plans: list[SnapshotPlan]) -> None:
-        """Write all snapshots. Those that refer to the offsets of others are written after them."""
-        endings: list[tuple[Sealed, SnapshotPlan, bool]] = []
-        later: list[tuple[Sealed, SnapshotPlan, bool]] = []
-        plans = [*filter(None, (self._planner.before_deletion(p.dirty) for p in plans)), *plans]
+        """Write all snapshots, in up to three rounds.
+
+        A record can contain only offsets that are known. A snapshot in chunks refers to its chunks,
+        and a full snapshot to the chain that it replaces, which may end with new snapshots.
+        """
+        before_deletions = [self._planner.before_deletion(plan.changed) for plan in plans]
+        plans = [plan for plan in before_deletions if plan is not None] + plans
+        deferred: list[_DeferredSnapshot] = []
         for plan in plans:
-            for number, snapshot in enumerate((*plan.ending, *plan.new)):
-                ends = number < len(plan.ending)
-                sealed = seal(snapshot)
-                for key, value in sealed.chunks:
-                    self._put(key, value)
-                begins = snapshot.kind != INCREMENTAL
-                if sealed.chunks or (begins and (plan.previous or plan.ending)):
-                    (endings if ends else later).append((sealed, plan, ends))
-                else:
-                    self._put(snapshot.snapshot_id, sealed.value())
-                self._count(snapshot)
-            self._counts.merges += plan.merged > 0
-            self._counts.rebuilt += plan.rebuilt
-            self._counts.full_failures += plan.full_failed
+            self._write_or_defer(plan, deferred)
+            if plan.merged:
+                self._counts.merges += 1
+            if plan.rebuilt:
+                self._counts.rebuilt += 1
+            if plan.full_failed:
+                self._counts.full_failures += 1
         if any(plan.new for plan in plans):
             crash_point("compactor.before_snapshots_flush")
             self._store.settle()
-        for group in (endings, later):
-            for sealed, plan, ends in group:
-                offsets = [self._offsets[key] for key, _ in sealed.chunks]
-                previous = self._replaced(sealed.snapshot, plan, ends)
-                self._put(sealed.snapshot.snapshot_id, sealed.value(offsets, previous))
-            if group:
-                self._store.settle()
+        self._write_deferred([snapshot for snapshot in deferred if snapshot.is_ending])
+        self._write_deferred([snapshot for snapshot in deferred if not snapshot.is_ending])
 
-    def _replaced(self, snapshot: Snapshot, plan: SnapshotPlan, ends: bool) -> tuple[Pointer, ...]:
+    def _write_or_defer(self, plan: SnapshotPlan, deferred: list[_DeferredSnapshot]) -> None:
+        """Write the records of a plan that contain no offsets. Add the others to ``deferred``."""
+        for number, snapshot in enumerate((*plan.ending, *plan.new)):
+            sealed = seal(snapshot)
+            for key, value in sealed.chunks:
+                self._put(key, value)
+            replaces_chain = snapshot.kind != INCREMENTAL and (plan.previous or plan.ending)
+            if sealed.chunks or replaces_chain:
+                deferred.append(_DeferredSnapshot(sealed, plan, number < len(plan.ending)))
+            else:
+                self._put(snapshot.snapshot_id, sealed.value())
+            self._count(snapshot)
+
+    def _write_deferred(self, deferred: list[_DeferredSnapshot]) -> None:
+        for sealed, plan, is_ending in deferred:
+            chunk_offsets = [self._offsets[key] for key, _ in sealed.chunks]
+            previous = self._replaced_chain(sealed.snapshot, plan, is_ending)
+            self._put(sealed.snapshot.snapshot_id, sealed.value(chunk_offsets, previous))
+        if deferred:
+            self._store.settle()
+
+    def _replaced_chain(
+        self, snapshot: Snapshot, plan: SnapshotPlan, is_ending: bool
+    ) -> tuple[Pointer, ...]:
         """The whole chain that a new full snapshot replaces. Empty for increments."""
         if snapshot.kind == INCREMENTAL:
             return ()
-        if ends:
+        if is_ending:
             return plan.previous
         ending = tuple(map(self._pointer, plan.ending))
-        whole = bool(ending) and plan.ending[0].kind != INCREMENTAL
-        return ending if whole else (*plan.previous, *ending)
+        is_whole_chain = bool(ending) and plan.ending[0].kind != INCREMENTAL
+        return ending if is_whole_chain else (*plan.previous, *ending)
 
     def _put(self, key: str, value: bytes) -> None:
         self._store.put_snapshot(key, value, partial(self._offsets.__setitem__, key))
@@ -225,18 +257,19 @@ class Commit:
     def _write_index(self, plans: list[SnapshotPlan]) -> None:
         store, counts = self._store, self._counts
         for plan in plans:
-            dirty = plan.dirty
+            changed = plan.changed
             entry = IndexEntry(
-                dirty.head,
-                plan.hash,
-                self._pointers(plan),
-                *dirty.marked,
-                dirty.prev,
-                plan.changed_fields,
+                head=changed.head,
+                snapshot_hash=plan.hash,
+                snapshots=self._pointers(plan),
+                checkpoint_version=changed.marked_version,
+                checkpoint_at=changed.marked_at,
+                prev=changed.prev,
+                changed_fields=plan.changed_fields,
             )
             value = encode_entry(entry)
-            store.put_index(dirty.key, value)
-            counts.index_bytes += len(dirty.key) + len(value)
+            store.put_index(changed.key, value)
+            counts.index_bytes += len(changed.key) + len(value)
             counts.longest_chain = max(counts.longest_chain, len(entry.snapshots))
         counts.index_entries += len(plans)
         for key, value in self._batch.records.items():
@@ -245,20 +278,26 @@ class Commit:
 
     def _write_checkpoints(self, plans: list[SnapshotPlan]) -> None:
         for plan in plans:
-            for mark in plan.dirty.marks:
+            for mark in plan.changed.marks:
                 key = checkpoint_key(mark.agent_id, mark.checkpoint_id)
-                self._store.put_checkpoint(key, value := encode_checkpoint(mark))
+                value = encode_checkpoint(mark)
+                self._store.put_checkpoint(key, value)
                 if is_deletion_key(key):
                     self._store.put_index(copy_key(key), value)
-                self._counts.checkpoints += not mark.deleted
+                if not mark.deleted:
+                    self._counts.checkpoints += 1
 
     def _pointers(self, plan: SnapshotPlan) -> tuple[Pointer, ...]:
         return (*plan.kept, *(self._pointer(snapshot) for snapshot in plan.new))
 
     def _pointer(self, snapshot: Snapshot) -> Pointer:
         name = snapshot.snapshot_id
-        versions = snapshot.from_version, snapshot.to_version
-        return Pointer(self._offsets[name], *versions, self._sizes[name])
+        return Pointer(
+            offset=self._offsets[name],
+            from_version=snapshot.from_version,
+            to_version=snapshot.to_version,
+            size=self._sizes[name],
+        )
 
     def _metrics(self, seconds: float) -> bytes:
         """The record of this commit for the metrics; see ``schemas/CompactorCommit.avsc``."""
@@ -277,46 +316,48 @@ class Commit:
                 "written_bytes": counts.snapshot_bytes + counts.index_bytes,
                 "took_ms": seconds * 1000,
                 "committed_at": wall_ms(),
-                "node_id": self._writing.node_id,
+                "node_id": self._settings.node_id,
             }
         )
 
-    def _adopt(self, plan: SnapshotPlan) -> None:
-        cache, chain = self._writing.cache, plan.dirty.chain
-        for snapshot in filter(_has_payload, plan.new):
-            cache.put(self._partition, self._offsets[snapshot.snapshot_id], snapshot)
+    def _update_chain(self, plan: SnapshotPlan) -> None:
+        """After the commit, make the agent's chain and the cache reflect what was written."""
+        cache, chain = self._settings.cache, plan.changed.chain
+        for snapshot in plan.new:
+            if snapshot.payload:  # `_write_large` has dropped its payloads
+                cache.put(self._partition, self._offsets[snapshot.snapshot_id], snapshot)
         for pointer in plan.dropped:
             cache.drop(self._partition, pointer.offset)
-        version, reached = plan.version, plan.hash
+        # Read these first, since the plan may take them from the chain that is changed here.
+        version, chain_hash = plan.version, plan.hash
         chain.pointers = self._pointers(plan)
-        chain.base, chain.changed_fields = plan.base, plan.changed_fields
-        chain.version, chain.hash = version, reached
+        chain.base = plan.base
+        chain.changed_fields = plan.changed_fields
+        chain.version, chain.hash = version, chain_hash
 
 
-def _has_payload(snapshot: Snapshot) -> bool:
-    return bool(snapshot.payload)
-
-
-def count_status_changes(dirty: ChangedAgent) -> int:
+def count_status_changes(changed: ChangedAgent) -> int:
     """How many operations set an agent's status."""
-    return sum(
-        patch.startswith(_SETS_STATUS, 1)
-        if patch.startswith(_ONE_OPERATION)
-        else patch.count(_SETS_STATUS)
-        for segment in dirty.segments
-        for patch in segment.patches
-    )
+    count = 0
+    for segment in changed.segments:
+        for patch in segment.patches:  # for each event, so the bytes are searched, not decoded
+            if not patch.startswith(_ONE_OPERATION):
+                count += patch.count(_SETS_STATUS)
+            elif patch.startswith(_SETS_STATUS, 1):
+                count += 1
+    return count
 
 
-def _portions(drafts: Iterable[Draft]) -> Iterator[list[Draft]]:
+def _portions(drafts: Iterable[SnapshotDraft]) -> Iterator[list[SnapshotDraft]]:
     """Split drafts into portions whose snapshots fit into memory together."""
-    portion: list[Draft] = []
+    portion: list[SnapshotDraft] = []
     size = 0
     for draft in drafts:
         portion.append(draft)
         size += sum(pointer.size for pointer in draft.needs)
         if size > _READ_AHEAD_BYTES:
             yield portion
-            portion, size = [], 0
+            portion = []
+            size = 0
     if portion:
         yield portion

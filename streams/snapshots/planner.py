@@ -32,44 +32,52 @@ from headwater.state.model import validate
 from headwater.state.patch import decode_patch
 from headwater.state.values.codec import shallow
 
-from .proof import StateReader
+from .proof import CommitReader
 from .strategy import FULL, INCREMENT, RECORD_BYTES, Decision, SnapshotStrategy, newest
 from .tracked import Batch, Chain, ChainSegment, ChangedAgent, Reset
 
 log = logging.getLogger("headwater.compactor")
 
 LONGEST_CHAIN = 16
+"""While no full snapshot can be made, increments are merged from this length of the chain on."""
 SPAN_MS = 60_000
-"""A tenth of retention's usual grace period, for which it keeps events longer than versions."""
-_MOST_SKIPS = 256
-_ENDING_BYTES, _ENDING_SHARE = 4096, 0.5
-"""Limits for the last increment of a chain that is replaced: bytes, or share of the new state."""
-_NIL = b"\xc0"
-_EMPTY = pack_patches([])
+"""A tenth of the usual grace period, by which retention keeps events longer than versions."""
+_MOST_SKIPPED_FULLS = 256
+# The last increments of a chain that is replaced may be left out if they exceed both this size and
+# this share of the new full snapshot.
+_ENDING_BYTES = 4096
+_ENDING_SHARE = 0.5
+_NIL = b"\xc0"  # in MessagePack
+_EMPTY_PAYLOAD = pack_patches([])
 
-_one_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
+_decode_one_value = msgspec.msgpack.Decoder(msgspec.Raw).decode
 
 
 @dataclass(slots=True, kw_only=True)
 class SnapshotPlan:
-    """The snapshots to write for one agent, and its chain after that.
+    """The snapshots to write for one agent, and its chain afterwards.
 
-    The index will list ``kept`` and then ``new``. If ``new`` begins a chain, the one before it
-    consists of ``previous`` and ``ending``, which is written, too; or ``ending`` is a whole chain
-    that replaces ``previous``. The index no longer lists ``dropped``. ``base`` and
-    ``changed_fields`` are as in :class:`~.tracked.Chain`.
+    The agent's index entry will list ``kept`` and then ``new``.
     """
 
-    dirty: ChangedAgent
+    changed: ChangedAgent
     kept: tuple[Pointer, ...]
     dropped: tuple[Pointer, ...] = ()
+    """The snapshots that the commit removes from the index entry."""
     new: list[Snapshot] = field(default_factory=list)
     previous: tuple[Pointer, ...] = ()
+    """If ``new`` begins a chain: the stored snapshots of the chain before it."""
     ending: list[Snapshot] = field(default_factory=list)
+    """Further snapshots to write. They either continue ``previous``, or are a whole chain that
+    replaces it.
+    """
     base: Head | None = None
     changed_fields: tuple[int, ...] = ()
+    """``base`` and ``changed_fields`` are as in :class:`~.tracked.Chain`."""
     merged: int = 0
+    """How many stored increments were merged into the first new one."""
     rebuilt: bool = False
+    """Whether the state had to be rebuilt from events."""
     full_failed: bool = False
 
     @property
@@ -77,29 +85,30 @@ class SnapshotPlan:
         """The version at the end of the chain."""
         if self.new:
             return self.new[-1].to_version
-        return self.base.version if self.base is not None else self.dirty.chain.version
+        return self.base.version if self.base is not None else self.changed.chain.version
 
     @property
     def hash(self) -> bytes:
         """The chain hash at the end of the chain."""
         if self.new:
             return self.new[-1].to_hash
-        return self.base.hash if self.base is not None else self.dirty.chain.hash
+        return self.base.hash if self.base is not None else self.changed.chain.hash
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Draft:
-    """The part of a plan that needs no reading: the new segments with the ``sizes`` of their
-    payloads, the decision, and the ``chain`` that they extend. ``since`` is the offset of the first
-    event after the chain.
-    """
+class SnapshotDraft:
+    """The part of a plan that can be made without reading any snapshot."""
 
-    dirty: ChangedAgent
+    changed: ChangedAgent
     chain: Chain
+    """The chain that ``segments`` extend. After a reset, this is a new one."""
     since: int
+    """The offset of the first event after the chain."""
     dropped: tuple[Pointer, ...]
+    """The snapshots of the chain that a reset has ended."""
     segments: list[ChainSegment]
     sizes: list[int]
+    """The size of each segment's payload."""
     decision: Decision
 
     @property
@@ -112,8 +121,10 @@ class Draft:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The largest payloads of full snapshots and of increments, in bytes. A batch may leave
-    versions to its events only if it spans at most ``span_ms``.
+    """The largest payloads of full snapshots and of increments, in bytes.
+
+    A commit may leave versions without a snapshot, to be read from their events, only if its batch
+    spans at most ``span_ms``.
     """
 
     full_bytes: int
@@ -127,7 +138,7 @@ class Planner:
     def __init__(
         self,
         batch: Batch,
-        reader: StateReader,
+        reader: CommitReader,
         strategy: SnapshotStrategy,
         limits: Limits,
         *,
@@ -138,24 +149,25 @@ class Planner:
         self._reader = reader
         self._strategy = strategy
         self._limits = limits
-        self._stamp: dict[str, Any] = {"node_id": node_id, "created_at": now_ms}
+        self._origin: dict[str, Any] = {"node_id": node_id, "created_at": now_ms}
         self.may_rebuild = True
         """Whether states may be rebuilt from events, which can take longer than a transaction."""
 
-    def draft(self, dirty: ChangedAgent) -> Draft:
+    def draft(self, changed: ChangedAgent) -> SnapshotDraft:
         """Plan one agent as far as possible without reading."""
-        chain, since = dirty.chain, self._batch.start
+        chain = changed.chain
+        since = self._batch.start
         dropped: tuple[Pointer, ...] = ()
-        if dirty.reset is not None:
+        if changed.reset is not None:
             # The state was deleted or replaced, so the new chain begins there.
-            head, since = dirty.reset.head, dirty.reset.events_offset
+            since = changed.reset.events_offset
             dropped = chain.pointers
-            chain = Chain((), head.version, head.hash, head, dirty.reset.restored)
-        segments = _with_changes(dirty.segments, chain.version)
+            chain = Chain.starting_at(changed.reset.head, changed.reset.restored)
+        segments = _with_changes(changed.segments, chain.version)
         sizes = _payload_sizes(segments)
         decision = self._decide(chain, sizes) if segments else INCREMENT
-        return Draft(
-            dirty=dirty,
+        return SnapshotDraft(
+            changed=changed,
             chain=chain,
             since=since,
             dropped=dropped,
@@ -164,95 +176,113 @@ class Planner:
             decision=decision,
         )
 
-    def finish(self, draft: Draft) -> SnapshotPlan:
+    def finish(self, draft: SnapshotDraft) -> SnapshotPlan:
         """Complete the plan for one agent. Reads the snapshots that it needs."""
-        dirty, chain, decision = draft.dirty, draft.chain, draft.decision
+        changed, chain, decision = draft.changed, draft.chain, draft.decision
         if not draft.segments and not chain.restored:
-            base = dirty.head if not chain.pointers else None
+            # There is no new version, as after a claim, so only the index entry changes.
+            base = changed.head if not chain.pointers else None
             return SnapshotPlan(
-                dirty=dirty,
+                changed=changed,
                 kept=chain.pointers,
                 dropped=draft.dropped,
                 base=base,
                 changed_fields=chain.changed_fields,
             )
-        failed = False
+        full_failed = False
         if decision.full:
-            plan = self._full(draft)
+            plan = self._plan_full(draft)
             if plan is not None:
                 return plan
-            failed = True
+            full_failed = True
             decision = _without_full(chain, draft.sizes[0])
-        plan = self._increments(draft, self._within_limit(chain, decision.merge, draft.sizes))
+        merge = self._merge_within_limit(chain, decision.merge, draft.sizes)
+        plan = self._plan_increments(draft, merge)
         if chain.restored:
-            plan.ending = self._ending(dirty)
+            plan.ending = self._ending_before_reset(changed)
         plan.dropped += draft.dropped
-        plan.full_failed = failed
+        plan.full_failed = full_failed
         return plan
 
-    def before_deletion(self, dirty: ChangedAgent) -> SnapshotPlan | None:
-        """The snapshots of the versions before a deletion or between two resets, unless the batch's
-        events prove them. Nothing refers to these snapshots: readers find them by their keys.
+    def before_deletion(self, changed: ChangedAgent) -> SnapshotPlan | None:
+        """Plan the snapshots of the versions before a deletion or between two resets, unless the
+        batch's events are enough to verify those versions.
+
+        No index entry refers to these snapshots. Readers find them by their keys.
         """
-        reset = dirty.reset
-        if reset is None or dirty.in_parts:
+        reset = changed.reset
+        if reset is None or changed.in_parts:
             return None
-        ending = self._ending(dirty) if not (reset.restored or self._events_suffice(dirty)) else []
-        empty = map(self._snapshot_of, self._repeated_deletions(dirty.chain, reset))
-        between = self._between(dirty, reset) if reset.between and self._is_long(dirty) else []
-        return SnapshotPlan(dirty=dirty, kept=(), new=[*ending, *empty, *between])
+        new: list[Snapshot] = []
+        is_deletion = not reset.restored  # `finish` plans the ending before a RESTORE
+        if is_deletion and not self._events_suffice(changed):
+            new += self._ending_before_reset(changed)
+        for deletion in self._repeated_deletions(changed.chain, reset):
+            new.append(self._snapshot_of(deletion))
+        if reset.between and self._spans_too_long(changed):
+            new += self._chains_between_resets(changed, reset)
+        return SnapshotPlan(changed=changed, kept=(), new=new)
 
-    def _between(self, dirty: ChangedAgent, reset: Reset) -> list[Snapshot]:
-        """A chain from each earlier reset of the batch, without what :meth:`_ending` has."""
-        new, written = list[Snapshot](), {each.snapshot_id for each in self._ending(dirty)}
-        for each, segments in reset.between:
-            head = each.head
-            chain = Chain((), head.version, head.hash, head, each.restored)
-            if (segments := _with_changes(segments, head.version)) or each.restored:
-                new += self._extension(dirty, chain, each.events_offset, segments)
-        return [each for each in new if each.snapshot_id not in written]
+    def _chains_between_resets(self, changed: ChangedAgent, reset: Reset) -> list[Snapshot]:
+        """A chain from each earlier reset of the batch, without the snapshots that
+        :meth:`_ending_before_reset` returns.
+        """
+        in_ending = {snapshot.snapshot_id for snapshot in self._ending_before_reset(changed)}
+        new: list[Snapshot] = []
+        for earlier, segments_after in reset.between:
+            segments = _with_changes(segments_after, earlier.head.version)
+            if segments or earlier.restored:
+                chain = Chain.starting_at(earlier.head, earlier.restored)
+                new += self._extension(changed, chain, earlier.events_offset, segments)
+        return [snapshot for snapshot in new if snapshot.snapshot_id not in in_ending]
 
-    def _is_long(self, dirty: ChangedAgent) -> bool:
+    def _spans_too_long(self, changed: ChangedAgent) -> bool:
         """Whether retention may delete the batch's first events before the agent's versions."""
-        return 0 < self._batch.began_at < dirty.head.updated_at - self._limits.span_ms
+        return 0 < self._batch.began_at < changed.head.updated_at - self._limits.span_ms
 
-    def _events_suffice(self, dirty: ChangedAgent) -> bool:
-        return not (dirty.needs_older_events or self._is_long(dirty))
+    def _events_suffice(self, changed: ChangedAgent) -> bool:
+        """Whether the batch's versions can be read from events, and so need no snapshots."""
+        return not (changed.needs_older_events or self._spans_too_long(changed))
 
     def _repeated_deletions(self, chain: Chain, reset: Reset) -> list[Reset]:
-        """Deletions that the batch repeats. A reader who looks for the last state must pass their
-        versions, and cannot tell an empty one from a pruned one without a snapshot.
+        """The deletions that are directly followed by another deletion.
+
+        Each needs a snapshot. A reader that searches for the last state must pass these versions,
+        and without a snapshot it cannot tell an empty version from a pruned one.
         """
         first = reset.first or reset
         if chain.pointers or chain.base is None or not chain.version or first.erases:
             return reset.repeated
+        # The chain has a version but no snapshots, so its base may be a deletion, too.
         base = Reset(head=chain.base, events_offset=self._batch.start, restored=chain.restored)
         return [base, *reset.repeated] if first.repeats(base) else reset.repeated
 
     def _snapshot_of(self, reset: Reset) -> Snapshot:
         agent = restored_agent(reset.head, reset.restored)
-        return full_snapshot(agent, events_offset=reset.events_offset, **self._stamp)
+        return full_snapshot(agent, events_offset=reset.events_offset, **self._origin)
 
-    def gap(self, dirty: ChangedAgent, reason: str) -> SnapshotPlan:
-        """Plan an agent with a change that cannot be read: an increment that extends no head. So
-        nothing proves the agent's state until it is replaced.
+    def gap(self, changed: ChangedAgent, reason: str) -> SnapshotPlan:
+        """Plan an agent with a change that cannot be read.
+
+        The plan has an increment that extends no head, so the agent's state cannot be verified
+        until it is replaced.
         """
         log.error(
             "agent %r: no snapshot proves its state: %s; see %s",
-            dirty.head.agent_id, Content(reason),
-            suggested("repair", dirty.head.agent_id, dry_run=True),
+            changed.head.agent_id, Content(reason),
+            suggested("repair", changed.head.agent_id, dry_run=True),
         )  # fmt: skip
-        chain = dirty.chain
+        chain = changed.chain
         missing = increment(
-            dirty.head,
+            changed.head,
             from_version=chain.version,
             from_hash=NO_RECORD,
             change_count=0,
             payload=pack_patches([]),
-            events_offset=dirty.segments[-1].events_offset,
-            **self._stamp,
+            events_offset=changed.segments[-1].events_offset,
+            **self._origin,
         )
-        return SnapshotPlan(dirty=dirty, kept=chain.pointers, new=[missing])
+        return SnapshotPlan(changed=changed, kept=chain.pointers, new=[missing])
 
     def _decide(self, chain: Chain, sizes: Sequence[int]) -> Decision:
         if chain.restored:
@@ -264,33 +294,29 @@ class Planner:
             return FULL
         return self._strategy.decide(chain.pointers, sum(sizes), chain.changed_fields)
 
-    def _full(self, draft: Draft) -> SnapshotPlan | None:
-        dirty, chain = draft.dirty, draft.chain
+    def _plan_full(self, draft: SnapshotDraft) -> SnapshotPlan | None:
+        """Plan a full snapshot. Returns None if the state is unreadable, invalid or too large."""
+        changed, chain = draft.changed, draft.chain
         try:
-            agent, rebuilt = self._agent(draft)
+            agent, rebuilt = self._final_state(draft)
             until = draft.segments[-1].events_offset
-            snapshot = full_snapshot(agent, events_offset=until, **self._stamp)
+            snapshot = full_snapshot(agent, events_offset=until, **self._origin)
             validate(agent.document, agent.head.agent_id, packed=True)
         except RetryableError:
             raise
         except HeadwaterError as error:
-            self._cannot(dirty, str(error))
+            self._note_failed_full(changed, str(error))
             return None
-        if len(snapshot.payload) > self._limits.full_bytes:
-            limit = self._limits.full_bytes
-            self._cannot(dirty, f"it has {len(snapshot.payload):,} bytes; the limit is {limit:,}")
+        limit = self._limits.full_bytes
+        if len(snapshot.payload) > limit:
+            self._note_failed_full(
+                changed, f"it has {len(snapshot.payload):,} bytes; the limit is {limit:,}"
+            )
             return None
-        dirty.chain.full_failures = 0
-        # The versions between the old chain and this snapshot end the old chain, or form a chain
-        # from the empty state if there is none. If they are large compared with the state they are
-        # left out: their events have them, which retention keeps for a day, and longer for
-        # checkpoints.
-        first = draft.segments[0].head.version > chain.version + 1 or len(draft.segments) > 1
-        bound = max(_ENDING_BYTES, _ENDING_SHARE * len(snapshot.payload))
-        costly = sum(draft.sizes) > bound and self._events_suffice(dirty)
-        ending = [] if costly or not (chain.pointers or first) else self._increments(draft, 0).new
+        changed.chain.full_failures = 0
+        ending = self._ending_before_full(draft, snapshot)
         return SnapshotPlan(
-            dirty=dirty,
+            changed=changed,
             kept=(),
             dropped=(*draft.dropped, *chain.pointers),
             new=[snapshot],
@@ -299,23 +325,45 @@ class Planner:
             rebuilt=rebuilt,
         )
 
-    def _ending(self, dirty: ChangedAgent) -> list[Snapshot]:
-        """The last increments of the chain before the agent's state was reset. Without any, a
-        snapshot of the first of several resets, if the events after it extend no other.
+    def _ending_before_full(self, draft: SnapshotDraft, full: Snapshot) -> list[Snapshot]:
+        """The snapshots of the versions between the old chain and a new ``full`` snapshot. They end
+        the old chain, or form a chain from the empty state if there is no old one.
+
+        They are left out if they are large compared with the state. Those versions can be read from
+        their events, which retention keeps for a day, and longer for checkpoints.
         """
-        chain, reset = dirty.chain, dirty.reset
-        segments = _with_changes(reset.before if reset else (), chain.version)
-        if not segments:
-            if reset is None or reset.first is None or not dirty.needs_older_events:
-                return []
-            return [] if reset.first in reset.repeated else [self._snapshot_of(reset.first)]
-        return self._extension(dirty, chain, self._batch.start, segments)
+        chain, segments = draft.chain, draft.segments
+        has_versions_between = segments[0].head.version > chain.version + 1 or len(segments) > 1
+        if not chain.pointers and not has_versions_between:
+            return []
+        limit = max(_ENDING_BYTES, _ENDING_SHARE * len(full.payload))
+        if sum(draft.sizes) > limit and self._events_suffice(draft.changed):
+            return []
+        return self._plan_increments(draft, merge=0).new
+
+    def _ending_before_reset(self, changed: ChangedAgent) -> list[Snapshot]:
+        """The last increments of the chain that a reset has ended.
+
+        If there are none and the batch has several resets, this is a snapshot at the first reset,
+        provided that the events after that reset have no other snapshot to extend.
+        """
+        chain, reset = changed.chain, changed.reset
+        if reset is None:
+            return []
+        if segments := _with_changes(reset.before, chain.version):
+            return self._extension(changed, chain, self._batch.start, segments)
+        if reset.first is None or not changed.needs_older_events:
+            return []
+        if reset.first in reset.repeated:
+            return []  # `before_deletion` plans a snapshot of each repeated deletion
+        return [self._snapshot_of(reset.first)]
 
     def _extension(
-        self, dirty: ChangedAgent, chain: Chain, since: int, segments: list[ChainSegment]
+        self, changed: ChangedAgent, chain: Chain, since: int, segments: list[ChainSegment]
     ) -> list[Snapshot]:
-        draft = Draft(
-            dirty=dirty,
+        """The snapshots that extend ``chain`` by ``segments``, without any merge."""
+        draft = SnapshotDraft(
+            changed=changed,
             chain=chain,
             since=since,
             dropped=(),
@@ -323,34 +371,35 @@ class Planner:
             sizes=_payload_sizes(segments),
             decision=INCREMENT,
         )
-        return self._increments(draft, 0).new
+        return self._plan_increments(draft, merge=0).new
 
-    def _agent(self, draft: Draft) -> tuple[FoldedAgent, bool]:
+    def _final_state(self, draft: SnapshotDraft) -> tuple[FoldedAgent, bool]:
         """The agent at the end of the batch, and whether it was rebuilt from its events."""
-        dirty, chain, target = draft.dirty, draft.chain, draft.segments[-1]
+        changed, chain, target = draft.changed, draft.chain, draft.segments[-1]
         try:
-            agent = self._reader.prove(dirty.head.agent_id, chain)
+            agent = self._reader.read_verified(changed.head.agent_id, chain)
         except PROOF_ERRORS as error:
             if not self.may_rebuild:
                 raise
-            log.error("agent %r: %s; rebuilding it from events", dirty.head.agent_id, error)
-            return self._reader.rebuild(dirty.key, chain, target), True
+            log.error("agent %r: %s; rebuilding it from events", changed.head.agent_id, error)
+            return self._reader.rebuild(changed.key, chain, target), True
         for segment in draft.segments:
             apply_all(agent, map(decode_stored, filter(None, segment.patches)))
         agent.head = target.head
         return agent, False
 
-    def _cannot(self, dirty: ChangedAgent, reason: str) -> None:
-        chain = dirty.chain
+    def _note_failed_full(self, changed: ChangedAgent, reason: str) -> None:
+        """Log why there is no full snapshot, and back off from further attempts."""
+        chain = changed.chain
         chain.full_failures += 1
-        chain.skip_fulls = int(back_off(chain.full_failures, 2, _MOST_SKIPS))
+        chain.skip_fulls = int(back_off(chain.full_failures, 2, _MOST_SKIPPED_FULLS))
         log.error(
             "no full snapshot of agent %r at version %d: %s; writing increments only",
-            dirty.head.agent_id, dirty.head.version, Content(reason),
+            changed.head.agent_id, changed.head.version, Content(reason),
         )  # fmt: skip
 
-    def _within_limit(self, chain: Chain, merge: int, sizes: Sequence[int]) -> int:
-        """``merge``, reduced so that the merged increment stays below the limit."""
+    def _merge_within_limit(self, chain: Chain, merge: int, sizes: Sequence[int]) -> int:
+        """Reduce ``merge`` so that the merged increment stays within the size limit."""
         if len(sizes) > 1:
             return 0
         room = self._limits.increment_bytes - sum(sizes)
@@ -362,41 +411,49 @@ class Planner:
             fitting += 1
         return fitting
 
-    def _increments(self, draft: Draft, merge: int) -> SnapshotPlan:
-        dirty, chain = draft.dirty, draft.chain
+    def _plan_increments(self, draft: SnapshotDraft, merge: int) -> SnapshotPlan:
+        """Plan an increment for each segment. The first is merged with the last ``merge``
+        increments of the chain.
+        """
+        changed, chain = draft.changed, draft.chain
         payloads = [payload_of(segment.patches) for segment in draft.segments]
-        plan = SnapshotPlan(dirty=dirty, kept=chain.pointers)
-        version, start = chain.version, chain.hash
+        plan = SnapshotPlan(changed=changed, kept=chain.pointers)
+        from_version, from_hash = chain.version, chain.hash
         if chain.base is not None:
-            begun = restored_agent(chain.base, chain.restored)
-            plan.new.append(full_snapshot(begun, events_offset=draft.since, **self._stamp))
+            # The chain has no snapshot yet, and must begin with a full one.
+            at_base = restored_agent(chain.base, chain.restored)
+            plan.new.append(full_snapshot(at_base, events_offset=draft.since, **self._origin))
             plan.previous = draft.dropped
-        older = self._older(dirty, chain, merge)
+        older = self._read_for_merge(changed, chain, merge)
         if older:
-            version, start = older[0].from_version, older[0].from_hash
-            payloads[0] = merge_payloads([s.payload for s in older] + payloads[:1])[1]
-            plan.kept, plan.dropped = chain.pointers[:-merge], chain.pointers[-merge:]
+            from_version, from_hash = older[0].from_version, older[0].from_hash
+            older_payloads = [snapshot.payload for snapshot in older]
+            _, payloads[0] = merge_payloads([*older_payloads, payloads[0]])
+            plan.kept = chain.pointers[:-merge]
+            plan.dropped = chain.pointers[-merge:]
             plan.merged = merge
         plan.changed_fields = self._count_fields(chain.changed_fields, plan.merged, payloads)
         for segment, payload in zip(draft.segments, payloads, strict=True):
             snapshot = increment(
                 segment.head,
-                from_version=version,
-                from_hash=start,
-                change_count=int.from_bytes(payload[1:5], "big"),
+                from_version=from_version,
+                from_hash=from_hash,
+                change_count=int.from_bytes(payload[1:5], "big"),  # the length of the array
                 payload=payload,
                 events_offset=segment.events_offset,
-                **self._stamp,
+                **self._origin,
             )
             plan.new.append(snapshot)
-            version, start = snapshot.to_version, snapshot.to_hash
+            from_version, from_hash = snapshot.to_version, snapshot.to_hash
         return plan
 
     def _count_fields(
         self, before: Sequence[int], merged: int, payloads: Iterable[bytes]
     ) -> tuple[int, ...]:
-        """The fields changed by each of the last increments, after the last ``merged`` of those
-        before were merged with the first of ``payloads``.
+        """How many fields each of the chain's last increments changes, after this commit.
+
+        ``before`` has the counts of the stored increments. The last ``merged`` of them have become
+        part of the first of ``payloads``.
         """
         wanted = self._strategy.counted
         if not wanted:
@@ -404,48 +461,49 @@ class Planner:
         kept = before[: max(0, len(before) - merged)]
         return (*kept, *map(changed_fields, payloads))[-wanted:]
 
-    def _older(self, dirty: ChangedAgent, chain: Chain, merge: int) -> list[Snapshot]:
-        """The last ``merge`` increments of the chain; none if one of them is invalid."""
+    def _read_for_merge(self, changed: ChangedAgent, chain: Chain, merge: int) -> list[Snapshot]:
+        """Read the last ``merge`` increments of the chain. Empty if one of them is invalid."""
         if not merge:
             return []
+        agent_id = changed.head.agent_id
         pointers = chain.pointers[-merge:]
         try:
-            older = [self._reader.snapshots.read(dirty.head.agent_id, p) for p in pointers]
+            older = [self._reader.snapshots.read(agent_id, pointer) for pointer in pointers]
             for snapshot, following in zip(older, [*older[1:], None], strict=True):
                 check_payload(snapshot)
-                reached = following.from_hash if following is not None else chain.hash
-                if snapshot.to_hash != reached:
+                next_hash = following.from_hash if following is not None else chain.hash
+                if snapshot.to_hash != next_hash:
                     raise InvalidState(
                         f"snapshot {snapshot.snapshot_id!r} does not lead to the next one", "chain"
                     )
         except PROOF_ERRORS as error:
-            log.error("agent %r: increments not merged: %s", dirty.head.agent_id, error)
+            log.error("agent %r: increments not merged: %s", agent_id, error)
             return []
         return older
 
 
 def _payload_sizes(segments: Iterable[ChainSegment]) -> list[int]:
     """The sizes of the segments' payloads, without making them."""
-    return [len(_EMPTY) + segment.size_bytes for segment in segments]
+    return [len(_EMPTY_PAYLOAD) + segment.size_bytes for segment in segments]
 
 
 def payload_of(patches: Sequence[bytes]) -> bytes:
-    """The payload of an increment with these patches.
+    """The payload of an increment with these patches. Empty patches are left out.
 
-    Bytes that are not exactly one MessagePack value would shift all later patches in the array.
-    Such bytes and patches that are nested too deeply apply to no state. Neither does nil, which
-    replaces both. Leaves out empty patches.
+    Bytes that are not exactly one MessagePack value would shift all later patches in the array, so
+    nil replaces them. Nil also replaces a patch that is nested too deeply. This does not change the
+    state, since neither such a patch nor nil applies.
     """
-    return pack_patches([patch if _is_sound(patch) else _NIL for patch in patches if patch])
+    return pack_patches([patch if _is_one_value(patch) else _NIL for patch in patches if patch])
 
 
 def changed_fields(payload: bytes) -> int:
     """How many fields of the state an increment's payload changes."""
-    found: set[str] = set()
+    fields: set[str] = set()
     for patch in split_patches(payload):
         with suppress(UndecodableRecord):  # it changes nothing
-            found.update(str(op[1][0]) for op in decode_patch(patch) if _has_path(op))
-    return len(found)
+            fields.update(str(op[1][0]) for op in decode_patch(patch) if _has_path(op))
+    return len(fields)
 
 
 def _has_path(op: object) -> bool:
@@ -453,9 +511,9 @@ def _has_path(op: object) -> bool:
     return type(op) is tuple and len(op) > 1 and type(op[1]) is list and bool(op[1])
 
 
-def _is_sound(patch: bytes) -> bool:
+def _is_one_value(patch: bytes) -> bool:
     try:
-        _one_value(shallow(patch))
+        _decode_one_value(shallow(patch))
     except msgspec.DecodeError:
         return False
     return True
@@ -463,16 +521,17 @@ def _is_sound(patch: bytes) -> bool:
 
 def _with_changes(segments: Sequence[ChainSegment], version: int) -> list[ChainSegment]:
     """The segments that change the version."""
-    found = []
+    changing = []
     for segment in segments:
         if segment.head.version != version:
-            found.append(segment)
+            changing.append(segment)
             version = segment.head.version
-    return found
+    return changing
 
 
 def _without_full(chain: Chain, new_bytes: int) -> Decision:
+    """The decision while no full snapshot can be made: merge once the chain is long."""
     if len(chain.pointers) < LONGEST_CHAIN:
         return INCREMENT
-    sizes = [p.size + RECORD_BYTES for p in chain.pointers[1:]]
+    sizes = [pointer.size + RECORD_BYTES for pointer in chain.pointers[1:]]
     return Decision(merge=newest(sizes, new_bytes + RECORD_BYTES))

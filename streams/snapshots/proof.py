@@ -15,10 +15,10 @@ from headwater.log.snapshots.integrity import PROOF_ERRORS, fold_chain
 from headwater.log.snapshots.reader import SnapshotReader
 
 from .store import SnapshotStore
-from .tracked import Chain, ChainSegment, ChangedAgent, Reset
+from .tracked import Chain, ChainSegment, ChangedAgent, EarlierReset, Reset
 
 
-class StateReader:
+class CommitReader:
     """Reads states of one partition for a commit. ``skips`` are the digests of skipped records."""
 
     def __init__(
@@ -31,12 +31,13 @@ class StateReader:
         self._store = store
         self._skips = skips
 
-    def prove(self, agent_id: str, chain: Chain) -> FoldedAgent:
+    def read_verified(self, agent_id: str, chain: Chain) -> FoldedAgent:
         """The agent at the end of its chain. Raises one of ``PROOF_ERRORS``."""
         if chain.base is not None:
             return restored_agent(chain.base, chain.restored)
-        read = self.snapshots.read
-        *_, (agent, _) = fold_chain(read(agent_id, pointer) for pointer in chain.pointers)
+        snapshots = (self.snapshots.read(agent_id, pointer) for pointer in chain.pointers)
+        *_, last_step = fold_chain(snapshots)
+        agent, _ = last_step
         if agent.head.hash != chain.hash:
             raise InvalidState("the snapshots do not lead to the indexed head", "chain")
         return agent
@@ -47,50 +48,61 @@ class StateReader:
 
         Raises :class:`Unprovable` if the events do not lead there either.
         """
-        agent_id, start = key.decode(), None
+        agent_id = key.decode()
         agent = new_agent(agent_id)
-        with suppress(*PROOF_ERRORS):
-            read = self.snapshots.read
-            for found, snapshot in fold_chain(read(agent_id, p) for p in chain.pointers):
-                agent, start = found, snapshot.events_offset
+        start = None
+        with suppress(*PROOF_ERRORS):  # keep what the snapshots before an invalid one have given
+            snapshots = (self.snapshots.read(agent_id, pointer) for pointer in chain.pointers)
+            for verified, snapshot in fold_chain(snapshots):
+                agent = verified
+                start = snapshot.events_offset
         for batch in self._store.read_events(start, target.events_offset):
             for message in batch:
-                if message.key() == key:
-                    try:
-                        change = parse(key, message.value(), self._skips)
-                    except PROOF_ERRORS:
-                        continue  # a dead letter
-                    offset = offset_of(message)
-                    fold(agent, joined(agent.head, change, offset, self._read_parts))
+                if message.key() != key:
+                    continue
+                try:
+                    change = parse(key, message.value(), self._skips)
+                except PROOF_ERRORS:
+                    continue  # a dead letter
+                fold(agent, joined(agent.head, change, offset_of(message), self._read_parts))
         if agent.head.hash != target.head.hash:
             raise Unprovable(f"the events of agent {agent_id!r} do not lead to its head")
         return agent
 
-    def with_whole_patches(self, dirty: ChangedAgent) -> ChangedAgent:
-        """``dirty`` with large patches whole. Raises :class:`Unprovable` if a part was deleted."""
-        agent_id, reset = dirty.head.agent_id, dirty.reset
+    def with_whole_patches(self, changed: ChangedAgent) -> ChangedAgent:
+        """A copy of ``changed`` in which each large patch is joined from its parts.
 
-        def whole(patch: bytes, until: int) -> bytes:
+        Raises :class:`Unprovable` if a part was deleted.
+        """
+        agent_id = changed.head.agent_id
+
+        def join_patch(patch: bytes, until: int) -> bytes:
             large = decode_large(patch, until)
             return patch if large is None else join(large, agent_id, self._read_parts)
 
-        def all_whole(segments: Iterable[ChainSegment]) -> list[ChainSegment]:
-            return [
-                replace(each, patches=[whole(patch, each.events_offset) for patch in each.patches])
-                for each in segments
-            ]
+        def join_segments(segments: Iterable[ChainSegment]) -> list[ChainSegment]:
+            whole = []
+            for segment in segments:
+                patches = [join_patch(patch, segment.events_offset) for patch in segment.patches]
+                whole.append(replace(segment, patches=patches))
+            return whole
 
-        def whole_reset(each: Reset) -> Reset:
-            return replace(each, restored=whole(each.restored, each.events_offset))
+        def join_restored(reset: Reset) -> Reset:
+            return replace(reset, restored=join_patch(reset.restored, reset.events_offset))
 
+        reset = changed.reset
         if reset is not None:
             try:
-                before = all_whole(reset.before)
-                between = [(whole_reset(each), all_whole(after)) for each, after in reset.between]
+                before = join_segments(reset.before)
+                between = [
+                    EarlierReset(join_restored(earlier.reset), join_segments(earlier.segments))
+                    for earlier in reset.between
+                ]
             except Unprovable:  # only the versions before the reset are lost
                 before, between = [], []
-            reset = replace(whole_reset(reset), before=before, between=between)
-        return replace(dirty, reset=reset, segments=all_whole(dirty.segments), in_parts=False)
+            reset = replace(join_restored(reset), before=before, between=between)
+        segments = join_segments(changed.segments)
+        return replace(changed, reset=reset, segments=segments, in_parts=False)
 
     def _read_parts(self, agent_id: str, offsets: Sequence[int]) -> Mapping[int, bytes]:
         return self._store.fetch_events(offsets)

@@ -34,7 +34,9 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decision:
-    """A full snapshot, or an increment merged with the ``merge`` newest ones of the chain."""
+    """Write a ``full`` snapshot, or else an increment that is merged with the ``merge`` newest
+    increments of the chain.
+    """
 
     full: bool = False
     merge: int = 0
@@ -46,28 +48,29 @@ INCREMENT = Decision()
 
 @runtime_checkable
 class SnapshotStrategy(Protocol):
-    """Decides from the agent's chain, a full snapshot and its increments, and from the payload
-    bytes of the new changes. Called only if there is a chain.
-
-    ``counted``: the number of last increments for which it needs to know how many fields of the
-    state they changed. Counting takes some microseconds a change, so most strategies have 0.
+    """Chooses an agent's next snapshot, given its chain (a full snapshot and its increments) and
+    the payload bytes of its new changes. A strategy is called only for an agent that has a chain.
     """
 
     @property
     def counted(self) -> int:
-        """See above."""
+        """For how many of the last increments the strategy needs to know the number of state fields
+        that they changed. Counting takes some microseconds per change, so most strategies return 0.
+        """
 
     def decide(
         self, chain: Sequence[Pointer], new_bytes: int, changed_fields: Sequence[int]
     ) -> Decision:
-        """What to write next. ``changed_fields`` are those of the last increments."""
+        """Choose what to write next. ``changed_fields`` has the number of fields that each of the
+        last increments changed.
+        """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChainLength:
-    """A full snapshot if the chain has more than ``longest`` increments, or if the last ``counted``
-    ones (or as many as there are) changed more than ``share`` of the state's fields on average;
-    else an increment.
+    """Writes a full snapshot if the chain has more than ``longest`` increments, or if the last
+    ``counted`` increments (or as many as there are) changed more than ``share`` of the state's
+    fields on average. Otherwise it writes an increment.
     """
 
     longest: int = 10
@@ -92,11 +95,14 @@ class ChainLength:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outweigh:
-    """A full snapshot when the increments exceed ``factor`` times its bytes. Until then increments,
-    at most ``increments`` of them: a new one is merged with the newest ones, as many as necessary,
-    and then as long as the next older one is at most ``ratio`` times as large as those before
-    together. So sizes grow geometrically towards the old end, and each byte is rewritten a
-    logarithmic number of times.
+    """Writes a full snapshot when the increments would exceed ``factor`` times the bytes of the
+    last full one.
+
+    Until then it writes increments, and keeps at most ``increments`` of them. A new increment is
+    merged with as many of the newest ones as this limit requires. The merge also takes in each next
+    older increment that is at most ``ratio`` times as large as all that is merged so far. So sizes
+    grow geometrically towards the old end, and each byte is rewritten a logarithmic number of
+    times.
 
     The defaults were chosen with recorded runs and a commit after every change: compared with the
     bytes of the events, 0.89 times as many are kept and 2.26 times as many written, and a recovery
@@ -112,17 +118,21 @@ class Outweigh:
         self, chain: Sequence[Pointer], new_bytes: int, changed_fields: Sequence[int]
     ) -> Decision:
         """What to write next."""
-        sizes = [p.size + RECORD_BYTES for p in chain]
-        new = new_bytes + RECORD_BYTES
-        if sum(sizes[1:]) + new > self.factor * sizes[0]:
+        sizes = [pointer.size + RECORD_BYTES for pointer in chain]
+        full_size, increment_sizes = sizes[0], sizes[1:]
+        new_size = new_bytes + RECORD_BYTES
+        if sum(increment_sizes) + new_size > self.factor * full_size:
             return FULL
-        too_many = max(0, len(sizes) - self.increments)
-        return Decision(merge=newest(sizes[1:], new, self.ratio, too_many))
+        too_many = max(0, len(increment_sizes) + 1 - self.increments)
+        return Decision(merge=newest(increment_sizes, new_size, self.ratio, least=too_many))
 
 
 def newest(sizes: Sequence[int], new: int, ratio: float = 2.0, least: int = 4) -> int:
-    """The number of the last ``sizes`` to merge with ``new``, see :class:`Outweigh`."""
-    gathered, count = new, 0
+    """How many of the last ``sizes`` to merge with an increment of ``new`` bytes: ``least`` if
+    there are that many, and more by ``ratio`` as in :class:`Outweigh`.
+    """
+    gathered = new
+    count = 0
     for size in reversed(sizes):
         if count >= least and size > ratio * gathered:
             break
@@ -135,13 +145,15 @@ def newest(sizes: Sequence[int], new: int, ratio: float = 2.0, least: int = 4) -
 class Budget:
     """Limits the predicted time to read a chain to ``rto_ms``, and writes as little as possible.
 
-    Writes an increment while the chain fits into the budget and has at most ``increments``. Beyond
-    that it merges the newest ones as :class:`Outweigh` does. If that is not enough, it merges as
-    many as necessary, unless they exceed ``share`` of the full snapshot's bytes: then it writes a
-    full one. So a long budget leads to few full snapshots, and a short one to short chains.
+    It writes an increment while the chain fits into the budget and has at most ``increments`` of
+    them. Beyond that, it merges the newest increments as :class:`Outweigh` does. If that is not
+    enough, it merges as many as necessary. If those exceed ``share`` of the full snapshot's bytes,
+    it writes a full snapshot instead. So a long budget leads to few full snapshots, and a short one
+    to short chains.
 
-    If a full snapshot alone exceeds the budget, ``otherwise`` decides. ``rates`` are those of one
-    recovery. The time for the tail of events comes on top.
+    If a full snapshot alone exceeds the budget, the strategy ``otherwise`` decides. ``rates``
+    describe the speed of one recovery. The budget does not include the time to read the tail of
+    events.
     """
 
     rto_ms: float
@@ -154,7 +166,7 @@ class Budget:
 
     @property
     def counted(self) -> int:
-        """As many as the other strategy needs."""
+        """The same as for the strategy ``otherwise``."""
         return self.otherwise.counted
 
     def decide(
@@ -166,13 +178,15 @@ class Budget:
             return self.otherwise.decide(chain, new_bytes, changed_fields)
         if len(sizes) <= self.increments and self.fits([*sizes, new_bytes]):
             return INCREMENT
-        weights, new = [size + RECORD_BYTES for size in sizes[1:]], new_bytes + RECORD_BYTES
-        growing = newest(weights, new, self.ratio, 0)
-        if growing and self.fits(_merged(sizes, growing, new_bytes)):
-            return Decision(merge=growing)
+        increment_sizes = [size + RECORD_BYTES for size in sizes[1:]]
+        new_size = new_bytes + RECORD_BYTES
+        by_ratio = newest(increment_sizes, new_size, self.ratio, least=0)
+        if by_ratio and self.fits(_merged(sizes, by_ratio, new_bytes)):
+            return Decision(merge=by_ratio)
         # Larger merges would soon be rewritten, so they must be small compared with a full
         # snapshot.
-        for merge in range(newest(weights, new, self.ratio, self.least), len(sizes)):
+        fewest = newest(increment_sizes, new_size, self.ratio, self.least)
+        for merge in range(fewest, len(sizes)):
             merged = _merged(sizes, merge, new_bytes)
             if merge == 0 or merged[-1] > self.share * sizes[0]:
                 break
@@ -227,12 +241,12 @@ def make_strategy(
 
 
 def _installed(name: str) -> SnapshotStrategy:
-    for described, made in installed_plugins(ENTRY_POINTS, name):
-        if not isinstance(made, SnapshotStrategy):
+    for described, strategy in installed_plugins(ENTRY_POINTS, name):
+        if not isinstance(strategy, SnapshotStrategy):
             raise ConfigError(
-                f"{described}: makes a {type(made).__name__}, which lacks `counted` or `decide`"
+                f"{described}: makes a {type(strategy).__name__}, which lacks `counted` or `decide`"
             )
-        return made
+        return strategy
     raise ConfigError(
         f"unknown strategy {name!r}; use one of {', '.join(STRATEGIES)}, or install a package with "
         f"an entry point of that name in the group {ENTRY_POINTS}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,21 +28,28 @@ class Position(msgspec.Struct):
 
 @dataclass(slots=True)
 class Chain:
-    """The snapshots of one agent, which lead to ``version`` and ``hash``. Only commits change it.
-
-    If there are none, ``base`` is the head at ``version`` and ``hash``, and its state is the one
-    that ``restored``, the patch of a RESTORE, makes from the empty document. ``changed_fields`` are
-    those of the last increments, if the strategy counts them.
+    """The snapshots of one agent, which lead to ``version`` and ``hash``. Only commits change a
+    chain.
     """
 
     pointers: tuple[Pointer, ...]
     version: int
     hash: bytes
     base: Head | None
+    """The head at ``version`` and ``hash`` if there are no snapshots, otherwise None."""
     restored: bytes = b""
+    """The patch of a RESTORE. Applied to the empty document, it gives the state at ``base``."""
     changed_fields: tuple[int, ...] = ()
+    """How many fields each of the last increments changed, if the strategy counts them."""
     full_failures: int = 0
+    """How many attempts at a full snapshot have failed in a row."""
     skip_fulls: int = 0
+    """The back-off after such a failure: how many more commits must not attempt a full snapshot."""
+
+    @classmethod
+    def starting_at(cls, head: Head, restored: bytes = b"") -> Chain:
+        """A chain without snapshots, whose base is ``head``."""
+        return cls((), head.version, head.hash, head, restored)
 
 
 class Tracked(MovingHead):
@@ -65,27 +73,36 @@ class Tracked(MovingHead):
         self.key = key
         self.chain = chain
         self.deletion: Deletion | None = None
-        """Its last deletion without erasure since it was loaded. The pages may lack that."""
+        """The last deletion without erasure since the agent was loaded. The pages may lack it."""
         self.dirty = False
+        """Whether the agent is part of the next harvest."""
         self.listed: AgentFacts | None = None
-        """What its rows in the lists are of; None before its first entry."""
+        """The facts behind the agent's rows in the lists; None before its first index entry."""
         self.marked_version = marked_version
+        """The version of the last checkpoint."""
         self.marked_at = marked_at
+        """When the current checkpoint interval began, in ms since 1970; 0 if unknown."""
         self.marks: list[Checkpoint] = []
+        """The checkpoints for the next commit."""
         self.prev = prev
+        """The chain hash before the last record, if that record is a claim."""
         self.start_hash = head.hash
-        self._empty()
+        """The chain hash at the last harvest, or when the agent was loaded."""
+        self._clear_pending()
 
-    def _empty(self) -> None:
+    def _clear_pending(self) -> None:
         self.patches: list[bytes] = []
+        """The patches of the current increment."""
         self.pending_bytes = 0
         self.sealed: list[ChainSegment] = []
+        """The pending increments before the current one."""
         self.reset: Reset | None = None
         self.in_parts = False
+        """Whether a pending patch is large, and so only refers to its parts."""
 
     @property
     def has_changes(self) -> bool:
-        """Whether it has versions with content that are not harvested yet."""
+        """Whether the agent has versions with content that are not harvested yet."""
         return bool(self.patches or self.sealed or (self.reset and self.reset.restored))
 
     def seal(self, offset: int) -> None:
@@ -101,22 +118,27 @@ class Tracked(MovingHead):
         self.pending_bytes = 0
 
     def begin_anew(self, offset: int, restored: bytes, *, erases: bool) -> None:
-        """The record at ``offset`` deleted the agent, or replaced its state by the patch
-        ``restored``. Earlier pending patches end the old chain, unless it ``erases`` them.
+        """Begin a new chain, because the record at ``offset`` deleted the agent, or replaced its
+        state by the patch ``restored``.
+
+        The patches that were pending before will end the old chain, unless the record ``erases``
+        them.
         """
-        earlier, in_parts = self.reset, self.in_parts
-        before = self.sealed if earlier is None else earlier.before
-        repeated = [] if earlier is None else earlier.repeated
-        between = [] if earlier is None else earlier.between
-        if earlier is not None:
-            between.append((replace(earlier, between=[]), self.sealed))  # no reference cycle
-        self._empty()
-        self.in_parts = in_parts
         reset = Reset(head=self.head, events_offset=offset + 1, restored=restored, erases=erases)
-        if earlier is not None and reset.repeats(earlier):
-            repeated.append(earlier)
+        earlier = self.reset
+        if earlier is None:
+            before, repeated, between = self.sealed, [], []
+        else:
+            before, repeated, between = earlier.before, earlier.repeated, earlier.between
+            # The copy has no `between`, which would be a reference cycle.
+            between.append(EarlierReset(replace(earlier, between=[]), self.sealed))
+            if reset.repeats(earlier):
+                repeated.append(earlier)
         if not erases:
             reset = replace(reset, before=before, repeated=repeated, between=between)
+        in_parts = self.in_parts
+        self._clear_pending()
+        self.in_parts = in_parts
         self.reset = reset
 
     def mark(self, checkpoint: Checkpoint) -> None:
@@ -129,22 +151,23 @@ class Tracked(MovingHead):
     def harvest(self, next_offset: int) -> ChangedAgent:
         """Return the pending changes, and begin the next batch."""
         self.seal(next_offset)
-        dirty = ChangedAgent(
+        changed = ChangedAgent(
             key=self.key,
             chain=self.chain,
             segments=self.sealed,
             reset=self.reset,
             marks=self.marks,
-            marked=(self.marked_version, self.marked_at),
+            marked_version=self.marked_version,
+            marked_at=self.marked_at,
             prev=self.prev,
             in_parts=self.in_parts,
             start_hash=self.start_hash,
         )
-        self._empty()
-        self.start_hash = dirty.head.hash
+        self._clear_pending()
+        self.start_hash = changed.head.hash
         self.marks = []
         self.dirty = False
-        return dirty
+        return changed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,65 +182,80 @@ class ChainSegment:
     events_offset: int
 
 
+class EarlierReset(NamedTuple):
+    """A reset that is not the last of its batch, and the segments up to the next reset."""
+
+    reset: Reset
+    segments: list[ChainSegment]
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reset:
-    """A deletion or replacement of an agent's state: the head and offset after it, the patch that
-    makes the new state from the empty one, and the patches that were pending ``before``.
-    ``between`` are the batch's earlier ones, each with the patches after it, and ``repeated`` its
-    deletions whose next version is a deletion, too. None of these goes back beyond an erasure.
+    """A deletion or replacement of an agent's state.
+
+    ``before``, ``repeated`` and ``between`` never reach back beyond an erasure.
     """
 
     head: Head
+    """The head after the record."""
     events_offset: int
+    """The offset after the record."""
     restored: bytes = b""
+    """The patch that makes the new state from the empty one."""
     erases: bool = False
     before: list[ChainSegment] = field(default_factory=list)
+    """The segments that were pending before the batch's first reset."""
     repeated: list[Reset] = field(default_factory=list, repr=False, compare=False)
-    between: list[tuple[Reset, list[ChainSegment]]] = field(
-        default_factory=list, repr=False, compare=False
-    )
+    """The batch's deletions whose next version is a deletion, too."""
+    between: list[EarlierReset] = field(default_factory=list, repr=False, compare=False)
+    """The batch's earlier resets, oldest first."""
 
     @property
     def first(self) -> Reset | None:
-        """The earliest other one of the batch."""
-        return self.between[0][0] if self.between else None
+        """The earliest reset of the batch, unless that is this one."""
+        return self.between[0].reset if self.between else None
 
     def repeats(self, earlier: Reset) -> bool:
-        """Whether both are deletions, without a version in between."""
+        """Whether this reset and ``earlier`` are both deletions, without a version in between."""
         is_next = self.head.version == earlier.head.version + 1
         return is_next and not (self.restored or earlier.restored)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangedAgent:
-    """A changed agent, with one segment or more.
-
-    ``reset`` if its state was deleted or replaced before them. ``marks`` are checkpoints to write,
-    ``marked`` are version and time of the last one. ``prev`` is the chain hash before the last
-    record, if that is a claim. ``in_parts`` if it has large patches that are not joined yet.
-    ``start_hash`` is the chain hash before the batch.
-    """
+    """An agent's changes in one batch."""
 
     key: bytes
     chain: Chain
     segments: list[ChainSegment]
+    """Never empty."""
     reset: Reset | None
+    """Set if the state was deleted or replaced before ``segments``."""
     marks: list[Checkpoint] = field(default_factory=list)
-    marked: tuple[int, int] = (0, 0)
+    """The checkpoints to write."""
+    marked_version: int = 0
+    marked_at: int = 0
+    """The version and time of the last checkpoint, for the index entry."""
     prev: bytes | None = None
+    """The chain hash before the last record, if that record is a claim."""
     in_parts: bool = False
+    """Whether there are large patches that are not joined yet."""
     start_hash: bytes = b""
+    """The chain hash before the batch."""
 
     @property
     def needs_older_events(self) -> bool:
-        """Whether records that no snapshot includes, such as a claim, precede the batch, or the
-        batch erases the snapshots. Retention may delete them, and then the batch's events alone
-        prove no state.
+        """Whether the batch's events alone are not enough to verify a state.
+
+        That is the case if the batch erases the snapshots, or if it follows records that no
+        snapshot includes, such as a claim. Retention may delete those records.
         """
         base, reset = self.chain.base, self.reset
         if reset is not None and (reset.first or reset).erases:
             return True
-        return self.start_hash != self.chain.hash or (base is not None and base.sequence > 0)
+        has_records_after_chain = self.start_hash != self.chain.hash
+        has_records_without_chain = base is not None and base.sequence > 0
+        return has_records_after_chain or has_records_without_chain
 
     @property
     def head(self) -> Head:
@@ -227,24 +265,25 @@ class ChangedAgent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """The input of one commit: the changes by the records from ``start`` up to the position.
-
-    ``events`` were processed, and ``refused`` of them not admitted; ``size_bytes`` is that of the
-    others. ``skips`` are the digests of records that operators decided to skip. ``records`` are
-    the other records of the index that changed, such as life entries; empty ones were removed.
-    ``rows`` are the changes of the lists, which ``is_complete`` as `RootPointer` says.
-    ``began_at`` is the timestamp of the first record, if it has one.
-    """
+    """The input of one commit: the changes by the records from ``start`` up to ``position``."""
 
     start: int
     position: Position
     agents: list[ChangedAgent]
     dead_letters: list[DeadLetter]
     events: int
+    """The number of records that were processed."""
     refused: int
+    """How many of the records were not admitted."""
     size_bytes: int
+    """The size of the records that were not refused."""
     skips: frozenset[bytes] = frozenset()
+    """The digests of records that operators decided to skip."""
     records: dict[bytes, bytes] = field(default_factory=dict)
+    """The other changed records of the index, such as life entries. An empty value is a removal."""
     rows: Rows = field(default_factory=dict)
+    """The changes of the lists."""
     is_complete: bool = False
+    """As in `RootPointer`."""
     began_at: int = 0
+    """The timestamp of the first record, if it has one."""
