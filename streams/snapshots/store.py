@@ -13,6 +13,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Protocol
 
 from confluent_kafka import Message, Producer
@@ -69,15 +70,15 @@ log = logging.getLogger("headwater.compactor")
 
 TRANSACTION_TIMEOUT_MS = 60_000
 _ATTEMPTS = 6
-_TOGETHER_S = 1.0
-"""A partition without a leader holds up the takeovers of the others for no longer."""
+_SHARED_CHECK_S = 1.0
+"""The longest time for which a partition without a leader delays the takeovers of the others."""
 # Reading up to so many records that are not needed is cheaper than starting again after them.
 _GAP = 16
 # From more records than this on, reading far ahead pays.
 _SHORT_RUN = 256
 _UNFINISHED = stage_prefix(LifeStage.ROUTED), stage_prefix(LifeStage.ASLEEP)
-_LARGE = 50_000
-"""Index partitions with more offsets are read whole one at a time, to limit memory."""
+_LARGE_INDEX = 50_000
+"""Index partitions with more offsets than this are rebuilt one at a time, to limit memory."""
 
 # For some megabytes in a row. Little read-ahead, because records after them are not needed.
 _RUNS = clients.SCANS | {
@@ -89,25 +90,26 @@ _RUNS = clients.SCANS | {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Committed:
-    """The content of an index partition: position, the decisions to skip events by offset, and
-    the ``records`` about agents that are not ``older``, by key; empty for a tombstone.
-    ``is_complete`` is as in `RootPointer`. ``checkpoint_keys`` reads the keys that the partition
-    of ``checkpoints`` has by then, with those of tombstones.
-    """
+    """The committed content of an index partition."""
 
     position: Position
     records: dict[bytes, bytes]
+    """The records about agents that ``older`` lacks, by key. An empty value is a tombstone."""
     skips: dict[int, Skip] = field(default_factory=dict)
+    """The decisions to skip events, by offset."""
     older: OlderIndex | None = None
+    """The pages and lists. If None, ``records`` has all records."""
     is_complete: bool = False
+    """As in `RootPointer`."""
     checkpoint_keys: Callable[[], Iterable[bytes]] = lambda: ()
+    """Reads the keys that the partition of ``checkpoints`` has when called, with tombstones."""
     waits: WaitReview = field(default_factory=WaitReview, compare=False)
 
 
 def committed_in(
     index: Mapping[bytes, bytes], checkpoint_keys: Callable[[], Iterable[bytes]] = lambda: ()
 ) -> Committed:
-    """Sort the newest values of an index partition."""
+    """Build a `Committed` from the newest value of each key in an index partition."""
     position = index.get(POSITION_KEY)
     skips = [decode_skip(value) for key, value in index.items() if key.startswith(SKIP_KEY)]
     return Committed(
@@ -194,15 +196,16 @@ def decode_position(value: bytes) -> Position:
 
 
 class Readers:
-    """Consumers that all ``partitions`` of a process share, and what outlasts their stores."""
+    """The consumers that all partitions of a process share, and the state that outlasts a store."""
 
     def __init__(self, config: Config, partitions: int, cache_bytes: int = CACHE_BYTES) -> None:
         self.partitions = partitions
         self.cached_pages = CacheShares.of(cache_bytes, partitions).pages
-        """For each partition."""
+        """How many pages each partition may cache."""
         self.damaged: set[int] = set()
         """The partitions whose pages and lists have to be built anew."""
         self.rebuilding = threading.Lock()
+        """Held while a large partition is rebuilt."""
         self.threads = ElasticThreads(2 * partitions + 1, "compactor-reads")
         """For the reads of a takeover that need not wait for its fencing."""
         self.points = ReaderPool(config, clients.POINT_READS)
@@ -212,30 +215,32 @@ class Readers:
         self.scans = ReaderPool(config, clients.SCANS)
         self.undecided = ReaderPool(config, clients.UNDECIDED)
         self.check_position = PositionCheck(self.points, self.undecided)
-        self._together: dict[int, Future[set[int]]] = {}
+        self._shared_checks: dict[int, Future[set[int]]] = {}
         self.last_events: dict[int, tuple[int, int]] = {}
         """Offset and timestamp of the last event that was read, by partition."""
 
     def check_together(self, partitions: Collection[int], survey: OffsetSurvey) -> None:
-        """Begin the checks for the takeovers of several partitions, by shared requests."""
+        """Begin to check the positions of several partitions for their takeovers, in shared
+        requests.
+        """
         work = self.threads.submit(
             PositionCheck(self.points, self.undecided, survey).together, partitions
         )
-        self._together |= dict.fromkeys(partitions, work)
+        self._shared_checks |= dict.fromkeys(partitions, work)
 
     def doubt_position(self, partition: int) -> None:
-        """Have a position checked anew, unless it passes :meth:`check_together` soon."""
+        """Have a position checked again, unless it soon passes :meth:`check_together`."""
         with suppress(KeyError, TimeoutError, HeadwaterError):
-            if partition in self._together.pop(partition).result(_TOGETHER_S):
+            if partition in self._shared_checks.pop(partition).result(_SHARED_CHECK_S):
                 return
         self.points.guard.doubt_position(partition)
 
     def note_read(self, event: Message) -> None:
-        """The next position of the event's partition is anchored at it."""
+        """Note the last event that was read. Its partition's next position is anchored at it."""
         self.last_events[event.partition() or 0] = offset_of(event), event.timestamp()[1]
 
     def close(self) -> None:
-        """Close them."""
+        """Close the consumers, and retire the threads."""
         self.threads.retire()
         self.points.close()
         self.near.close()
@@ -281,7 +286,7 @@ class _PagedIndex:
 
 
 @dataclass(slots=True)
-class _Newest:
+class _NewestRecords:
     """The newest values in a range of an index partition, and their offsets."""
 
     values: dict[bytes, bytes] = field(default_factory=dict)
@@ -291,13 +296,16 @@ class _Newest:
 
     def take(self, messages: list[Message]) -> None:
         for message in messages:
-            if (key := message.key() or b"") == POSITION_KEY:
-                self.pointer, self.anchor = pointer_in(message), anchor_in(message)
+            key = message.key() or b""
+            if key == POSITION_KEY:
+                self.pointer = pointer_in(message)
+                self.anchor = anchor_in(message)
             value = self.values[key] = message.value() or b""
             self.offsets[key] = offset_of(message) if value else REMOVED
 
 
 def _review_of(rows: Iterable[bytes]) -> WaitReview:
+    """A review of the unfinished hosted agents among these rows of the lists."""
     return WaitReview(key_in(row) for row in rows if row.startswith(_UNFINISHED))
 
 
@@ -317,7 +325,8 @@ class KafkaStore:
         check: Callable[[int], None] = lambda _: None,
     ) -> None:
         self._check = check
-        self._anchor, self._snapshots_end = Anchor(), 0
+        self._anchor = Anchor()
+        self._snapshots_end = 0
         self._config = config
         self._partition = partition
         self._readers = readers
@@ -333,7 +342,9 @@ class KafkaStore:
         lists = IndexLists(PageReader(readers.points, partition, cached, kept_rows=cached))
         self._pages = PageWriter(lists, NO_ROOT, 0, {})
         self._older = _PagedIndex(lists, partition, readers.damaged)
-        self._is_complete = self._has_root = False
+        self._is_complete = False
+        self._wrote_root = False
+        """Whether the current transaction has written a new root of the pages."""
         self._waits = WaitReview()
         self._writer = TransactionalWriter(self._make_producer, self._timeout_s, doing)
 
@@ -353,8 +364,9 @@ class KafkaStore:
         """Fence a former writer, and read what it committed since the root of the pages. Builds
         pages and lists anew if they cannot be continued.
         """
-        index, threads = self._readers.scans.topic("index"), self._readers.threads
-        checked = threads.submit(self._check_anew)
+        index = self._readers.scans.topic("index")
+        threads = self._readers.threads
+        checked = threads.submit(self._recheck_position)
         ends = threads.submit(index.range, self._partition)
         self._writer.take_over(self._index)
         checked.result()
@@ -363,21 +375,25 @@ class KafkaStore:
         start = find_tail(index, self._partition, first, until)
         if start is not None and self._partition not in self._readers.damaged:
             with suppress(KeyError, UndecodableRecord):
-                return self._continue(self._read_index(start, until))
-        with self._readers.rebuilding if until - first > _LARGE else nullcontext():
+                return self._continue_pages(self._read_index(start, until))
+        is_large = until - first > _LARGE_INDEX
+        with self._readers.rebuilding if is_large else nullcontext():
             return self._rebuild(self._read_index(first, until))
 
-    def _check_anew(self) -> None:
+    def _recheck_position(self) -> None:
         self._readers.doubt_position(self._partition)
         self._check(self._partition)
 
     def anchor_at(self, anchor: Anchor) -> None:
         """After a takeover: anchor the next positions at records that this store has not seen."""
-        self._anchor, self._snapshots_end = anchor, anchor.snapshots_end
+        self._anchor = anchor
+        self._snapshots_end = anchor.snapshots_end
 
     def _write_marker(self) -> int:
-        """Write a record, and return its offset. Reading up to it makes sure that the index is
-        complete, because a leader without a quorum can report an old end of the log.
+        """Write a record to the index, and return its offset.
+
+        A leader without a quorum can report an old end of the log. Reading up to this record
+        instead makes sure that nothing is missed.
         """
         offsets: list[int] = []
         self.begin()
@@ -387,33 +403,41 @@ class KafkaStore:
         self.commit()
         return offsets[0]
 
-    def _read_index(self, start: int, until: int) -> _Newest:
-        newest = _Newest()
+    def _read_index(self, start: int, until: int) -> _NewestRecords:
+        newest = _NewestRecords()
         for batch in self._readers.scans.topic("index").batches(self._partition, start, until):
             newest.take(batch)
-        self._anchor, self._snapshots_end = newest.anchor, newest.anchor.snapshots_end
+        self.anchor_at(newest.anchor)
         return newest
 
-    def _continue(self, tail: _Newest) -> Committed:
-        """Raises `KeyError` if a record is missing."""
-        values, changes = tail.values, Rows()
+    def _continue_pages(self, tail: _NewestRecords) -> Committed:
+        """Continue the existing pages and lists from ``tail``, the records since their root.
+
+        Raises `KeyError` if a record is missing or may be outdated.
+        """
+        values = tail.values
         if tail.pointer is None and any(map(is_paged, values)):
-            raise KeyError(POSITION_KEY)
-        at, commits, self._is_complete, has_waits = tail.pointer or RootPointer(NO_ROOT, 0, False)
-        if tail.offsets.get(ROOT_KEY, NO_ROOT) != at:
+            raise KeyError(POSITION_KEY)  # records about agents, but no pointer to their root
+        pointer = tail.pointer or RootPointer(NO_ROOT, commits=0, is_complete=False)
+        self._is_complete = pointer.is_complete
+        if tail.offsets.get(ROOT_KEY, NO_ROOT) != pointer.offset:
             raise KeyError(ROOT_KEY)
-        root = PageRoot() if at == NO_ROOT else decode_root(values[ROOT_KEY])
-        for number in range(commits):
+        root = PageRoot() if pointer.offset == NO_ROOT else decode_root(values[ROOT_KEY])
+        changes = Rows()
+        for number in range(pointer.commits):
             apply_changes(changes, decode_rows(values[CHANGES_KEY + b"%d" % number]))
         lists = self._older.lists = IndexLists(self._older.lists.pages, root, changes)
-        if self._is_complete and not has_waits and self._older.rows(WAITING, limit=1):
+        if pointer.has_waits:
+            self._waits = WaitReview()
+        elif pointer.is_complete and self._older.rows(WAITING, limit=1):
             raise KeyError(WAITING)  # an older compactor may have left these rows outdated
-        self._waits = _review_of(
-            () if has_waits else (row for prefix in _UNFINISHED for row in self._older.rows(prefix))
-        )
-        self._pages = PageWriter(lists, at, commits, tail.offsets)
+        else:
+            unfinished = chain.from_iterable(map(self._older.rows, _UNFINISHED))
+            self._waits = _review_of(unfinished)
+        self._pages = PageWriter(lists, pointer.offset, pointer.commits, tail.offsets)
         self._pages.add_skips(value for key, value in values.items() if key.startswith(SKIP_KEY))
-        return self._committed(values | {decode_skip(each).key: each for each in root.skips})
+        skips_in_root = {decode_skip(value).key: value for value in root.skips}
+        return self._committed(values | skips_in_root)
 
     def _committed(self, values: Mapping[bytes, bytes]) -> Committed:
         committed = committed_in(values, self._checkpoint_keys)
@@ -422,46 +446,52 @@ class KafkaStore:
         )
 
     def _checkpoint_keys(self) -> Iterator[bytes]:
-        """Waits for open transactions, which hide the commits after them."""
+        """The keys of ``checkpoints``. Waits for open transactions, which hide later commits."""
         _, end = self._readers.undecided.topic("checkpoints").range(self._partition)
         for message in self._readers.scans.topic("checkpoints").scan(self._partition, None, end):
             yield message.key() or b""
 
-    def _rebuild(self, index: _Newest) -> Committed:
+    def _rebuild(self, index: _NewestRecords) -> Committed:
+        """Build and commit new pages and lists from ``index``, which is the whole partition."""
         log.info("index[%d]: building its pages from %d keys", self._partition, len(index.values))
-        own = {key: v for key, v in index.values.items() if key.startswith(SKIP_KEY)}
-        own[POSITION_KEY] = index.values.get(POSITION_KEY) or encode_position(
+        skips = {key: value for key, value in index.values.items() if key.startswith(SKIP_KEY)}
+        position = index.values.get(POSITION_KEY) or encode_position(
             self._partition, Position(), self._config.node_id
         )
+        has_waits = index.pointer is not None and index.pointer.has_waits
+        is_complete = index.pointer is not None and index.pointer.is_complete
         rows, records = rebuilt(index.values, self._readers.partitions)
         self._pages = PageWriter(IndexLists(self._older.lists.pages), NO_ROOT, 0, index.offsets)
-        self._pages.add_skips(value for key, value in own.items() if key != POSITION_KEY)
-        self._waits = _review_of(() if index.pointer and index.pointer.has_waits else rows)
+        self._pages.add_skips(skips.values())
+        self._waits = WaitReview() if has_waits else _review_of(rows)
         records |= self._deletions()
         self.begin()
         for key, value in records.items():
             if index.values.get(key) != value:
                 self.put_index(key, value)
-        self.put_rows(rows, is_complete=bool(index.pointer and index.pointer.is_complete))
-        self._put_position(own[POSITION_KEY], with_root=True)
+        self.put_rows(rows, is_complete=is_complete)
+        self._put_position(position, with_root=True)
         self.settle()
         self.commit()
         self._readers.damaged.discard(self._partition)
-        return self._committed(own)
+        # The new pages have all records about agents.
+        return self._committed(skips | {POSITION_KEY: position})
 
     def _deletions(self) -> dict[bytes, bytes]:
-        """The copies of the deletions in ``checkpoints``, by key."""
+        """Read the deletions in ``checkpoints``. Returns them by their keys in the index."""
+        # Read up to a marker, for the same reason as in `_write_marker`.
         offsets: list[int] = []
-        self.begin()  # a marker, as in the index
+        self.begin()
         self._put(self._checkpoints, OWNER_KEY, None, offsets.append)
         self.settle()
         self.commit()
         topic = self._readers.scans.topic("checkpoints")
-        return {
-            copy_key(key): value
-            for message in topic.scan(self._partition, None, offsets[0] + 1)
-            if is_deletion_key(key := message.key() or b"") and (value := message.value())
-        }
+        deletions = {}
+        for message in topic.scan(self._partition, None, offsets[0] + 1):
+            key = message.key() or b""
+            if is_deletion_key(key) and (value := message.value()):
+                deletions[copy_key(key)] = value
+        return deletions
 
     def begin(self) -> None:
         """Begin a transaction."""
@@ -487,22 +517,26 @@ class KafkaStore:
         if key == POSITION_KEY:
             self._put_position(value)
         else:
-            self._put_noted(key, value)
+            self._put_to_index(key, value)
 
     def _put_position(self, value: bytes | None, *, with_root: bool = False) -> None:
         with self._older.checked():
-            self._has_root = self._pages.update(self, is_due=with_root)
+            self._wrote_root = self._pages.update(self, is_due=with_root)
         pointer = RootPointer(
-            self._pages.at, self._pages.commits, self._is_complete, self._waits.is_harvested
+            offset=self._pages.root_offset,
+            commits=self._pages.commits,
+            is_complete=self._is_complete,
+            has_waits=self._waits.is_harvested,
         )
-        event = self._readers.last_events.get(self._partition, self._anchor[:2])
-        anchor = Anchor(*event, self._snapshots_end)
+        anchored_event = self._anchor.offset, self._anchor.timestamp
+        offset, timestamp = self._readers.last_events.get(self._partition, anchored_event)
+        anchor = Anchor(offset, timestamp, self._snapshots_end)
         headers = [(ROOT_HEADER, encode_pointer(pointer)), (ANCHOR_HEADER, anchor.encode())]
-        self._put_noted(POSITION_KEY, value, headers)
+        self._put_to_index(POSITION_KEY, value, headers)
 
-    def _put_noted(self, key: bytes, value: bytes | None, headers: Headers = None) -> None:
+    def _put_to_index(self, key: bytes, value: bytes | None, headers: Headers = None) -> None:
         self._pages.unsettled += 1
-        written = partial(self._pages.note, key, value)
+        written = partial(self._pages.note_written, key, value)
         self._writer.put(self._index, self._partition, key, value, written, headers=headers)
 
     def put_rows(self, changes: Rows, *, is_complete: bool) -> None:
@@ -535,8 +569,9 @@ class KafkaStore:
         """Commit the transaction."""
         self._readers.points.guard.check(now=True)
         self._writer.commit()
-        self._older.lists, self._older.is_current = self._pages.lists, self._has_root
-        self._has_root = False
+        self._older.lists = self._pages.lists
+        self._older.is_current = self._wrote_root
+        self._wrote_root = False
 
     def fetch_snapshots(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
         """The values of snapshots records by offset, without those that do not exist.
@@ -544,12 +579,18 @@ class KafkaStore:
         Commits write their snapshots side by side: reading many of them one by one would transfer
         most of the partition many times over.
         """
-        found: dict[int, bytes] = {}
-        dense = {at for run in runs(offsets, _GAP) if len(run) > _SHORT_RUN for at in run}
-        for pool, some in (self._readers.runs, dense), (self._readers.points, {*offsets} - dense):
-            if some:
-                found |= pool.topic("snapshots").pick_values(self._partition, some)
-        return found
+        in_long_runs: set[int] = set()
+        for run in runs(offsets, _GAP):
+            if len(run) > _SHORT_RUN:
+                in_long_runs.update(run)
+        scattered = set(offsets) - in_long_runs
+        readers = self._readers
+        values: dict[int, bytes] = {}
+        if in_long_runs:
+            values |= readers.runs.topic("snapshots").pick_values(self._partition, in_long_runs)
+        if scattered:
+            values |= readers.points.topic("snapshots").pick_values(self._partition, scattered)
+        return values
 
     def fetch_events(self, offsets: Sequence[int]) -> Mapping[int, bytes]:
         """The values of events by offset, without deleted ones."""
@@ -579,13 +620,13 @@ def take_over_and_write(
 ) -> None:
     """Take a partition over from its compactor for one transaction, which ``write`` fills.
 
-    The compactor takes the partition back after a pause. If that ends the transaction, this tries
-    again: the compactor pauses twice as long each time. ``write`` must expect that a transaction
-    before was committed nevertheless.
+    The compactor takes the partition back after a pause, which doubles each time. If that ends the
+    transaction, this function tries again. ``write`` must allow for an earlier attempt that was
+    committed despite its error.
     """
     readers = Readers(config, connect_topics(config))
     try:
-        for left in reversed(range(_ATTEMPTS)):
+        for attempts_left in reversed(range(_ATTEMPTS)):
             store = KafkaStore(config, partition, readers, readers.check_position)
             try:
                 committed = store.take_over()
@@ -595,7 +636,7 @@ def take_over_and_write(
                 store.commit()
                 return
             except NEEDS_NEW_WRITER:
-                if not left:
+                if not attempts_left:
                     raise
             finally:
                 store.close()

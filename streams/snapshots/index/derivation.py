@@ -1,5 +1,6 @@
-"""Derives what the pages and lists need from a whole index partition: after a restore, or after a
-compactor that writes neither. Pure.
+"""Derives the content of the pages and lists from a whole index partition. Pure.
+
+This is needed after a restore, and after a compactor that writes neither pages nor lists.
 """
 
 from __future__ import annotations
@@ -23,43 +24,68 @@ from headwater.log.snapshots.full_and_incremental import decode_entry
 from headwater.log.snapshots.index_lists import ADDED, AgentFacts, Rows, rows_of
 
 UNREADABLE = AgentFacts(exists=True)
-"""Of an agent whose entry is undecodable."""
+"""The facts of an agent whose index entry is undecodable."""
 
 
 def facts_of(head: Head, marked_version: int, own_policy: bytes) -> AgentFacts:
-    """Of an agent whose last checkpoint is at ``marked_version``."""
-    return AgentFacts(head.exists, head.owned, head.version > marked_version, bool(own_policy))
+    """The facts of an agent whose last checkpoint is at ``marked_version``."""
+    return AgentFacts(
+        exists=head.exists,
+        is_owned=head.owned,
+        is_unmarked=head.version > marked_version,
+        has_policy=bool(own_policy),
+    )
 
 
 def rebuilt(index: Mapping[bytes, bytes], partitions: int) -> tuple[Rows, dict[bytes, bytes]]:
-    """All rows of the lists, and the records to write with them. An agent that has had a record or
-    a message since it fell asleep is awake in these, and a lost life entry owes its derivation.
+    """Return all rows of the lists, and the index records to write with them.
+
+    The records wake each agent that has had a record or a message since it fell asleep. They also
+    mark each lost life entry, so that the reconciler derives it again.
     """
     rows: Rows = {}
     records: dict[bytes, bytes] = {}
     keys = {key.removeprefix(LIFE_KEY).removeprefix(POLICY_KEY) for key in index}
-    slept = {value for key, value in index.items() if key.startswith(SLEEPER_KEY)}
-    for key in (each for each in keys if each and not each.startswith(b"!") and not is_inbox(each)):
-        life, own = life_in(index.get(LIFE_KEY + key, b"")), index.get(POLICY_KEY + key, b"")
-        if (entry := _entry(index, key)) is not None:
-            facts = facts_of(entry.head, entry.checkpoint_version, own)
-        else:
-            facts = UNREADABLE if index.get(key) else AgentFacts(has_policy=bool(own))
-        if life is LOST_LIFE or (key in slept and facts.exists and not index.get(LIFE_KEY + key)):
-            records[LIFE_KEY + key] = encode_life(life := LOST_LIFE)
+    have_slept = {value for key, value in index.items() if key.startswith(SLEEPER_KEY)}
+    for key in keys:
+        if not key or key.startswith(b"!") or is_inbox(key):
+            continue
+        encoded_life = index.get(LIFE_KEY + key, b"")
+        life = life_in(encoded_life)
+        entry = _entry(index, key)
+        facts = _facts_in(index, key, entry)
+        # An agent that has slept must have had a life entry.
+        lacks_life = key in have_slept and facts.exists and not encoded_life
+        if life is LOST_LIFE or lacks_life:
+            life = LOST_LIFE
+            records[LIFE_KEY + key] = encode_life(life)
         elif life.sleep is not None:
             inbox = inbox_id(key.decode(), partitions).encode()
             if _still_sleeps(life, entry, _entry(index, inbox)):
                 records[SLEEPER_KEY + inbox] = key
             else:
-                records[LIFE_KEY + key] = encode_life(life := life.awake())
+                life = life.awake()
+                records[LIFE_KEY + key] = encode_life(life)
         rows.update(dict.fromkeys(rows_of(key, facts, life), ADDED))
     return rows, dict(sorted(records.items()))
 
 
+def _facts_in(index: Mapping[bytes, bytes], key: bytes, entry: IndexEntry | None) -> AgentFacts:
+    """An agent's facts. ``entry`` is None if its index entry is missing or undecodable."""
+    own_policy = index.get(POLICY_KEY + key, b"")
+    if entry is not None:
+        return facts_of(entry.head, entry.checkpoint_version, own_policy)
+    if index.get(key):
+        return UNREADABLE
+    return AgentFacts(has_policy=bool(own_policy))
+
+
 def _entry(index: Mapping[bytes, bytes], key: bytes) -> IndexEntry | None:
+    value = index.get(key)
+    if not value:
+        return None
     try:
-        return decode_entry(value) if (value := index.get(key)) else None
+        return decode_entry(value)
     except HeadwaterError:
         return None  # reported at the agent's next event
 
@@ -67,4 +93,5 @@ def _entry(index: Mapping[bytes, bytes], key: bytes) -> IndexEntry | None:
 def _still_sleeps(life: LifeEntry, entry: IndexEntry | None, inbox: IndexEntry | None) -> bool:
     if life.sleep is None or entry is None or not life.sleep.holds(entry.head):
         return False
-    return life.sleep.inbox_version == (0 if inbox is None else inbox.head.version)
+    inbox_version = 0 if inbox is None else inbox.head.version
+    return life.sleep.inbox_version == inbox_version

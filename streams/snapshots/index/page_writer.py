@@ -14,15 +14,16 @@ from headwater.log.snapshots.index_pages import REMOVED, ROOT_KEY, PageRoot, Pag
 from headwater.recovery.pages import IndexLists, PagesOutdated
 
 TAIL = 768
-"""From so many offsets after the root on, a commit writes a new one."""
+"""A commit writes a new root if more offsets than this follow the last root."""
 MOST_ROWS = (4096, 32_768, 262_144)
+"""The most rows in each run of pages but the last. A fuller run is merged into the next."""
 MOST_LISTED = (1024, 8192, 65_536, 524_288)
-"""Rows of each run but the last. A fuller one is merged into the next."""
+"""The same for the runs of the lists."""
 LIST_PAGE_BYTES = 8192
 _CHANGES_BYTES = 128 << 10
 """A root is also due after so many bytes of changes to the lists, which each look-up reads."""
 _PAGES_A_BATCH = 4
-"""A fetch returns a whole batch of the producer."""
+"""Batches are kept small, because a fetch of one page returns the producer's whole batch."""
 _ATTEMPTS = 3
 
 
@@ -40,29 +41,37 @@ class PageOutput(Protocol):
 
 
 class PageWriter:
-    """Continues the pages and ``lists`` of a root at the offset ``at``, after which ``commits``
-    have changed the lists. ``fresh`` has the offsets of the records since then. Void after a
-    transaction that was not committed.
+    """Continues the pages and lists of the root at ``root_offset``.
+
+    ``fresh`` has the offsets of the records since that root, by key. After a transaction that was
+    not committed, the writer must be replaced.
     """
 
     def __init__(
-        self, lists: IndexLists, at: int, commits: int, fresh: Mapping[bytes, int]
+        self, lists: IndexLists, root_offset: int, commits: int, fresh: Mapping[bytes, int]
     ) -> None:
         self.lists = lists
-        """As of the last update."""
-        self.at, self.commits = at, commits
+        """The lists as of the last update."""
+        self.root_offset = root_offset
+        self.commits = commits
+        """How many commits have changed the lists since the root."""
         self._skips = set(lists.root.skips)
         self._fresh = {key: offset for key, offset in fresh.items() if index_pages.is_paged(key)}
-        self._newest = max((each for each in fresh.values() if each != REMOVED), default=at)
+        """The offsets of the records that the pages lack, by key; ``REMOVED`` for a tombstone."""
+        written = (offset for offset in fresh.values() if offset != REMOVED)
+        self._newest_offset = max(written, default=root_offset)
         self._changes: Rows = {}
+        """The changes of the lists for the next update."""
         self._changes_bytes = sum(map(len, lists.changes))
         self._first_run: bytes | None = None
+        """The rows of the first run, so that the next root need not read them. None if unknown."""
         self.unsettled = 0
         """How many records were sent, and not noted yet."""
 
-    def note(self, key: bytes, value: bytes | None, offset: int) -> None:
-        """A record was written."""
-        self._newest, self.unsettled = max(self._newest, offset), self.unsettled - 1
+    def note_written(self, key: bytes, value: bytes | None, offset: int) -> None:
+        """Note that a record was written at ``offset``."""
+        self._newest_offset = max(self._newest_offset, offset)
+        self.unsettled -= 1
         if index_pages.is_paged(key):
             self._fresh[key] = offset if value else REMOVED
         elif value and key.startswith(SKIP_KEY):
@@ -77,16 +86,19 @@ class PageWriter:
         index_lists.apply_changes(self._changes, changes)
 
     def update(self, output: PageOutput, *, is_due: bool = False) -> bool:
-        """After the records of a commit: write its changes of the lists, or a root if one is due;
-        whether it was. Raises :class:`PagesOutdated`.
+        """Write a commit's changes of the lists, or a new root if one is due. Call this after the
+        commit's other records.
+
+        Returns whether a root was written. Raises :class:`PagesOutdated`.
         """
         changes, self._changes = self._changes, {}
         if changes:
-            index_lists.apply_changes(since_root := dict(self.lists.changes), changes)
+            since_root = dict(self.lists.changes)  # a copy: other threads read the committed lists
+            index_lists.apply_changes(since_root, changes)
             self.lists = IndexLists(self.lists.pages, self.lists.root, since_root)
             self._changes_bytes += sum(map(len, changes))
-        is_long = self._newest + self.unsettled - self.at > TAIL
-        if is_due or is_long or self._changes_bytes > _CHANGES_BYTES:
+        tail_length = self._newest_offset + self.unsettled - self.root_offset
+        if is_due or tail_length > TAIL or self._changes_bytes > _CHANGES_BYTES:
             output.settle()
             self._write_root(output)
             return True
@@ -97,48 +109,64 @@ class PageWriter:
         return False
 
     def _write_root(self, output: PageOutput) -> None:
-        skips, counts = tuple(sorted(self._skips)), self.lists.counts()
-        root = PageRoot(self._merge_pages(output), skips, self._merge_lists(output), counts)
+        skips = tuple(sorted(self._skips))
+        counts = self.lists.counts()
+        page_runs = self._merge_pages(output)
+        list_runs = self._merge_lists(output)
+        root = PageRoot(runs=page_runs, skips=skips, lists=list_runs, counts=counts)
         written: list[int] = []
         output.put_page(ROOT_KEY, index_pages.encode_root(root), written.append)
         output.settle()
         self.lists = IndexLists(self.lists.pages, root)
-        self.at, self.commits, self._fresh, self._changes_bytes = written[0], 0, {}, 0
+        self.root_offset = written[0]
+        self.commits = 0
+        self._fresh = {}
+        self._changes_bytes = 0
 
     def _merge_pages(self, output: PageOutput) -> tuple[PageRun, ...]:
-        runs = [*self.lists.root.runs, *[PageRun()] * (len(MOST_ROWS) + 1)][: len(MOST_ROWS) + 1]
-        rows, level = index_pages.rows_of(self._fresh), 0
+        """Merge the fresh records, and the newest runs, into the first run with room."""
+        last_level = len(MOST_ROWS)
+        runs = list(self.lists.root.runs[: last_level + 1])
+        runs += [PageRun()] * (last_level + 1 - len(runs))
+        rows = index_pages.rows_of(self._fresh)
+        level = 0
         while True:
-            known = self._first_run if level == 0 else None
-            rows = index_pages.merged(
-                rows, _read_run(output, runs[level]) if known is None else known
-            )
-            if level == len(MOST_ROWS) or index_pages.count_rows(rows) <= MOST_ROWS[level]:
+            if level == 0 and self._first_run is not None:
+                stored = self._first_run
+            else:
+                stored = _read_run(output, runs[level])
+            rows = index_pages.merged(rows, stored)
+            if level == last_level or index_pages.count_rows(rows) <= MOST_ROWS[level]:
                 break
-            runs[level], level = PageRun(), level + 1
+            runs[level] = PageRun()
+            level += 1
         runs[level] = self._write_run(output, level, rows)
-        self._first_run = b"" if level else rows
+        self._first_run = rows if level == 0 else b""
         return tuple(runs)
 
     def _write_run(self, output: PageOutput, level: int, rows: bytes) -> PageRun:
-        """Again, if a record of another writer has come between the pages."""
+        """Write the pages of a run. They must be at consecutive offsets, so they are written again
+        if another writer's record has come between them.
+        """
         size = index_pages.count_rows(rows)
+        if not size:
+            return PageRun()
         bits = (size // index_pages.ROWS_A_PAGE).bit_length()
-        for _ in range(_ATTEMPTS if size else 0):
-            keyed = (
-                (page_key(level, n), page) for n, page in enumerate(index_pages.cut(rows, bits))
-            )
+        for _ in range(_ATTEMPTS):
+            pages = enumerate(index_pages.cut(rows, bits))
+            keyed = ((page_key(level, number), page) for number, page in pages)
             offsets = _write_pages(output, keyed)
-            if offsets[-1] - offsets[0] == len(offsets) - 1:
+            is_consecutive = offsets[-1] - offsets[0] == len(offsets) - 1
+            if is_consecutive:
                 for number, page in enumerate(index_pages.cut(rows, bits)):
                     self.lists.pages.remember((level, number), offsets[number], page)
-                return PageRun(offsets[0], bits, size)
-        if size:
-            raise Unavailable("another process keeps writing between the index's pages")
-        return PageRun()
+                return PageRun(first=offsets[0], bits=bits, rows=size)
+        raise Unavailable("another process keeps writing between the index's pages")
 
     def _merge_lists(self, output: PageOutput) -> tuple[ListRun, ...]:
-        runs, size = list(self.lists.root.lists), len(self.lists.changes)
+        """Merge the changes since the root, and the newest runs, into the first run with room."""
+        runs = list(self.lists.root.lists)
+        size = len(self.lists.changes)
         if not size:
             return tuple(runs)
         runs += [ListRun()] * (len(MOST_LISTED) + 1 - len(runs))
@@ -147,9 +175,12 @@ class PageWriter:
             if level == len(runs) - 1 or size <= MOST_LISTED[level]:
                 break
         rows = self.lists.merged(level + 1)
-        if not any(run.rows for run in runs[level + 1 :]):
+        older_runs = runs[level + 1 :]
+        if not any(run.rows for run in older_runs):
+            # No older run has a row that a removal would have to hide.
             rows = ((row, index_lists.ADDED) for row, change in rows if change != GONE)
-        return (*[ListRun()] * level, _write_tree(output, level, rows), *runs[level + 1 :])
+        emptied_runs = [ListRun()] * level
+        return (*emptied_runs, _write_tree(output, level, rows), *older_runs)
 
 
 def _read_run(output: PageOutput, run: PageRun) -> bytes:
@@ -170,18 +201,23 @@ def _write_pages(output: PageOutput, keyed: Iterable[tuple[bytes, bytes]]) -> li
 
 
 def _write_tree(output: PageOutput, level: int, rows: Iterable[tuple[bytes, int]]) -> ListRun:
+    """Write a run of the lists as a tree, from its leaves up to a single top page."""
     keys = (index_lists.list_key(level, number) for number in count())
     children, size = _write_layer(output, keys, rows)
+    if not size:
+        return ListRun()
     height = 0
     while len(children) > 1:
-        children, height = _write_layer(output, keys, children)[0], height + 1
-    return ListRun(children[0][1], height, size) if size else ListRun()
+        children, _ = _write_layer(output, keys, children)
+        height += 1
+    _, top_offset = children[0]
+    return ListRun(top=top_offset, height=height, rows=size)
 
 
 def _write_layer(
     output: PageOutput, keys: Iterator[bytes], rows: Iterable[tuple[bytes, int]]
 ) -> tuple[list[tuple[bytes, int]], int]:
-    """Returns the first row and the offset of each page, and the number of rows."""
+    """Write one layer of a tree. Returns each page's first row and offset, and the row count."""
     firsts: list[bytes] = []
     sizes: list[int] = []
 
@@ -196,12 +232,16 @@ def _write_layer(
 
 
 def _cut(rows: Iterable[tuple[bytes, int]]) -> Iterator[Rows]:
+    """Split rows into pages."""
     page: Rows = {}
     size_bytes = 0
     for row, value in rows:
-        page[row], size_bytes = value, size_bytes + len(row)
+        page[row] = value
+        size_bytes += len(row)
+        # With a single row in each page, the layers of a tree would never become smaller.
         if size_bytes >= LIST_PAGE_BYTES and len(page) > 1:
             yield page
-            page, size_bytes = {}, 0
+            page = {}
+            size_bytes = 0
     if page:
         yield page

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable
-from itertools import chain, filterfalse, islice
+from itertools import chain, islice
 from typing import Protocol
 
 from headwater.log.checkpoints import POLICY_KEY
@@ -17,19 +17,19 @@ _OBJECTS_BYTES = 1900
 
 
 class OlderIndex(Protocol):
-    """What a partition's pages and lists have. Raises Headwater's errors. Thread-safe."""
+    """The content of a partition's pages and lists. Raises Headwater's errors. Thread-safe."""
 
     is_current: bool
     """Whether the pages have every record of the last commit."""
 
     def check(self) -> None:
-        """Raise if any thread has missed a page or a record: a takeover builds them anew."""
+        """Raise if any thread has found a page or a record missing. A takeover repairs that."""
 
     def invalidate(self) -> None:
         """Have :meth:`check` raise."""
 
     def values(self, keys: Collection[bytes]) -> dict[bytes, bytes]:
-        """The values of those keys that have one in the pages."""
+        """The values in the pages, by key. Keys without a value are left out."""
 
     def rows(self, prefix: bytes, start: bytes = b"", limit: int | None = None) -> list[bytes]:
         """The first rows of the lists with a prefix, from ``start`` on, as of the last commit."""
@@ -39,23 +39,27 @@ class OlderIndex(Protocol):
 
 
 def _keys_of(agent: bytes) -> tuple[bytes, ...]:
+    """The keys of all index records of an agent."""
     if is_inbox(agent):
         return agent, SLEEPER_KEY + agent
     return agent, LIFE_KEY + agent, POLICY_KEY + agent
 
 
 class RecentIndex:
-    """``values`` are the records that ``older`` lacks, by key, and empty for a tombstone; all
-    records without that. An agent's records are loaded and forgotten together. For one thread, but
-    for :meth:`peek`.
+    """A cache of a partition's index records, which also collects their changes.
+
+    It begins with ``values``: the records that ``older`` lacks, or all records if ``older`` is
+    None. An empty value is a tombstone. An agent's records are loaded and evicted together. Only
+    :meth:`peek` is thread-safe.
     """
 
     def __init__(self, values: dict[bytes, bytes], older: OlderIndex | None = None) -> None:
         self.older = older
         self._values = values
         self._agents: dict[bytes, None] = {}
-        """Those that are loaded, the least recently used first."""
+        """The loaded agents, the least recently used first."""
         self._unclaimed = set(values) if older else set()
+        """The keys among the initial ``values`` whose agents are not loaded."""
         self._unpaged = set(self._unclaimed)
         """The keys that were written after the root. The pages have outdated values for them."""
         self._used: set[bytes] = set()
@@ -84,29 +88,33 @@ class RecentIndex:
         return self._values.get(prefix + agent, b"")
 
     def take_entry(self, agent: bytes) -> None:
-        """The caller holds the agent's entry from now on, until the agent is forgotten."""
+        """Free an agent's encoded entry. The caller holds the decoded one until the agent is
+        evicted.
+        """
         self._values[agent] = b""
 
     def put(self, prefix: bytes, agent: bytes, value: bytes) -> None:
         """Change a record, with the next commit."""
-        if value != (before := self.get(prefix, agent)):
+        before = self.get(prefix, agent)
+        if value != before:
             self.before.setdefault(prefix + agent, before)
             self._values[prefix + agent] = value
 
     def peek(self, prefix: bytes, agents: Collection[bytes]) -> list[bytes]:
-        """As :meth:`get` for several, from any thread. Keeps nothing."""
-        held = {prefix + agent: self._values.get(prefix + agent) for agent in agents}
-        missing = [key for key, value in held.items() if value is None]
-        found = self.older.values(missing) if self.older and missing else {}
-        return [value or found.get(key, b"") for key, value in held.items()]
+        """Like :meth:`get` for several agents, but thread-safe, and without caching anything."""
+        cached = {prefix + agent: self._values.get(prefix + agent) for agent in agents}
+        missing = [key for key, value in cached.items() if value is None]
+        paged = self.older.values(missing) if self.older and missing else {}
+        return [value or paged.get(key, b"") for key, value in cached.items()]
 
     def harvest(self, changed: Iterable[bytes]) -> dict[bytes, bytes]:
         """The records to commit, besides the entries of the ``changed`` agents."""
         before, self.before = self.before, {}
-        for agent in changed if self.older else ():
-            self._agents[agent] = self._agents.pop(agent, None)
-            self._used.add(agent)
-            self._unpaged.add(agent)
+        if self.older is not None:
+            for agent in changed:
+                self._agents[agent] = self._agents.pop(agent, None)  # now the most recently used
+                self._used.add(agent)
+                self._unpaged.add(agent)
         self._unpaged.update(before)
         return {key: self._values[key] for key, old in before.items() if self._values[key] != old}
 
@@ -116,40 +124,46 @@ class RecentIndex:
         changed: Container[bytes],
         finished_with: Callable[[bytes], Iterable[bytes]],
     ) -> set[bytes]:
-        """After a commit: drop finished agents, and all but ``kept`` others, if the pages have them
-        and they have not ``changed`` again; returns which. ``finished_with`` names the agents that
-        have finished with a given one.
+        """After a commit, evict finished agents, and all but ``kept`` of the others. Returns their
+        keys.
+
+        An agent stays if it has ``changed`` again, or if the pages lack one of its records.
+        ``finished_with`` returns the agents to count as finished, given a recently used one.
         """
         if self.older is None:
             return set()
         if self.older.is_current:
             for key in self._unclaimed:
                 del self._values[key]
-            self._unclaimed, self._unpaged = set(), set()
+            self._unclaimed = set()
+            self._unpaged = set()
         used, self._used = self._used, set()
-        self._finished -= used
-        self._finished |= self._agents.keys() & chain.from_iterable(map(finished_with, used))
+        self._finished -= used  # they may be active again
+        newly_finished = chain.from_iterable(map(finished_with, used))
+        self._finished |= self._agents.keys() & newly_finished
         surplus = len(self._agents) - len(self._finished) - self._fitting(kept)
-        oldest = islice(filterfalse(self._finished.__contains__, self._agents), max(surplus, 0))
-        gone = {
+        unfinished = (agent for agent in self._agents if agent not in self._finished)
+        oldest = islice(unfinished, max(surplus, 0))
+        evicted = {
             agent
             for agent in chain(self._finished, oldest)
             if agent not in changed and self._is_paged(agent)
         }
-        for agent in gone:
+        for agent in evicted:
             del self._agents[agent]
             for key in _keys_of(agent):
                 del self._values[key]
-        self._finished -= gone
-        return gone
+        self._finished -= evicted
+        return evicted
 
     def _fitting(self, kept: int) -> int:
         """How many of the loaded agents take as much memory as ``kept`` usual ones."""
-        # An agent's id is also in its head.
+        # Keys count twice, because an agent's id is also in its head.
         text_bytes = 2 * sum(map(len, self._values)) + sum(map(len, self._values.values()))
-        each_bytes = _OBJECTS_BYTES + text_bytes // max(len(self._agents), 1)
-        return min(kept, kept * AGENT_BYTES // each_bytes)
+        agent_bytes = _OBJECTS_BYTES + text_bytes // max(len(self._agents), 1)
+        return min(kept, kept * AGENT_BYTES // agent_bytes)
 
     def _is_paged(self, agent: bytes) -> bool:
+        """Whether the pages have the current values of all of an agent's records."""
         keys = _keys_of(agent)
         return self._unpaged.isdisjoint(keys) and self.before.keys().isdisjoint(keys)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import msgspec
 
@@ -30,8 +31,13 @@ from headwater.recovery.index import read_entry
 from ..store import Committed, KafkaStore, take_over_and_write
 from .recent import RecentIndex
 
-_Proved = tuple[Head, tuple[Pointer, ...], int]
-"""The head at the end of a chain of snapshots, the chain, and the offset of the next event."""
+
+class _VerifiedChain(NamedTuple):
+    """A chain of snapshots, the head at its end, and the offset of the first event after it."""
+
+    head: Head
+    pointers: tuple[Pointer, ...]
+    events_offset: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,11 +53,12 @@ class UnreadableEntry:
 def find_unreadable_entry(config: Config, partitions: int, agent_id: str) -> UnreadableEntry | None:
     """The agent's index entry if it is undecodable, else None.
 
-    Raises :class:`Unprovable` if snapshots and events do not prove a replacement.
+    Raises :class:`Unprovable` if snapshots and events are not enough to verify a replacement.
     """
     recovery = Recovery(config, partitions)
     try:
-        key, partition = agent_id.encode(), recovery.partition_of(agent_id)
+        key = agent_id.encode()
+        partition = recovery.partition_of(agent_id)
         index = read_entry(recovery.scans, partition, key, recovery.skips)
         value = index.entries.get(key)
         if value is None:
@@ -80,13 +87,13 @@ def replace_entry(config: Config, unreadable: UnreadableEntry) -> None:
     over again and reads it. Raises :class:`Conflict` if the entry has changed meanwhile.
     """
     entry = unreadable.replacement
-    key, replacement = entry.head.agent_id.encode(), encode_entry(entry)
+    key = entry.head.agent_id.encode()
+    replacement = encode_entry(entry)
 
     def write(store: KafkaStore, committed: Committed) -> None:
-        if RecentIndex(committed.records, committed.older).get(b"", key) not in (
-            unreadable.value,
-            replacement,
-        ):
+        stored = RecentIndex(committed.records, committed.older).get(b"", key)
+        # The replacement is stored already if an earlier attempt was committed after all.
+        if stored not in (unreadable.value, replacement):
             raise Conflict(f"the index entry of agent {entry.head.agent_id!r} was replaced already")
         store.put_index(key, replacement)
 
@@ -96,67 +103,91 @@ def replace_entry(config: Config, unreadable: UnreadableEntry) -> None:
 def entry_at(
     agent_id: str, position: int, snapshots: Mapping[int, Snapshot], events: Events
 ) -> IndexEntry:
-    """The agent's index entry at offset ``position`` of events, the compactor's.
+    """Derive the agent's index entry as of the compactor's ``position`` in events.
 
-    ``snapshots`` are all that exist, by offset. Raises :class:`Unprovable` if records of the agent
-    are or may be missing.
+    ``snapshots`` are all of the agent's snapshots, by offset. Raises :class:`Unprovable` if records
+    of the agent are or may be missing.
     """
     head, pointers, start = _newest_chain(agent_id, snapshots)
-    reached, prev, following = head.hash, None, head
-    complete = events.first <= start
+    snapshot_hash = head.hash
+    prev = None
+    # `head` stops at `position`. `latest` continues, as later records can show that none is lost.
+    latest = head
+    is_complete = events.first <= start
     for event in events.own:
         change = event.change
-        if event.offset < start or admit(following, change) is not Admission.ADMITTED:
+        if event.offset < start or admit(latest, change) is not Admission.ADMITTED:
             continue
-        following = advance(following, change)
+        latest = advance(latest, change)
         # Records other than claims extend the one before them, so none is missing in between.
-        complete |= change.kind != "CLAIM"
+        is_complete |= change.kind != "CLAIM"
         if event.offset >= position:
             continue
         if change.kind in PATCHING:
-            raise Unprovable(f"agent {agent_id!r}: no snapshot holds version {following.version}")
+            raise Unprovable(f"agent {agent_id!r}: no snapshot holds version {latest.version}")
         prev = head.hash if change.kind == "CLAIM" else None
-        head = following
+        head = latest
         if change.kind == "DELETE":
-            pointers, reached = (), head.hash
-    if not complete:
+            pointers = ()
+            snapshot_hash = head.hash
+    if not is_complete:
         raise Unprovable(
             f"agent {agent_id!r}: events after its last snapshot were deleted, and one of "
             "them may have been a claim"
         )
     if head.record == NO_RECORD and head.nonce is not None:
         head = _with_owner(head, events)
-    return IndexEntry(head, reached, pointers, prev=prev)
+    return IndexEntry(head, snapshot_hash, pointers, prev=prev)
 
 
-def _newest_chain(agent_id: str, snapshots: Mapping[int, Snapshot]) -> _Proved:
-    """The chain of snapshots that leads to the newest version."""
-    ordered = sorted(snapshots.items(), key=lambda item: item[1].to_version)
-    steps = {(s.from_version, s.from_hash): (o, s) for o, s in ordered if s.kind == INCREMENTAL}
-    best: _Proved = genesis(agent_id), (), 0
-    for offset, base in reversed(ordered):
-        if best[0].version == ordered[-1][1].to_version:
+def _newest_chain(agent_id: str, snapshots: Mapping[int, Snapshot]) -> _VerifiedChain:
+    """The chain of valid snapshots that leads to the newest version."""
+    best = _VerifiedChain(genesis(agent_id), pointers=(), events_offset=0)
+    by_version = sorted(snapshots, key=lambda offset: snapshots[offset].to_version)
+    newest_version = max((snapshot.to_version for snapshot in snapshots.values()), default=0)
+    increments = {}
+    for offset in by_version:  # of two increments from the same head, the longer one stays
+        snapshot = snapshots[offset]
+        if snapshot.kind == INCREMENTAL:
+            increments[snapshot.from_version, snapshot.from_hash] = offset
+    for offset in reversed(by_version):
+        if best.head.version == newest_version:
             break
-        if base.kind != INCREMENTAL and not is_held_key(base.snapshot_id.encode()):
-            with suppress(*PROOF_ERRORS):  # an older chain may lead to the same version
-                best = max(best, _climb(offset, base, steps), key=lambda proved: proved[0].version)
+        base = snapshots[offset]
+        if base.kind == INCREMENTAL or is_held_key(base.snapshot_id.encode()):
+            continue
+        with suppress(*PROOF_ERRORS):  # an older chain may lead to the same version
+            chain = _chain_from(offset, snapshots, increments)
+            if chain.head.version > best.head.version:
+                best = chain
     return best
 
 
-def _climb(
-    offset: int, base: Snapshot, steps: Mapping[tuple[int, bytes], tuple[int, Snapshot]]
-) -> _Proved:
-    """The chain that begins with ``base``. Raises one of ``PROOF_ERRORS``."""
-    agent, chain = start_agent(base), [(offset, base)]
-    while (step := steps.get((agent.head.version, agent.head.hash))) is not None:
-        extend_agent(agent, step[1])
-        chain.append(step)
-    pointers = [Pointer(at, s.from_version, s.to_version, len(s.payload)) for at, s in chain]
-    return agent.head, tuple(pointers), chain[-1][1].events_offset
+def _chain_from(
+    base_offset: int, snapshots: Mapping[int, Snapshot], increments: Mapping[tuple[int, bytes], int]
+) -> _VerifiedChain:
+    """Verify the chain that begins with the full snapshot at ``base_offset``.
+
+    ``increments`` has the offsets of increments, by the version and hash that they extend. Raises
+    one of ``PROOF_ERRORS``.
+    """
+    agent = start_agent(snapshots[base_offset])
+    offsets = [base_offset]
+    while (offset := increments.get((agent.head.version, agent.head.hash))) is not None:
+        extend_agent(agent, snapshots[offset])
+        offsets.append(offset)
+    pointers = tuple(_pointer_to(snapshots[offset], offset) for offset in offsets)
+    return _VerifiedChain(agent.head, pointers, snapshots[offsets[-1]].events_offset)
+
+
+def _pointer_to(snapshot: Snapshot, offset: int) -> Pointer:
+    return Pointer(offset, snapshot.from_version, snapshot.to_version, len(snapshot.payload))
 
 
 def _with_owner(head: Head, events: Events) -> Head:
-    """Add the owner, whose records have its node, incarnation and lease; snapshots do not."""
+    """Add the owner's node, incarnation and lease to a head. Snapshots lack them, so they are taken
+    from one of the owner's records.
+    """
     for event in events.own:
         change = event.change
         if (change.epoch, change.nonce) == (head.epoch, head.nonce):
