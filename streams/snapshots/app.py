@@ -45,6 +45,7 @@ def run(
     start; ``chain`` has figures for "chain-length". With ``json_stats`` the last line on stdout is
     a JSON object with statistics. Raises Headwater's errors that no retry can resolve.
     """
+    # This validates the arguments before any rates are measured.
     chosen = make_strategy(strategy, rto_ms=rto_ms, chain=chain)
     if rto_ms is not None:
         chosen = make_strategy(strategy, rto_ms=rto_ms, rates=measured_rates(config))
@@ -67,8 +68,8 @@ def monitor_of(compactor: Compactor, config: Config) -> Monitor:
 
 
 def measured_rates(config: Config) -> Rates:
-    """The rates of recoveries by this process, measured for about a second. Typical ones if there
-    are no agents, or if Kafka is unavailable.
+    """Measure this process's recovery rates, for about a second. Returns typical rates if there are
+    no agents, or if Kafka is unavailable.
     """
     try:
         recovery = Recovery(config, connect_topics(config), follow_index=True)

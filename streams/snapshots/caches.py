@@ -19,7 +19,7 @@ _SNAPSHOT_SLACK = 1.25
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CacheShares:
-    """All partitions share ``snapshot_bytes``. Each one keeps so many ``agents`` and ``pages``."""
+    """All partitions share ``snapshot_bytes``. ``agents`` and ``pages`` are per partition."""
 
     snapshot_bytes: int
     agents: int

@@ -48,7 +48,7 @@ from .checkpoints.isolation import IsolatedNodes
 from .commit import CommitSettings, Counts
 from .idle import QUIET_S, EventWatch
 from .lag import Lag
-from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitTurns, PartitionTask, Timing
+from .partition import LONG_S, LONGEST_S, SHORT_S, Bounds, CommitSlots, PartitionTask, Timing
 from .planner import SPAN_MS, Limits
 from .routes.reconciler import Reconciler
 from .store import KafkaStore, Readers, SnapshotStore
@@ -57,15 +57,20 @@ from .strategy import Outweigh, SnapshotStrategy
 log = logging.getLogger("headwater.compactor")
 
 # More records would leave the processor's cache before they are admitted.
-_AT_ONCE = 400
-_FULL_S, _COMMIT_TRIPS = 0.5, 6
+_RECORDS_A_POLL = 400
+# How long a full partition may wait for its commit before it is paused: these seconds, and the time
+# for this many round trips to the brokers.
+_FULL_S = 0.5
+_COMMIT_TRIPS = 6
 _QUIET_TRIPS = 4
-_FULL_LOOK_S = 0.002
+_FULL_POLL_S = 0.002
 _REPORT_S = 30.0
-_LAG_S, _RESTING_LAG_S = 1.0, 3.0
+_LAG_S = 1.0
+_RESTING_LAG_S = 3.0
+"""The time between updates of the lag while all partitions are committed up to their ends."""
 _POLL_S = 0.2
 _OFFSETS_S = 0.5
-_AGAIN_S = 0.5
+_MISSING_RETRY_S = 0.5
 """How long to wait before reading a partition again whose leader lacks the next event."""
 # Less read-ahead for each partition than a reader of a single one has. A shorter backoff would cost
 # 15 us an event, because the client then polls its full queue for room.
@@ -74,8 +79,11 @@ _TUNING = clients.SCANS | {
     "fetch.queue.backoff.ms": 50,
     "fetch.min.bytes": 128 << 10,
 }
-_FETCHES_A_BEAT, _SHORTEST_FETCH_S, _LONGEST_FETCH_S = 5, 0.05, 0.2
-"""Brokers answer for many records at once. The wait delays wakes and takeovers."""
+# A fetch waits for a fifth of the heartbeat interval, within these bounds. The wait lets brokers
+# return many records at once, but it delays wakes and takeovers.
+_FETCHES_A_BEAT = 5
+_SHORTEST_FETCH_S = 0.05
+_LONGEST_FETCH_S = 0.2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,7 +107,7 @@ class CompactorStats:
     @property
     def lag(self) -> int | None:
         """Events that are not committed yet, in all partitions; None while one is unknown."""
-        lags = [p.lag for p in self.partitions.values()]
+        lags = [partition.lag for partition in self.partitions.values()]
         return None if None in lags else sum(lag for lag in lags if lag is not None)
 
 
@@ -121,15 +129,16 @@ class Compactor:
     ) -> None:
         self._config = config
         self._timing = timing or Timing()
-        if self._timing.commit_s is None and config.max_compactor_lag.total_seconds() < 3 * LONG_S:
-            # Its alert lasts until the lag is half of that.
+        # Commits must be well within the lag limit, whose alert lasts until the lag is half of it.
+        max_lag_s = config.max_compactor_lag.total_seconds()
+        if self._timing.commit_s is None and max_lag_s < 3 * LONG_S:
             self._timing = replace(self._timing, commit_s=SHORT_S)
-        self._turns = CommitTurns(min(LONGEST_S, config.max_compactor_lag.total_seconds() / 3))
+        self._slots = CommitSlots(min(LONGEST_S, max_lag_s / 3))
         self._bounds = bounds
         self._cache_bytes = cache_bytes
         self._survey = OffsetSurvey(config, soon_s=_OFFSETS_S)
         self._isolated = IsolatedNodes(config)
-        self._writing = CommitSettings(
+        self._settings = CommitSettings(
             strategy=strategy or Outweigh(),
             cache=SnapshotCache(CacheShares.of(cache_bytes, 1).snapshot_bytes),
             limits=Limits(
@@ -143,96 +152,119 @@ class Compactor:
             isolated=self._isolated,
         )
         self._topic = config.topic("events")
-        self._live: dict[int, PartitionTask] = {}
+        self._tasks: dict[int, PartitionTask] = {}
+        """The partitions that are assigned to this instance."""
         self._reading: set[int] = set()
-        self._seek: set[int] = set()
-        self._stopped: dict[int, float] = {}
+        """The partitions whose records are processed. Records of the others are discarded."""
+        self._to_seek: set[int] = set()
+        """The partitions in which reading must begin again at their next offsets."""
+        self._retry_at: dict[int, float] = {}
+        """For each partition whose leader lacked the next event: when to read it again."""
         self._full_since: dict[int, float] = {}
+        """The partitions that are full, but not paused yet. Polling stops while there is one."""
         self._active_s = 0.0
         """When records last came, or the reading of a partition began."""
         self._is_idle = False
-        """Whether the partitions that it reads are paused, and watched."""
-        self._closed_counts = Counts()
+        """Whether the group's consumer is paused, while an `EventWatch` waits for new events."""
+        self._retired_counts = Counts()
+        """The counts of the partitions that this instance no longer has."""
         self._lag = Lag(self._ends_of)
         self._report = Throttle(_REPORT_S)
-        self._lag_s = -math.inf
-        self._shown_offsets: dict[int, int | None] = {}
-        self._show_again = Throttle(_REPORT_S)
+        self._lag_updated_s = -math.inf
+        self._group_offsets: dict[int, int | None] = {}
+        """The committed offsets at the last update of the lag."""
+        self._recommit_group_offsets = Throttle(_REPORT_S)
         self._read_errors = Throttle(_REPORT_S)
         self._partitions = 0
-        self._reported = 0
+        self._reported_events = 0
         self.reconciler: Reconciler | None = None
         self.ran_s: float | None = None
-        """When its loop last ran, by ``suspended_clock``."""
+        """When the polling loop last ran, by ``suspended_clock``."""
 
     @property
     def joined(self) -> bool:
-        """Whether it is a member of its consumer group."""
+        """Whether this instance is a member of its consumer group."""
         return self.ran_s is not None and self._member.joined
 
     def run(self, stop: threading.Event) -> None:
         """Work until ``stop`` is set; then commit pending changes and leave the group.
 
-        Raises Headwater's errors that no retry can resolve: settings, topics, access rights. With
-        :class:`WrongClock` it leaves its partitions to other instances.
+        Raises the Headwater errors that no retry can resolve: wrong settings, topics or access
+        rights. It also raises :class:`WrongClock`, and so leaves its partitions to other instances.
         """
-        with ExitStack() as parts:  # also after a failed start, which the process repeats
-            self._start(parts)
+        with ExitStack() as resources:  # also after a failed start, which the process repeats
+            self._start(resources)
             while not stop.is_set():
                 self._dispatch(self._poll())
-                check_clock(self._config)  # it wakes agents, and retention goes by its times
+                # The compactor wakes agents by its clock, and retention relies on its timestamps.
+                check_clock(self._config)
                 self._tend(time.monotonic())
                 self.ran_s = suspended_clock()
         log.info("compactor %s stopped", self._config.node_id)
 
-    def _start(self, parts: ExitStack) -> None:
+    def _start(self, resources: ExitStack) -> None:
         config = self._config
         self._partitions = connect_topics(config)
         check_clock(config)
-        parts.callback(self._survey.close)
+        resources.callback(self._survey.close)
         readers = Readers(config, self._partitions, self._cache_bytes)
-        self._readers = parts.enter_context(closing(readers))
-        self._pool = parts.enter_context(ThreadPoolExecutor(2 * self._partitions + 4, "compactor"))
+        self._readers = resources.enter_context(closing(readers))
+        self._pool = resources.enter_context(
+            ThreadPoolExecutor(2 * self._partitions + 4, "compactor")
+        )
         # The first request connects the client, so that later ones are fast.
-        self._start_places(range(self._partitions))
-        self.reconciler = Reconciler(config, self._partitions, self._ledgers, self._survey.ends)
+        self._at_start_offsets(range(self._partitions))
+        self.reconciler = Reconciler(
+            config, self._partitions, self._accumulators, self._survey.ends
+        )
         self.reconciler.start()
-        parts.callback(self.reconciler.close)
+        resources.callback(self.reconciler.close)
         self._isolated.start()
-        parts.callback(self._isolated.close)
-        self._watch = parts.enter_context(closing(EventWatch(config)))
-        self._member = parts.enter_context(closing(self._join()))
-        parts.callback(self._commit_all)
+        resources.callback(self._isolated.close)
+        self._watch = resources.enter_context(closing(EventWatch(config)))
+        self._member = resources.enter_context(closing(self._join()))
+        resources.callback(self._commit_all)
         log.info(
             "compactor %s started: %d partitions, commits within %g ms",
             config.node_id, self._partitions,
-            (self._timing.commit_s or self._turns.longest_s) * 1000,
+            (self._timing.commit_s or self._slots.longest_s) * 1000,
         )  # fmt: skip
 
     def stats(self) -> CompactorStats:
         """What was done so far, and the progress of each partition."""
         counts = Counts()
-        counts.add(self._closed_counts)
-        shown = {}
-        for number, partition in sorted(self._live.copy().items()):
+        counts.add(self._retired_counts)
+        partitions = {}
+        for number, partition in sorted(self._tasks.copy().items()):
             counts.add(partition.counts)
-            end, committed = self._lag.ends.get(number), partition.committed_offset
-            shown[number] = PartitionStats(
+            end = self._lag.ends.get(number)
+            committed = partition.committed_offset
+            partitions[number] = PartitionStats(
                 phase=partition.phase.value,
                 parked=partition.parked,
                 next_offset=partition.next_offset,
                 committed_offset=committed,
-                lag=max(0, end - committed) if end is not None and committed is not None else None,
+                lag=None if end is None or committed is None else max(0, end - committed),
             )
-        return CompactorStats(counts=counts, partitions=shown)
+        return CompactorStats(counts=counts, partitions=partitions)
 
     def stages(self) -> dict[LifeStage, int]:
-        """The numbers of agents in its loaded partitions, as of their last commits."""
-        counts = [older.counts() for e in self._ledgers().values() if (older := e.index.older)]
-        return {stage: sum(each.get(stage.value, 0) for each in counts) for stage in LifeStage}
+        """The numbers of agents by stage in the loaded partitions, as of their last commits."""
+        totals = dict.fromkeys(LifeStage, 0)
+        for accumulator in self._accumulators().values():
+            if (older := accumulator.index.older) is not None:
+                counts = older.counts()
+                for stage in LifeStage:
+                    totals[stage] += counts.get(stage.value, 0)
+        return totals
 
-    def _ledgers(self) -> dict[int, ChangeAccumulator]:
-        return {n: ledger for n, each in self._live.copy().items() if (ledger := each.ledger)}
+    def _accumulators(self) -> dict[int, ChangeAccumulator]:
+        """The accumulators of the partitions that are taken over. Thread-safe."""
+        accumulators = {}
+        for number, partition in self._tasks.copy().items():
+            if (accumulator := partition.accumulator) is not None:
+                accumulators[number] = accumulator
+        return accumulators
 
     def _join(self) -> GroupMember:
         wait_s = self._config.timing.heartbeat.total_seconds() / _FETCHES_A_BEAT
@@ -255,29 +287,33 @@ class Compactor:
         return KafkaStore(self._config, partition, self._readers, self._readers.check_position)
 
     def _ends_of(self, numbers: Collection[int]) -> dict[int, int]:
-        # Not by the group's consumer, for which this request was seen to take two minutes, whatever
-        # the timeout.
+        # The group's consumer does not make this request, because it was seen to take two minutes
+        # there, whatever the timeout.
         return self._survey.ends("events", numbers)
 
     def _poll(self) -> list[Message]:
         now = time.monotonic()
         if self._full_since:
-            time.sleep(_FULL_LOOK_S)
+            time.sleep(_FULL_POLL_S)  # see `_waits_for_commit`
             return []
-        timeout_s = min([_POLL_S, *(p.idle_s(now) for p in self._live.values())])
-        has_grown = bool(self._watch.ends) and self._watch.wait(timeout_s if self._is_idle else 0)
-        messages = self._member.read(0 if self._is_idle else timeout_s, _AT_ONCE)
+        timeout_s = min([_POLL_S, *(partition.idle_s(now) for partition in self._tasks.values())])
+        # Only one of the two consumers blocks: the watch while idle, and otherwise the group's.
+        has_grown = False
+        if self._watch.ends:
+            has_grown = self._watch.wait(timeout_s if self._is_idle else 0)
+        messages = self._member.read(0 if self._is_idle else timeout_s, _RECORDS_A_POLL)
         if messages or has_grown:
             self._active_s = time.monotonic()
         return messages
 
     def _dispatch(self, messages: Iterable[Message]) -> None:
+        """Pass records to their partitions, in batches, and handle the errors among them."""
         by_partition: defaultdict[int | None, list[Message]] = defaultdict(list)
         for message in messages:
             if message.error() is None:
                 by_partition[message.partition()].append(message)
             else:
-                # Errors and ends have their place among the records.
+                # An error or an end of a partition must be handled after the records before it.
                 self._take(by_partition)
                 by_partition.clear()
                 self._handle_error(message)
@@ -287,19 +323,19 @@ class Compactor:
         for number, records in by_partition.items():
             if number in self._reading:
                 self._readers.note_read(records[-1])
-                if not self._live[number].take(records):
+                if not self._tasks[number].take(records):
                     self._read_again(number)
 
     def _read_again(self, number: int) -> None:
         log.warning("events[%d]: gap in the offsets, reading again", number)
         self._pause(number)
-        self._seek.add(number)
+        self._to_seek.add(number)
 
     def _handle_error(self, message: Message) -> None:
         error, number = message.error(), message.partition()
         if error is None:
             return
-        partition = self._live[number] if number in self._reading else None
+        partition = self._tasks[number] if number in self._reading else None
         if error.code() == KafkaError._PARTITION_EOF:
             if partition is not None and not partition.end_at(offset_of(message)):
                 self._read_again(partition.number)
@@ -316,35 +352,40 @@ class Compactor:
             log.warning("reading events: %s", error)
 
     def _handle_missing(self, partition: PartitionTask, error: KafkaError) -> None:
-        """The leader does not have the next event. Either that was deleted, or another leader has
-        it: one that was replaced, and does not know that yet, has an old end of the log.
+        """Handle a leader that does not have the next event.
+
+        Either the event was deleted, or another leader has it. A leader that was replaced, and has
+        not learned that yet, has an outdated end of the log.
         """
-        number, offset = partition.number, partition.next_offset or 0
+        number = partition.number
+        offset = partition.next_offset or 0
         self._reading.discard(number)
-        self._stopped[number] = time.monotonic() + _AGAIN_S
-        if offset < self._survey.firsts("events", [number]).get(number, 0):
+        self._retry_at[number] = time.monotonic() + _MISSING_RETRY_S
+        first_offset = self._survey.firsts("events", [number]).get(number, 0)
+        if offset < first_offset:
             reason = f"the next events were deleted before they were read: {error.str()}"
             partition.park(reason, "`headwater doctor` says how to recover its agents")
         else:
             log.warning("events[%d]: offset %d cannot be read now: %s", number, offset, error.str())
 
     def _tend(self, now: float) -> None:
-        for number, partition in self._live.items():
+        """Let each partition do what is due, and pause or resume its reading accordingly."""
+        for number, partition in self._tasks.items():
             if partition.tend(now, self._lag.ends.get(number)):
-                self._seek.add(number)
+                self._to_seek.add(number)
             if partition.wants_records:
                 self._full_since.pop(number, None)
                 if number not in self._reading:
-                    self._seek.add(number)
-            elif number in self._reading and not self._commits_soon(partition, now):
+                    self._to_seek.add(number)
+            elif number in self._reading and not self._waits_for_commit(partition, now):
                 self._pause(number)
         self._switch_consumers(now)
-        for number in tuple(self._seek):
+        for number in tuple(self._to_seek):
             self._start_reading(number)
-        if self._live and self._is_lag_due(now):
-            self._lag_s = now
+        if self._tasks and self._is_lag_due(now):
+            self._lag_updated_s = now
             self._update_lag()
-        if self._live and self._report.allow() is not None:
+        if self._tasks and self._report.allow() is not None:
             self._log_progress()
 
     def _switch_consumers(self, now: float) -> None:
@@ -354,169 +395,191 @@ class Compactor:
         if ends != self._watch.ends:
             self._watch.watch(ends)
             if self._is_idle:
-                self._seek |= self._reading
+                self._to_seek |= self._reading
                 self._is_idle = False
         elif self._watch.is_ready and not self._is_idle:
-            self._consumer.pause([self._place(number) for number in ends])
+            self._consumer.pause([self._topic_partition(number) for number in ends])
             self._is_idle = True
 
     def _idle_ends(self) -> dict[int, int]:
-        """The next offsets, if all partitions are read and at their ends; else none."""
-        if self._seek or self._reading != self._live.keys():
+        """The next offsets, if every partition is being read and is at its end; otherwise empty."""
+        if self._to_seek or self._reading != self._tasks.keys():
             return {}
-        offsets = {number: each.next_offset or 0 for number, each in self._live.items()}
-        is_behind = any(offset < self._lag.ends.get(n, 0) for n, offset in offsets.items())
+        offsets = {number: partition.next_offset or 0 for number, partition in self._tasks.items()}
+        ends = self._lag.ends
+        is_behind = any(offset < ends.get(number, 0) for number, offset in offsets.items())
         return {} if is_behind else offsets
 
-    def _commits_soon(self, partition: PartitionTask, now: float) -> bool:
+    def _waits_for_commit(self, partition: PartitionTask, now: float) -> bool:
         """Whether to wait for the partition's commit instead of pausing it, because a pause
         discards all records that were fetched ahead.
         """
         commit_s = round_trips_of(self._config).patience_s(_FULL_S, _COMMIT_TRIPS)
-        return partition.is_full and (
-            now - self._full_since.setdefault(partition.number, now) < commit_s
-        )
+        if not partition.is_full:
+            return False
+        full_since = self._full_since.setdefault(partition.number, now)
+        return now - full_since < commit_s
 
-    def _place(self, number: int, offset: int = 0) -> TopicPartition:
+    def _topic_partition(self, number: int, offset: int = 0) -> TopicPartition:
         return TopicPartition(self._topic, number, offset)
 
     def _pause(self, number: int) -> None:
         self._reading.discard(number)
         self._full_since.pop(number, None)
-        self._consumer.pause([self._place(number)])
+        self._consumer.pause([self._topic_partition(number)])
 
     def _start_reading(self, number: int) -> None:
-        offset = self._live[number].next_offset
+        """Seek to the partition's next offset, or leave that to a later call if it must wait."""
+        offset = self._tasks[number].next_offset
         if offset is None:
-            self._seek.discard(number)
+            self._to_seek.discard(number)
             return
-        if number in self._stopped:
-            if time.monotonic() < self._stopped[number]:
+        if number in self._retry_at:
+            if time.monotonic() < self._retry_at[number]:
                 return
             # The client refuses to seek in a partition after it has reported a missing offset.
-            del self._stopped[number]
-            self._consumer.incremental_unassign([self._place(number)])
-            self._consumer.incremental_assign([self._place(number, offset)])
+            del self._retry_at[number]
+            self._consumer.incremental_unassign([self._topic_partition(number)])
+            self._consumer.incremental_assign([self._topic_partition(number, offset)])
         try:
             # In this order, because the seek discards what is fetched after the resume.
-            self._consumer.resume([self._place(number)])
-            self._consumer.seek(self._place(number, offset))
+            self._consumer.resume([self._topic_partition(number)])
+            self._consumer.seek(self._topic_partition(number, offset))
         except KafkaException as error:
             if error.args[0].code() != KafkaError._STATE:
                 raise to_headwater(error.args[0], f"reading events[{number}]") from error
             return  # the client has not applied the assignment yet
-        self._live[number].check_next()
-        self._seek.discard(number)
+        self._tasks[number].check_next()
+        self._to_seek.discard(number)
         self._reading.add(number)
         self._active_s = time.monotonic()
 
     def _on_assign(self, consumer: Consumer, assigned: list[TopicPartition]) -> None:
-        numbers = [tp.partition for tp in assigned if tp.partition < self._partitions]
-        self._readers.check_together(numbers, self._survey)
+        numbers = [tp.partition for tp in assigned]
+        in_layout = [number for number in numbers if number < self._partitions]
+        self._readers.check_together(in_layout, self._survey)
         # Paused until the takeover has read the partition's position. The offset must be absolute:
         # the client asks the broker about a logical one, and the answer can override a later seek.
         # And it must exist: if a fetch before the pause fails, the client ignores later seeks.
-        places = self._start_places([tp.partition for tp in assigned])
-        consumer.incremental_assign(places)
-        consumer.pause(places)
-        for number in (tp.partition for tp in assigned):
+        starts = self._at_start_offsets(numbers)
+        consumer.incremental_assign(starts)
+        consumer.pause(starts)
+        for number in numbers:
             if number >= self._partitions:
                 log.warning(
                     "events[%d] is ignored: the layout has only %d partitions",
                     number, self._partitions,
                 )  # fmt: skip
                 continue
-            self._live[number] = PartitionTask(
+            self._tasks[number] = PartitionTask(
                 number,
                 self._partitions,
-                self._open_store,
-                self._writing,
-                self._pool,
-                self._timing,
-                self._bounds or Bounds.shared_by(self._partitions, self._cache_bytes),
-                self._turns,
+                open_store=self._open_store,
+                settings=self._settings,
+                pool=self._pool,
+                timing=self._timing,
+                bounds=self._bounds or Bounds.shared_by(self._partitions, self._cache_bytes),
+                slots=self._slots,
             )
-        log.info("assigned: events%s", [tp.partition for tp in assigned])
+        log.info("assigned: events%s", numbers)
 
-    def _start_places(self, asked: Collection[int]) -> list[TopicPartition]:
-        """The start offsets of partitions; 0 if the leader does not answer at once."""
-        told = self._survey.firsts("events", asked)
-        if len(told) < len(asked):
-            log.debug("unknown start offsets of events%s", sorted(set(asked) - told.keys()))
-        return [self._place(number, told.get(number, 0)) for number in asked]
+    def _at_start_offsets(self, numbers: Collection[int]) -> list[TopicPartition]:
+        """The partitions at their start offsets, or at 0 if a leader does not answer at once."""
+        firsts = self._survey.firsts("events", numbers)
+        if len(firsts) < len(numbers):
+            log.debug("unknown start offsets of events%s", sorted(set(numbers) - firsts.keys()))
+        return [self._topic_partition(number, firsts.get(number, 0)) for number in numbers]
 
     def _on_revoke(self, consumer: Consumer, revoked: list[TopicPartition]) -> None:
-        gone = self._remove(revoked)
-        # Before the group assigns them to another instance, which begins at the last commit.
-        self._release(gone)
-        self._retire(gone)
+        removed = self._remove(revoked)
+        # Commit before the group assigns them to another instance, which begins at the last commit.
+        self._release(removed)
+        self._retire(removed)
         consumer.incremental_unassign(revoked)
         log.info("revoked: events%s", [tp.partition for tp in revoked])
 
     def _on_lost(self, consumer: Consumer, lost: list[TopicPartition]) -> None:
-        gone = self._remove(lost)
-        for partition in gone:
+        removed = self._remove(lost)
+        for partition in removed:
             partition.drop()
-        self._retire(gone)
+        self._retire(removed)
         consumer.incremental_unassign(lost)
         log.warning("lost: events%s", [tp.partition for tp in lost])
 
-    def _remove(self, places: Iterable[TopicPartition]) -> list[PartitionTask]:
-        gone = []
-        for number in (tp.partition for tp in places):
+    def _remove(self, topic_partitions: Iterable[TopicPartition]) -> list[PartitionTask]:
+        removed = []
+        for number in (tp.partition for tp in topic_partitions):
             self._reading.discard(number)
-            self._seek.discard(number)
-            self._stopped.pop(number, None)
+            self._to_seek.discard(number)
+            self._retry_at.pop(number, None)
             self._full_since.pop(number, None)
             self._lag.forget(number)
-            partition = self._live.pop(number, None)
+            partition = self._tasks.pop(number, None)
             if partition is not None:
-                gone.append(partition)
-        return gone
+                removed.append(partition)
+        return removed
 
-    def _retire(self, gone: Iterable[PartitionTask]) -> None:
-        for partition in gone:
-            self._closed_counts.add(partition.counts)
+    def _retire(self, removed: Iterable[PartitionTask]) -> None:
+        """Keep the counts of partitions that were removed."""
+        for partition in removed:
+            self._retired_counts.add(partition.counts)
 
-    def _release(self, gone: list[PartitionTask]) -> None:
-        """With a last commit, unless that could have a wrong time."""
-        commits = broker_clock(self._config).may_write
-        endings = [each.close() if commits else each.drop() for each in gone]
-        wait(endings, timeout=self._timing.close_s)
+    def _release(self, removed: list[PartitionTask]) -> None:
+        """Release partitions with a last commit, or without one if the clock may be wrong."""
+        may_commit = broker_clock(self._config).may_write
+        releases = [partition.close() if may_commit else partition.drop() for partition in removed]
+        wait(releases, timeout=self._timing.close_s)
 
     def _is_lag_due(self, now: float) -> bool:
-        if not _LAG_S <= now - self._lag_s < _RESTING_LAG_S:
-            return now - self._lag_s >= _LAG_S
-        ends, shown = self._lag.ends, self._shown_offsets
-        return not all(
-            n in ends and ends[n] == each.next_offset == shown.get(n)
-            for n, each in self._live.items()
+        elapsed_s = now - self._lag_updated_s
+        if elapsed_s < _LAG_S:
+            return False
+        return elapsed_s >= _RESTING_LAG_S or not self._is_resting()
+
+    def _is_resting(self) -> bool:
+        """Whether every partition is read and committed up to its last known end."""
+        ends = self._lag.ends
+        return all(
+            number in ends
+            and ends[number] == partition.next_offset == self._group_offsets.get(number)
+            for number, partition in self._tasks.items()
         )
 
     def _update_lag(self) -> None:
-        offsets = {n: p.committed_offset for n, p in self._live.items()}
-        # Only for tools that show the lag. The compactor's own position is in the index.
-        places = [self._place(n, offset) for n, offset in offsets.items() if offset is not None]
-        # Each commit is a record on the brokers' disks. One may fail, so it is repeated, rarely.
-        due = offsets != self._shown_offsets or self._show_again.allow() is not None
-        self._shown_offsets = offsets
-        try:
-            if places and due:
-                self._consumer.commit(offsets=places, asynchronous=True)
-        except KafkaException as error:
-            log.debug("group offsets not committed: %s", error)
-        for number in self._lag.stalled({n: self._live[n].next_offset for n in self._reading}):
+        self._commit_group_offsets()
+        next_offsets = {number: self._tasks[number].next_offset for number in self._reading}
+        for number in self._lag.stalled(next_offsets):
             log.warning("events[%d]: fetching has stalled, seeking to continue", number)
             self._pause(number)
-            self._seek.add(number)
-        self._lag.look(self._pool, self._live)
+            self._to_seek.add(number)
+        self._lag.refresh(self._pool, self._tasks)
+
+    def _commit_group_offsets(self) -> None:
+        """Commit the consumer group's offsets. They serve only tools that show the lag, since the
+        compactor's own position is in the index.
+        """
+        offsets = {number: partition.committed_offset for number, partition in self._tasks.items()}
+        known = [
+            self._topic_partition(number, offset)
+            for number, offset in offsets.items()
+            if offset is not None
+        ]
+        # Each commit is a record on the brokers' disks, so unchanged offsets are repeated only
+        # rarely, in case their commit has failed.
+        is_due = offsets != self._group_offsets or self._recommit_group_offsets.allow() is not None
+        self._group_offsets = offsets
+        try:
+            if known and is_due:
+                self._consumer.commit(offsets=known, asynchronous=True)
+        except KafkaException as error:
+            log.debug("group offsets not committed: %s", error)
 
     def _log_progress(self) -> None:
         stats = self.stats()
         counts = stats.counts
-        if counts.events == self._reported:
+        if counts.events == self._reported_events:
             return
-        self._reported = counts.events
+        self._reported_events = counts.events
         log.info(
             "compactor: partitions %s, lag %s, %d events, %d commits, %d full, %d incremental, "
             "%d merges, %d dead letters",
@@ -525,16 +588,16 @@ class Compactor:
         )  # fmt: skip
 
     def _commit_all(self) -> None:
-        gone = self._remove([self._place(number) for number in self._live])
-        self._release(gone)
-        self._retire(gone)
+        removed = self._remove([self._topic_partition(number) for number in self._tasks])
+        self._release(removed)
+        self._retire(removed)
 
 
 def to_json(stats: CompactorStats) -> dict[str, Any]:
     """The statistics as a JSON object, with the counts at its top level."""
     counts = {name: getattr(stats.counts, name) for name in stats.counts.__slots__}
     partitions = {
-        str(number): {name: getattr(p, name) for name in p.__slots__}
-        for number, p in stats.partitions.items()
+        str(number): {name: getattr(partition, name) for name in partition.__slots__}
+        for number, partition in stats.partitions.items()
     }
     return {**counts, "lag": stats.lag, "partitions": partitions}

@@ -1,7 +1,8 @@
 """Waits for the next event while the compactor has nothing to read.
 
-The compactor's own consumer has short fetches, because a takeover waits for the one in flight. An
-idle installation would pay for them, so that consumer is paused, and this one waits in long ones.
+The compactor's own consumer uses short fetches, because a takeover waits for the fetch in flight.
+Those would be wasted in an idle installation. So that consumer is paused, and a second consumer
+waits with long fetches.
 """
 
 from __future__ import annotations
@@ -20,19 +21,20 @@ _TUNING = clients.FOLLOWING | {"fetch.wait.max.ms": 1000, "fetch.message.max.byt
 
 
 class EventWatch:
-    """Notices that partitions of ``events`` have grown. It passes no record on. For one thread."""
+    """Notices that partitions of ``events`` have grown. It passes no record on. Not thread-safe."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
         self._topic = config.topic("events")
         self._consumer: AssignedConsumer | None = None
         self.ends: Mapping[int, int] = {}
-        """The partitions that it watches, each with its next offset."""
+        """The watched partitions, each with its next offset."""
         self._unconfirmed: set[int] = set()
+        """The watched partitions whose end the consumer has not reported yet."""
 
     @property
     def is_ready(self) -> bool:
-        """Whether it has reached the end of each partition. Its first fetch may lack some."""
+        """Whether the watch has reached each partition's end. Its first fetch may omit some."""
         return bool(self.ends) and not self._unconfirmed
 
     def watch(self, ends: Mapping[int, int]) -> None:
@@ -42,12 +44,16 @@ class EventWatch:
             # A topic that is assigned before it was asked for is looked up only a second later.
             clients.leader_search(self._config, self._consumer.client).ask(self._topic)
         self._consumer.assign([TopicPartition(self._topic, n, end) for n, end in ends.items()])
-        self.ends, self._unconfirmed = ends, set(ends)
+        self.ends = ends
+        self._unconfirmed = set(ends)
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether a partition has grown, or cannot be read."""
-        for message in self._consumer.read(timeout_s) if self._consumer is not None else ():
-            error, number = message.error(), message.partition() or 0
+        """Wait up to ``timeout_s``. Returns whether a partition has grown, or cannot be read."""
+        if self._consumer is None:
+            return False
+        for message in self._consumer.read(timeout_s):
+            error = message.error()
+            number = message.partition() or 0
             is_end = error is not None and error.code() == KafkaError._PARTITION_EOF
             if not is_end or message.offset() != self.ends.get(number):
                 return True

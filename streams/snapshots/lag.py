@@ -5,32 +5,42 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Executor, Future
+from typing import NamedTuple
 
 from headwater.errors import HeadwaterError
 
 log = logging.getLogger("headwater.compactor")
 
 
-_PATIENCE = 10  # calls; during a large backlog a partition may have to wait for seconds
+_STALLED_CALLS = 10  # during a large backlog a partition may have to wait for seconds
+
+
+class _Standstill(NamedTuple):
+    """A partition has been at ``offset`` for this many ``calls`` of :meth:`Lag.stalled`."""
+
+    offset: int
+    calls: int
 
 
 class Lag:
-    """``ends`` are the last known end offsets. ``ask`` returns those of some partitions, as far
-    as their leaders answer; it may block.
+    """Keeps the last known end offsets of partitions in ``ends``.
+
+    ``ends_of`` returns the end offsets of the given partitions, as far as their leaders answer. It
+    may block.
     """
 
-    def __init__(self, ask: Callable[[Collection[int]], Mapping[int, int]]) -> None:
+    def __init__(self, ends_of: Callable[[Collection[int]], Mapping[int, int]]) -> None:
         self.ends: dict[int, int] = {}
-        self._ends_of = ask
-        self._looking: Future[None] | None = None
-        self._waited: dict[int, tuple[int, int]] = {}
+        self._ends_of = ends_of
+        self._refreshing: Future[None] | None = None
+        self._standstills: dict[int, _Standstill] = {}
 
-    def look(self, pool: Executor, numbers: Iterable[int]) -> None:
+    def refresh(self, pool: Executor, numbers: Iterable[int]) -> None:
         """Update the ends in ``pool``, unless an earlier update is still running."""
-        if self._looking is None or self._looking.done():
-            self._looking = pool.submit(self._ask, tuple(numbers))
+        if self._refreshing is None or self._refreshing.done():
+            self._refreshing = pool.submit(self._update_ends, tuple(numbers))
 
-    def _ask(self, numbers: Collection[int]) -> None:
+    def _update_ends(self, numbers: Collection[int]) -> None:
         try:
             self.ends.update(self._ends_of(numbers))
         except HeadwaterError as error:
@@ -38,19 +48,19 @@ class Lag:
 
     def stalled(self, next_offsets: Mapping[int, int | None]) -> list[int]:
         """Partitions behind their end that have not advanced for ten calls in a row."""
-        halted = []
-        waited = self._waited
-        self._waited = {}
+        stalled = []
+        earlier = self._standstills
+        self._standstills = {}
         for number, offset in next_offsets.items():
             if offset is None or offset >= self.ends.get(number, 0):
                 continue
-            before, looks = waited.get(number, (offset, 0))
-            looks = looks + 1 if before == offset else 0
-            if looks >= _PATIENCE:
-                halted.append(number)
+            last = earlier.get(number, _Standstill(offset, 0))
+            calls = last.calls + 1 if last.offset == offset else 0
+            if calls >= _STALLED_CALLS:
+                stalled.append(number)
             else:
-                self._waited[number] = (offset, looks)
-        return halted
+                self._standstills[number] = _Standstill(offset, calls)
+        return stalled
 
     def forget(self, number: int) -> None:
         """Remove a partition that this instance no longer has."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from datetime import timedelta
+from typing import NamedTuple
 
 from headwater.concurrency.clock import Clock, suspended_clock
 from headwater.fleet.components import events_component
@@ -22,27 +23,37 @@ _COUNTERS = {
 }
 
 
+class _SeenEnd(NamedTuple):
+    """An end offset of a partition, and when it was first seen."""
+
+    offset: int
+    seen_s: float
+
+
 class Backlog:
-    """For how long the oldest uncommitted event of a partition has been known. Until the partition
-    has ``caught_up`` once, it may be older.
+    """Measures for how long the oldest uncommitted event of a partition has been known.
+
+    Until the partition has ``caught_up`` once, that event may be older than ``age_s``.
     """
 
     def __init__(self) -> None:
         self.age_s = 0.0
         self.caught_up = False
-        self._ends: deque[tuple[int, float]] = deque()
+        self._ends: deque[_SeenEnd] = deque()
+        """The ends that are not committed yet, oldest first."""
 
     def take(self, stats: PartitionStats, now_s: float) -> None:
         """Apply the partition's progress."""
         if stats.committed_offset is None or stats.lag is None:
             return
-        ends, committed = self._ends, stats.committed_offset
-        if not ends or (ends[-1][0] < committed + stats.lag and len(ends) < _MOST_ENDS):
-            ends.append((committed + stats.lag, now_s))
-        while ends and ends[0][0] <= committed:
+        ends = self._ends
+        end = stats.committed_offset + stats.lag
+        if not ends or (ends[-1].offset < end and len(ends) < _MOST_ENDS):
+            ends.append(_SeenEnd(end, now_s))
+        while ends and ends[0].offset <= stats.committed_offset:
             ends.popleft()
             self.caught_up = True
-        self.age_s = now_s - ends[0][1] if ends else 0.0
+        self.age_s = now_s - ends[0].seen_s if ends else 0.0
 
 
 class CompactorMetrics:
@@ -60,42 +71,52 @@ class CompactorMetrics:
         self._lagging = False
 
     def problem(self) -> str:
-        """Why it does not compact; empty if it does."""
+        """Why the compactor does not compact; empty if it does."""
         compactor = self._compactor
         if problem := loop_problem(compactor.ran_s, joined=compactor.joined):
             return problem
-        for number, each in compactor.stats().partitions.items():
-            if each.parked or each.committed_offset is None:
-                return f"events[{number}] is {'parked' if each.parked else 'not loaded'}"
+        for number, partition in compactor.stats().partitions.items():
+            if partition.parked:
+                return f"events[{number}] is parked"
+            if partition.committed_offset is None:
+                return f"events[{number}] is not loaded"
         return ""
 
     def conditions(self) -> list[Condition] | None:
-        """To be called regularly by one thread, since it also measures the backlogs."""
+        """The conditions that hold, or None if there is none but a backlog's age is still unknown.
+
+        One thread must call this regularly, since it also measures the backlogs.
+        """
         partitions = self._compactor.stats().partitions
-        backlogs = self._backlogs = {n: self._backlogs.get(n) or Backlog() for n in partitions}
+        backlogs = {number: self._backlogs.get(number) or Backlog() for number in partitions}
+        self._backlogs = backlogs
+        limit_s = self._max_lag_s / 2 if self._lagging else self._max_lag_s
+        conditions = []
+        late = []
         for number, stats in partitions.items():
             backlogs[number].take(stats, self._clock())
-        found = [_parked(number, each) for number, each in partitions.items() if each.parked]
-        limit_s = self._max_lag_s / (2 if self._lagging else 1)
-        late = [
-            n for n, each in partitions.items() if backlogs[n].age_s > limit_s and not each.parked
-        ]
+            if stats.parked:
+                conditions.append(_parked(number, stats))
+            elif backlogs[number].age_s > limit_s:
+                late.append(number)
         self._lagging = bool(late)
         if late:
             message = f"the compactor is more than {self._max_lag_s:g} s behind in events{late}"
-            found.append(Condition("CompactorLag", "fleet", message))
-        if (reconciler := self._compactor.reconciler) and (problem := reconciler.problem()):
-            found.append(Condition("ReconcilerFailing", "fleet", problem))
-        return found if found or all(each.caught_up for each in backlogs.values()) else None
+            conditions.append(Condition("CompactorLag", "fleet", message))
+        reconciler = self._compactor.reconciler
+        if reconciler is not None and (problem := reconciler.problem()):
+            conditions.append(Condition("ReconcilerFailing", "fleet", problem))
+        knows_all_ages = all(backlog.caught_up for backlog in backlogs.values())
+        return conditions if conditions or knows_all_ages else None
 
     def metrics(self) -> Iterator[MetricFamily]:
-        """Its totals, and the progress of its partitions."""
+        """The compactor's totals, and the progress of its partitions."""
         stats = self._compactor.stats()
         for name, about in _COUNTERS.items():
             yield counter(f"compactor_{name}", about, getattr(stats.counts, name))
-        lags = {number: each.lag for number, each in stats.partitions.items()}
-        ages = {number: each.age_s for number, each in self._backlogs.items()}
-        parked = {number: each.parked for number, each in stats.partitions.items()}
+        lags = {number: partition.lag for number, partition in stats.partitions.items()}
+        ages = {number: backlog.age_s for number, backlog in self._backlogs.items()}
+        parked = {number: partition.parked for number, partition in stats.partitions.items()}
         yield gauge("compactor_lag_records", "Events not yet in snapshots.", lags, "partition")
         yield gauge("compactor_lag_seconds", "Age of the oldest of them.", ages, "partition")
         yield gauge("compactor_parked", "Whether the partition is parked.", parked, "partition")

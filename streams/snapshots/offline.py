@@ -45,29 +45,31 @@ def offline_settings(node_id: str, cache_bytes: int) -> CommitSettings:
 def compact_tail(
     archive: Archive, partition: int, index: dict[bytes, bytes], tail: EventTail
 ) -> str:
-    """Append to a partition of ``archive``, whose live ``index`` is given, what a compactor would
-    commit for ``tail``. Returns why it stopped early; empty if it did not.
+    """Append to a partition of ``archive`` what a compactor would commit for ``tail``.
+
+    ``index`` has the live records of the partition's index. Returns why compaction stopped early,
+    or an empty string if it did not.
     """
     store = _ArchiveStore(archive, partition, index, tail)
-    ledger = ChangeAccumulator(
+    accumulator = ChangeAccumulator(
         partition, archive.manifest().partitions, store.take_over(), PART_BYTES
     )
     settings = offline_settings("restore", _CACHE_BYTES)
     for batch in tail.batches():
-        ledger.take(batch)
-        ledger.take(batch)  # it asks for a first record twice, if offsets before that are unused
-        if ledger.has_pending:
-            Commit(partition, store, settings, ledger.harvest(wall_ms())).run()
-    parked = ledger.parked
-    return (
-        f"the events from offset {parked.offset} on are left out ({parked.reason})"
-        if parked
-        else ""
-    )
+        accumulator.take(batch)
+        # If unused offsets precede the first record, the accumulator suspects a gap, and takes the
+        # record only the second time. Otherwise this call finds nothing new.
+        accumulator.take(batch)
+        if accumulator.has_pending:
+            Commit(partition, store, settings, accumulator.harvest(wall_ms())).run()
+    parked = accumulator.parked
+    if parked is None:
+        return ""
+    return f"the events from offset {parked.offset} on are left out ({parked.reason})"
 
 
 class _ArchiveStore:
-    """A `SnapshotStore` whose commits are further segments."""
+    """A `SnapshotStore` that appends each commit to a backup, as a further segment."""
 
     def __init__(
         self, archive: Archive, partition: int, index: dict[bytes, bytes], tail: EventTail
@@ -117,10 +119,10 @@ class _ArchiveStore:
 
     def read_events(self, start: int | None, until: int) -> Iterator[list[Message]]:
         for batch in self._tail.batches():
-            yield [each for each in batch if (start or 0) <= offset_of(each) < until]
+            yield [event for event in batch if (start or 0) <= offset_of(event) < until]
 
     def put_dead_letter(self, value: bytes) -> None:
-        """A backup has none."""
+        """A backup has no dead letters."""
 
     def put_commit(self, value: bytes) -> None:
         """A backup has no metrics."""

@@ -84,9 +84,11 @@ def skip_records(
 
     def write(store: KafkaStore, committed: Committed) -> None:
         position = committed.position.next_offset
-        if position > records[0].offset and records[0].offset not in committed.skips:
+        first = records[0].offset
+        # If the decision is stored already, an earlier attempt was committed after all.
+        if position > first and first not in committed.skips:
             raise Conflict(
-                f"a compactor has already processed events[{partition}]@{records[0].offset}; its "
+                f"a compactor has already processed events[{partition}]@{first}; its "
                 f"position is {position}, so nothing was skipped"
             )
         for skip in skips:

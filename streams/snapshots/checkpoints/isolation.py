@@ -23,8 +23,9 @@ _AGAIN_S = 30.0
 
 
 class IsolatedNodes:
-    """A collection of node ids, which a thread keeps up to date from the records of recoveries. It
-    is empty where there are none: agents may be used without nodes and strategies.
+    """A collection of node ids, which a thread keeps up to date from the topic ``outcomes``.
+
+    It stays empty without that topic, since agents may be used without nodes and strategies.
     """
 
     def __init__(self, config: Config) -> None:
@@ -61,8 +62,13 @@ class IsolatedNodes:
                 stop.wait(_AGAIN_S)
 
     def _await_topic(self, stop: threading.Event) -> bool:
-        """Wait for ``outcomes``; False if stopped first. A feed's own wait cannot be stopped."""
-        admin, topic, attempt = clients.admin(self._config), self._config.topic("outcomes"), 0
+        """Wait until the topic ``outcomes`` exists. Returns False if ``stop`` is set first.
+
+        A feed would also wait for its topic, but that wait cannot be stopped.
+        """
+        admin = clients.admin(self._config)
+        topic = self._config.topic("outcomes")
+        attempt = 0
         timeout_s = self._config.read_timeout.total_seconds()
         with mapped(f"looking for {topic}"):
             while topic not in admin.list_topics(timeout=timeout_s).topics:

@@ -15,7 +15,9 @@ from headwater.errors import ChangeRejected, UndecodableRecord
 from headwater.log.checkpoint_markers import CheckpointType
 from headwater.state.patch import SET, decode_patch
 
-_STATUS, _STEP = b"\xa6status", b"\xa4step"
+# The names of the fields in MessagePack. A patch that contains neither need not be decoded.
+_STATUS = b"\xa6status"
+_STEP = b"\xa4step"
 
 
 def triggered(policy: CheckpointPolicy, patch: bytes) -> CheckpointType | None:
@@ -26,16 +28,16 @@ def triggered(policy: CheckpointPolicy, patch: bytes) -> CheckpointType | None:
         ops = decode_patch(patch)
     except UndecodableRecord, ChangeRejected:
         return None
-    found = None
+    type_ = None
     for op in ops:
         if not _sets_field(op):
             continue
-        field, value = op[1][0], op[2]
+        _, (field,), value = op
         if field == "step" and policy.trigger != "state" and _is_milestone(policy, value):
             return CheckpointType.MILESTONE
         if field == "status" and policy.trigger != "step":
-            found = CheckpointType.AUTOMATIC
-    return found
+            type_ = CheckpointType.AUTOMATIC
+    return type_
 
 
 def _is_milestone(policy: CheckpointPolicy, step: object) -> bool:
@@ -43,6 +45,7 @@ def _is_milestone(policy: CheckpointPolicy, step: object) -> bool:
 
 
 def _sets_field(op: object) -> bool:
+    """Whether ``op`` sets a top-level field of the state."""
     # The patch has not been applied yet, so it can contain anything.
     return (
         type(op) is tuple
@@ -67,17 +70,22 @@ class CheckpointSchedule:
         self._own = own
         self._policies = policies
         self._heap: list[tuple[int, bytes]] = []
+        """Due times and agents. An item counts only if ``_waiting`` has the same time."""
         self._waiting: dict[bytes, int] = {}
+        """The due time of each scheduled agent."""
 
     def policy(self, key: bytes, own: bytes | None = None) -> CheckpointPolicy:
-        """The policy of an agent, whose ``own`` settings the caller may have."""
-        configured, own = self._policies.of(key.decode()), self._own(key) if own is None else own
+        """An agent's policy. Its ``own`` settings are looked up unless the caller passes them."""
+        configured = self._policies.of(key.decode())
+        if own is None:
+            own = self._own(key)
         return with_own_policy(configured, own) if own else configured
 
     def override(self, key: bytes, own: bytes) -> CheckpointPolicy:
-        """Remove an agent from the schedule, for new own settings. Returns its policy with them.
+        """Return an agent's policy with new ``own`` settings, and remove the agent from the
+        schedule.
 
-        Raises :class:`UndecodableRecord`, and changes nothing, if they are invalid.
+        Raises :class:`UndecodableRecord`, and changes nothing, if the settings are invalid.
         """
         policy = with_own_policy(self._policies.of(key.decode()), own)
         self._waiting.pop(key, None)
@@ -89,8 +97,9 @@ class CheckpointSchedule:
             return
         interval_ms = self.policy(key, own).interval_ms
         if interval_ms is not None:
-            self._waiting[key] = last_ms + interval_ms
-            heapq.heappush(self._heap, (last_ms + interval_ms, key))
+            due_ms = last_ms + interval_ms
+            self._waiting[key] = due_ms
+            heapq.heappush(self._heap, (due_ms, key))
 
     def due(self, now_ms: int) -> Iterator[bytes]:
         """The agents with a checkpoint due at ``now_ms``. Removes them from the schedule."""

@@ -1,1 +1,1 @@
-"""Completes unfinished acts, and keeps `routes` as the log says."""
+"""Completes unfinished acts, and keeps `routes` consistent with the log."""

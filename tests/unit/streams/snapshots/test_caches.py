@@ -96,7 +96,7 @@ class Compaction:
 
     @property
     def loaded(self):
-        return set(self.partition.ledger.index._agents)
+        return set(self.partition.accumulator.index._agents)
 
 
 def by(author, *values):
@@ -135,7 +135,7 @@ def test_a_finished_agent_leaves_with_its_inbox_and_their_snapshots():
     run.commit(*outcome(agent))
     assert run.loaded == {agent.key, inbox.key, other.key}
     run.commit(*released(agent))
-    assert run.loaded == set(run.partition.ledger._agents) == {other.key}
+    assert run.loaded == set(run.partition.accumulator._agents) == {other.key}
     assert {each.agent_id for each in run.cache._snapshots.values()} == {"b"}
     assert run.store.reads == 0
 
@@ -255,7 +255,7 @@ def test_due_checkpoints_are_made_in_portions_that_do_not_wait(monkeypatch, are_
         run.partition.tend(run.now_s)
         assert len(run.loaded) <= 20
     run.commit()
-    assert not run.partition.ledger._schedule._waiting
+    assert not run.partition.accumulator._schedule._waiting
     assert run.partition.counts.checkpoints == (0 if are_deleted else 95)
 
 
@@ -279,7 +279,7 @@ def test_the_accounts_are_near_the_real_memory(labels):
             run.commit(*(record for agent in agents for record in started(agent, labels)))
         del agents
         run.store.events.clear()
-        tracked, index = run.partition.ledger._agents, run.partition.ledger.index
+        tracked, index = run.partition.accumulator._agents, run.partition.accumulator.index
         run.store.pages = run.store.index = {}  # they share values with the cache
         of_agents = freed_by(tracked.clear, index._agents.clear, index._values.clear)
         of_snapshots = freed_by(run.cache._snapshots.clear)
@@ -300,7 +300,7 @@ def test_the_option_reaches_the_compactor(monkeypatch):
     served = []
     monkeypatch.setattr(app, "serve", lambda _config, _role, run, *_: served.append(run.__self__))
     app.run(Config(bootstrap_servers="127.0.0.1:1"), cache_bytes=1000)
-    assert served[0]._writing.cache._limit_bytes == 400
+    assert served[0]._settings.cache._limit_bytes == 400
 
 
 def test_a_negative_size_is_refused():

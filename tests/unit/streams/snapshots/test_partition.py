@@ -22,7 +22,7 @@ from headwater.recovery.chains import SnapshotCache
 from headwater.wire import MARKER
 from streams.snapshots.accumulator import Parked
 from streams.snapshots.commit import CommitSettings
-from streams.snapshots.partition import Bounds, CommitTurns, PartitionTask, Phase, Timing
+from streams.snapshots.partition import Bounds, CommitSlots, PartitionTask, Phase, Timing
 from streams.snapshots.planner import Limits
 from streams.snapshots.routes.reconciler import Reconciler
 from streams.snapshots.strategy import Outweigh
@@ -70,7 +70,7 @@ class Life:
         store: MemoryStore | None = None,
         commit_s: float | None = 0.25,
         place=(0, 1),
-        turns=None,
+        slots=None,
         **bounds: int,
     ) -> None:
         self.store = store or MemoryStore()
@@ -87,7 +87,7 @@ class Life:
             self.pool,
             Timing(commit_s=commit_s, retry_s=0.1, fenced_s=3.0),
             Bounds(**bounds) if bounds else Bounds.shared_by(1),
-            turns,
+            slots,
         )
         self.author = Author(
             next(n for n in NAMES if partition_of(n.encode(), place[1]) == place[0])
@@ -159,13 +159,13 @@ def test_a_short_tail_is_committed_every_two_seconds() -> None:
 
 def shared_commit_times(busy, partitions, seconds, awaited=0):
     """For each partition of one instance, in tenths of a second; without its first commit."""
-    turns = CommitTurns()
-    lives = [Life(commit_s=None, place=(n, partitions), turns=turns) for n in range(busy)]
+    slots = CommitSlots()
+    lives = [Life(commit_s=None, place=(n, partitions), slots=slots) for n in range(busy)]
     times = [[] for _ in lives]
     for tick in range(seconds * 10):
         for number, life in enumerate(lives):
             before = len(life.store.commits)
-            if (ledger := life.partition.ledger) and not ledger.has_pending:
+            if (accumulator := life.partition.accumulator) and not accumulator.has_pending:
                 life.write(b"a dead letter" if number < awaited else life.author.claim())
                 life.read()
             life.partition.tend(tick / 10 + 0.001)
@@ -185,15 +185,15 @@ def test_short_tails_of_an_instance_take_turns(busy, awaited, seconds):
 
 @pytest.mark.parametrize(("numbers", "took"), [((0, 1), 15), ((0, 4, 8), 18), ((0, 4, 8), 25)])
 def test_commits_that_take_long_still_come_once_a_second(numbers, took):
-    turns, began = CommitTurns(), {}
-    lives = [Life(commit_s=None, place=(n, 12), turns=turns) for n in numbers]
+    slots, began = CommitSlots(), {}
+    lives = [Life(commit_s=None, place=(n, 12), slots=slots) for n in numbers]
     for tick in range(640):
         for life in lives:
             if tick == began.get(life, -99) + took:
                 life.pool.release()
                 del began[life]
             life.pool.held = True
-            if (ledger := life.partition.ledger) and not ledger.has_pending:
+            if (accumulator := life.partition.accumulator) and not accumulator.has_pending:
                 life.write(life.author.claim())
                 life.read()
             life.partition.tend(tick * 0.1001)
@@ -212,11 +212,11 @@ def test_lists_that_the_reconciler_waits_for_are_committed_soon():
         Config(bootstrap_servers="none.invalid:9092", node_id="n"), 1, dict, lambda *_: {}
     )
     reconciler._topic = Mock(identity=lambda: None)
-    reconciler._ledgers = {0: (ledger := life.partition.ledger)}
+    reconciler._accumulators = {0: (accumulator := life.partition.accumulator)}
     reconciler._read_routes(0.2)
     for now in 0.4, 0.5:
         life.partition.tend(now)
-    assert (ledger.committed_offset, ledger.is_awaited) == (3, False)
+    assert (accumulator.committed_offset, accumulator.is_awaited) == (3, False)
 
 
 @pytest.mark.parametrize("busy", [3, 5, 12])
@@ -487,9 +487,9 @@ def test_a_gap_in_the_log_parks_where_reading_stopped() -> None:
     life = Life()
     life.partition.tend(0.0)
     life.partition.park("events were deleted", "look")
-    ledger = life.partition._ledger
-    assert ledger is not None
-    assert ledger.parked == Parked(offset=0, reason="events were deleted", remedy="look")
+    accumulator = life.partition._accumulator
+    assert accumulator is not None
+    assert accumulator.parked == Parked(offset=0, reason="events were deleted", remedy="look")
 
 
 def test_a_parked_partition_goes_on_once_its_record_is_skipped() -> None:

@@ -25,7 +25,7 @@ def test_a_partition_that_is_behind_and_comes_no_further_is_noticed() -> None:
     """Only after it has been so for a while: its turn may be yet to come."""
     ends = {0: 10, 1: 10, 2: 10}
     lag, pool = Lag(lambda numbers: {n: ends[n] for n in numbers}), Now()
-    lag.look(pool, ends)
+    lag.refresh(pool, ends)
     looks = [lag.stalled({0: 5, 1: n // 4, 2: 10}) for n in range(12)]
     assert looks == [[]] * 9 + [[0], [], []]
     lag.forget(0)

@@ -44,9 +44,9 @@ class PolicyRig(Rig):
         return ChangeAccumulator(0, 1, self.store.take_over(), self.limit, self.policies)
 
     def pass_ms(self, duration_ms: int) -> None:
-        """Let time pass, remind, and commit."""
+        """Let time pass, do what is due, and commit."""
         self.now_ms += duration_ms
-        self.ledger.remind(self.now_ms, self.isolated)
+        self.ledger.run_due(self.now_ms, self.isolated)
         if self.ledger.has_pending:
             Commit(0, self.store, self.writing, self.ledger.harvest(self.now_ms)).run()
 

@@ -126,9 +126,9 @@ def test_a_rebuild_wakes_an_agent_whose_message_an_older_compactor_has_passed_ov
 def test_routes_go_after_the_commit(committed, is_removed):
     written = {}
     spare = spare_routes.SpareRoutes(SimpleNamespace(derive=written.update))
-    ledger = SimpleNamespace(partition=0, next_offset=5, committed_offset=committed)
-    spare.add("a", ["a", "!labels/a"], ledger, 0)
-    spare.remove({0: ledger}, spare_routes.KEEP_S - 1)
+    accumulator = SimpleNamespace(partition=0, next_offset=5, committed_offset=committed)
+    spare.add("a", ["a", "!labels/a"], accumulator, 0)
+    spare.remove({0: accumulator}, spare_routes.KEEP_S - 1)
     assert not written
-    spare.remove({0: ledger}, spare_routes.KEEP_S)
+    spare.remove({0: accumulator}, spare_routes.KEEP_S)
     assert written == ({"a": None, "!labels/a": None} if is_removed else {})
