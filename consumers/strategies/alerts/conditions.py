@@ -1,14 +1,14 @@
-"""Opens an escalation for each condition that lasts, and resolves it when that has ended.
+"""Opens an escalation for each condition that lasts, and resolves it when the condition has ended.
 
-Every instance observes all conditions, and handles those of the components in its partitions.
-A condition that cannot be observed has not ended.
+Every instance observes all conditions, but handles only those whose components are in its
+partitions. A condition that cannot be observed does not count as ended.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 from headwater.concurrency.clock import wall_ms
 from headwater.config import Config
@@ -42,11 +42,11 @@ ConditionKey = tuple[str, str]
 
 LOOK_S = 1.0
 _LASTS_S = 5.0
-"""For how long a condition must last before its alert fires, and be over before that resolves."""
+"""How long a condition must last before its alert fires, and be over before the alert resolves."""
 _CRASHES = 3
 _CRASHES_S = 300.0
 _STEADY_S = 60.0
-"""After so long a new process counts as steady, and a dead one's partitions have a new owner."""
+"""By this time a new process counts as steady, and a dead one's partitions have a new owner."""
 _REPORTERS = {
     "BrokersSlow": {ProcessRole.STRATEGIES},
     "CompactorLag": {ProcessRole.COMPACTOR},
@@ -62,10 +62,15 @@ _REPORTERS = {
     "SourceBlocked": {ProcessRole.NODE},
     "SourceRewound": {ProcessRole.NODE},
 }
+"""For each of these alerts, the roles of the processes whose heartbeats report its condition."""
+_ALWAYS_OBSERVED = ("MessageSetAside", "StateTooNew", "DrillFailed", "DrillOverdue", "TopicLost")
+"""Routes are always known, and no instance starts without the topics."""
 
 
 class AlertWatch:
-    """``is_mine`` says whether this instance handles a component."""
+    """Observes conditions, and escalates them. ``is_mine`` says whether this instance handles a
+    component.
+    """
 
     def __init__(
         self, config: Config, fleet: FleetView, escalator: Escalator, is_mine: Callable[[str], bool]
@@ -78,9 +83,14 @@ class AlertWatch:
         self._live: list[NodeProcess] = []
         self._silent: list[NodeProcess] = []
         self._due_since_s: dict[tuple[str, EscalationStatus], float] = {}
+        """Since when each change has been due without a break, by failure id and new status."""
         self._unwritten: deque[Escalation] = deque()
-        self._lag_due_s = self._no_retention_s = math.inf
+        """The changes that are decided, and not written yet. One stays here if its write fails."""
+        self._lag_due_s = math.inf
+        """When to measure the lag of events next; infinite while this instance need not."""
         self._lag = 0
+        self._no_retention_s = math.inf
+        """Since when no retention service has been running; infinite while one runs."""
         self._guard = guard_of(config)
         self.overdue = OverdueWatch(config, fleet)
         self.sources = UnreadSources(config)
@@ -89,12 +99,15 @@ class AlertWatch:
         """Observe once, and write the changes that have been due for long enough."""
         self._write()
         self._live, self._silent = self._fleet.live_and_silent()
-        # Without even its own heartbeats, this instance knows nothing.
-        if not (observes := bool(self._instances(ProcessRole.STRATEGIES))):
+        due = {}
+        if self._live_of(ProcessRole.STRATEGIES):
+            for change in self._changes(now_s):
+                if self._is_mine(change.component):
+                    due[change.failure_id, change.status] = change
+        else:
+            # This instance does not even receive its own heartbeats, so it can observe nothing.
             self.overdue.forget()
             self._no_retention_s = math.inf
-        changes = self._changes(now_s) if observes else ()
-        due = {(e.failure_id, e.status): e for e in changes if self._is_mine(e.component)}
         self._due_since_s = {key: self._due_since_s.get(key, now_s) for key in due}
         for key, escalation in due.items():
             if now_s - self._due_since_s[key] >= _LASTS_S:
@@ -104,99 +117,129 @@ class AlertWatch:
 
     def _write(self) -> None:
         while self._unwritten:
-            if condition_name(self._unwritten[0]):
-                self._escalator.publish(self._unwritten[0])
+            escalation = self._unwritten[0]
+            if condition_name(escalation):
+                self._escalator.publish(escalation)
             else:
-                self._escalator.end_failure(self._unwritten[0].failure_id)
+                self._escalator.end_failure(escalation.failure_id)
             self._unwritten.popleft()
 
     def _changes(self, now_s: float) -> Iterator[Escalation]:
-        escalations, now_ms = self._fleet.escalations(), wall_ms()
+        """Yield an open escalation for each new condition, and a resolved one for each end."""
+        escalations = self._fleet.escalations()
+        now_ms = wall_ms()
         last = _last_of_conditions(escalations)
-        open_ = {key: each for key, each in last.items() if _is_open(each)}
-        observed = {
-            each[:2]: each
-            for each in (
-                *observed_conditions(
-                    self._live, self._fleet.route, self._fleet.route_conditions(), open_
-                ),
-                *self._crash_loops(now_s),
-                *self._lost_topics(),
-                *self._uncompacted(now_s),
-                *self._missing_retention(now_s),
-                *self.overdue.conditions(self._live, open_, now_s),
-                *self.sources.conditions(self._live, open_),
-            )
-        }
+        open_ = {key: escalation for key, escalation in last.items() if _is_open(escalation)}
+        observed = self._observe(open_, now_s)
         for key, condition in observed.items():
             if key not in open_:
+                # The new id derives from the last one, so all instances choose the same id.
                 mark = last[key].failure_id if key in last else self._config.prefix
                 yield escalation_of(condition, mark, now_ms, self._by)
-        known = self.overdue.known(self._instances(ProcessRole.NODE))
-        known[SOURCE_UNREAD] = self.sources.is_known
-        for each in filter(_is_open, escalations):
-            key = condition_name(each), each.component
-            if key not in observed and known.get(key[0], self._has_ended(key, now_s)):
-                yield resolved(each, now_ms, self._by)
+        # For these alerts, the watch that observes them says whether its view is complete.
+        is_observable = self.overdue.known(self._live_of(ProcessRole.NODE))
+        is_observable[SOURCE_UNREAD] = self.sources.is_known
+        for escalation in filter(_is_open, escalations):
+            name = condition_name(escalation)
+            key = name, escalation.component
+            if key not in observed and is_observable.get(name, self._has_ended(key, now_s)):
+                yield resolved(escalation, now_ms, self._by)
 
-    def _instances(self, role: ProcessRole) -> list[NodeProcess]:
-        return [each for each in self._live if each.beat.role is role]
+    def _observe(
+        self, open_: Collection[ConditionKey], now_s: float
+    ) -> dict[ConditionKey, Condition]:
+        """The conditions that hold now. ``open_`` are the conditions whose alerts are firing."""
+        fleet = self._fleet
+        conditions = [
+            *observed_conditions(self._live, fleet.route, fleet.route_conditions(), open_),
+            *self._crash_loops(now_s),
+            *self._lost_topics(),
+            *self._uncompacted(now_s),
+            *self._missing_retention(now_s),
+            *self.overdue.conditions(self._live, open_, now_s),
+            *self.sources.conditions(self._live, open_),
+        ]
+        return {(condition.name, condition.component): condition for condition in conditions}
+
+    def _live_of(self, role: ProcessRole) -> list[NodeProcess]:
+        return [process for process in self._live if process.beat.role is role]
 
     def _has_ended(self, key: ConditionKey, now_s: float) -> bool:
+        """Whether a condition that is not observed has ended, rather than become unobservable."""
         name, component = key
-        kind, _, subject = component.partition(":")
+        component_type, _, subject = component.partition(":")
         if not name:
-            # An application may decide effects itself; the agent then works again.
+            # This is an escalated failure, not a condition. An application may decide unknown
+            # effects itself, and the agent then works again.
             agent_id = agent_with_effects(component)
-            return agent_id is not None and self._works(agent_id, or_else=[RouteStatus.DONE])
+            return agent_id is not None and self._is_working(agent_id, or_else=[RouteStatus.DONE])
         if name in _REPORTERS:
-            reporters = [each for each in self._live if each.beat.role in _REPORTERS[name]]
-            return self._is_denied(key, reporters, now_s)
+            return self._is_ruled_out(key, _REPORTERS[name], now_s)
         if name == "ServiceCrashLooping":
-            return self._runs_steadily(ProcessRole(subject.upper()), -math.inf)
+            return self._runs_steadily(ProcessRole(subject.upper()), after_s=-math.inf)
         if name == "ServiceStalled":
-            same = [p for p in self._live if process_component(p.beat.role, p.node_id) == component]
-            return all(each.conditions is not None for each in same)
-        if name in ("MessageSetAside", "StateTooNew", "DrillFailed", "DrillOverdue", "TopicLost"):
-            return True  # routes are always known, and no instance starts without the topics
-        if kind == "kind":
-            nodes = self._instances(ProcessRole.NODE)
-            return bool(nodes) and all(each.all_listed for each in nodes)
-        if name == "AgentPaused":
-            return not (
-                is_paused_by_node(self._fleet.route(subject)) or self._fleet.is_unknown(subject)
+            return all(
+                process.conditions is not None
+                for process in self._live
+                if process_component(process.beat.role, process.node_id) == component
             )
-        idle = set(RouteStatus) - {RouteStatus.RUNNING}
-        return name == "AgentFailing" and self._works(subject, or_else=idle)
+        if name in _ALWAYS_OBSERVED:
+            return True
+        if component_type == "kind":
+            nodes = self._live_of(ProcessRole.NODE)
+            return bool(nodes) and all(node.all_listed for node in nodes)
+        return self._has_ended_for_agent(name, subject)
 
-    def _is_denied(self, key: ConditionKey, live: Sequence[NodeProcess], now_s: float) -> bool:
-        """Whether the services that could report a condition know that it does not hold."""
-        lately = (each for each in self._silent if now_s - each.read_s < _STEADY_S)
-        if any(key == found[:2] for each in lately for found in each.conditions or ()):
-            return False
-        return bool(live) and all(each.conditions is not None for each in live)
+    def _has_ended_for_agent(self, name: str, agent_id: str) -> bool:
+        if name == "AgentPaused":
+            is_paused = is_paused_by_node(self._fleet.route(agent_id))
+            return not is_paused and not self._fleet.is_unknown(agent_id)
+        if name == "AgentFailing":
+            return self._is_working(agent_id, or_else=set(RouteStatus) - {RouteStatus.RUNNING})
+        return False
 
-    def _works(self, agent_id: str, or_else: Iterable[RouteStatus]) -> bool:
-        """Whether an agent's last step has succeeded, or it is deleted or has such a status."""
+    def _is_ruled_out(
+        self, key: ConditionKey, roles: Collection[ProcessRole], now_s: float
+    ) -> bool:
+        """Whether the processes that could report a condition know that it does not hold."""
+        for process in self._silent:
+            # If a reporter has just died, its successor may not have found the condition yet.
+            if now_s - process.read_s < _STEADY_S and _reports(process, key):
+                return False
+        reporters = [process for process in self._live if process.beat.role in roles]
+        return bool(reporters) and all(process.conditions is not None for process in reporters)
+
+    def _is_working(self, agent_id: str, or_else: Iterable[RouteStatus]) -> bool:
+        """Whether an agent's last step has succeeded. Also true if the agent is deleted, or has one
+        of the statuses ``or_else``.
+        """
         route = self._fleet.route(agent_id)
         if route is None or route.status in or_else:
             return not self._fleet.is_unknown(agent_id)
-        reports = (each.agents.get(agent_id) for each in self._instances(ProcessRole.NODE))
-        stepped = any(each is not None and each.step and not each.restarts for each in reports)
-        return stepped and route.status is RouteStatus.RUNNING
+        if route.status is not RouteStatus.RUNNING:
+            return False
+        reports = (node.agents.get(agent_id) for node in self._live_of(ProcessRole.NODE))
+        return any(report is not None and report.step and not report.restarts for report in reports)
 
     def _runs_steadily(self, role: ProcessRole, after_s: float) -> bool:
+        """Whether a live process that appeared at ``after_s`` or later has run for `_STEADY_S`."""
         return any(
-            after_s <= each.first_s <= each.read_s - _STEADY_S for each in self._instances(role)
+            after_s <= process.first_s <= process.read_s - _STEADY_S
+            for process in self._live_of(role)
         )
 
     def _crash_loops(self, now_s: float) -> Iterator[Condition]:
         for role in SERVICES:
-            # Only processes that followed each other: several may be lost with one machine.
-            crashes, last_s = 0, now_s - _CRASHES_S
-            for each in sorted(self._silent, key=lambda each: each.read_s):
-                if each.beat.role is role and (each.first_s if crashes else each.read_s) >= last_s:
-                    crashes, last_s = crashes + 1, each.read_s
+            crashes = 0
+            last_s = now_s - _CRASHES_S
+            dead = [process for process in self._silent if process.beat.role is role]
+            for process in sorted(dead, key=lambda process: process.read_s):
+                # The first crash must be recent. A further one counts only if its process started
+                # after the last crash, because several processes may be lost with one machine.
+                compared_s = process.first_s if crashes else process.read_s
+                if compared_s >= last_s:
+                    crashes += 1
+                    last_s = process.read_s
             if crashes >= _CRASHES and not self._runs_steadily(role, last_s):
                 message = f"`headwater {SERVICES[role]}` crashed {crashes} times in five minutes"
                 yield Condition("ServiceCrashLooping", f"service:{role.lower()}", message)
@@ -207,32 +250,42 @@ class AlertWatch:
 
     def _uncompacted(self, now_s: float) -> Iterator[Condition]:
         """Compactors report their own lag. It is measured here only while none runs."""
-        if self._instances(ProcessRole.COMPACTOR) or not self._is_mine("fleet"):
-            self._lag, self._lag_due_s = 0, math.inf
+        if self._live_of(ProcessRole.COMPACTOR) or not self._is_mine("fleet"):
+            self._lag = 0
+            self._lag_due_s = math.inf
             return
         config = self._config
         next_s = now_s + config.max_compactor_lag.total_seconds()
         self._lag_due_s = min(self._lag_due_s, next_s)
         if not self._lag and now_s >= self._lag_due_s:
             self._lag_due_s = next_s
-            self._lag = sum(each.lag for each in partition_states(config, connect_topics(config)))
+            states = partition_states(config, connect_topics(config))
+            self._lag = sum(state.lag for state in states)
         if self._lag:
             message = f"no compactor runs, and {self._lag} or more events are not in snapshots"
             yield Condition("CompactorLag", "fleet", message)
 
     def _missing_retention(self, now_s: float) -> Iterator[Condition]:
-        """Only retention knows the keep times, and erasures need it even without any."""
-        runs = self._instances(ProcessRole.RETENTION)
-        self._no_retention_s = math.inf if runs else min(self._no_retention_s, now_s)
+        """Report an hour without retention, even if no agent may be due to expire.
+
+        Only retention knows the keep times, and erasures need the service even without any keep
+        time.
+        """
+        if self._live_of(ProcessRole.RETENTION):
+            self._no_retention_s = math.inf
+        else:
+            self._no_retention_s = min(self._no_retention_s, now_s)
         if now_s - self._no_retention_s > EXPIRY_OVERDUE_S:
             message = "retention has not run for an hour: no agent expires, and erased data stays"
             yield Condition("ExpiryOverdue", "fleet", message)
 
 
 def alerts_metric(alerts: Sequence[Alert]) -> MetricFamily:
-    """One series for each name. The alerts of drills have separate ones, while they fire."""
-    real = Counter(each.name for each in alerts if not each.drill)
-    drilled = Counter(each.name for each in alerts) - real
+    """The numbers of firing alerts, with one series for each name. The alerts of drills have
+    separate series, which exist only while they fire.
+    """
+    real = Counter(alert.name for alert in alerts if not alert.drill)
+    drilled = Counter(alert.name for alert in alerts) - real
     samples = [("", {"alert": name}, real[name]) for name in RULES]
     samples += [("", {"alert": name, **DRILL_LABEL}, count) for name, count in drilled.items()]
     return MetricFamily("alerts", "gauge", "Alerts that fire.", samples)
@@ -242,6 +295,15 @@ def _is_open(escalation: Escalation) -> bool:
     return escalation.status is not EscalationStatus.RESOLVED
 
 
+def _reports(process: NodeProcess, key: ConditionKey) -> bool:
+    conditions = process.conditions or ()
+    return any((condition.name, condition.component) == key for condition in conditions)
+
+
 def _last_of_conditions(escalations: Iterable[Escalation]) -> dict[ConditionKey, Escalation]:
-    ordered = sorted(escalations, key=lambda each: (_is_open(each), each.opened_at))
-    return {(name, each.component): each for each in ordered if (name := condition_name(each))}
+    """The newest open escalation of each condition, or its newest one if none is open."""
+    last = {}
+    for escalation in sorted(escalations, key=lambda one: (_is_open(one), one.opened_at)):
+        if name := condition_name(escalation):
+            last[name, escalation.component] = escalation
+    return last

@@ -28,6 +28,7 @@ log = logging.getLogger("headwater.strategies")
 RETRY_FOR_S = 12 * 3600.0
 REPEAT_S = 60.0
 """How often alerts are sent again to notifiers that let them expire, or lose them at a restart."""
+# The first and the longest pause between two attempts at a delivery.
 _FIRST_S = 1.0
 _LONGEST_S = 60.0
 _MOST_WAITING = 1000
@@ -38,23 +39,25 @@ OnDelivery = Callable[[Escalation, Notifier, str], None]
 
 
 @dataclass(slots=True, eq=False)
-class Delivery:
-    """A notification on its way. ``tried`` is set after its first attempt, or while its receiver
-    asks for a pause.
-    """
+class QueuedNotification:
+    """A notification that waits for its delivery."""
 
     escalation: Escalation
     queued_s: float
     due_s: float
     attempts: int = 0
     tried: threading.Event = field(default_factory=threading.Event)
+    """Set after the first attempt, or when the receiver has asked for a pause."""
 
 
 class DeliveryQueue:
-    """The notifications of one notifier. Those of one escalation arrive in order; one that is
-    refused does not hold up other escalations, unless the receiver asks for a pause. Thread-safe.
+    """The notifications of one notifier. Thread-safe.
 
-    ``config`` decides whether the notifier gets texts, also if it is the application's own.
+    The notifications of one escalation arrive in order. A refused notification does not delay other
+    escalations, unless the receiver asks for a pause.
+
+    ``config`` decides whether the notifier gets free text, even if the application supplied the
+    notifier.
     """
 
     def __init__(
@@ -67,23 +70,28 @@ class DeliveryQueue:
         self.notifier = notifier
         self._on_delivery = on_delivery
         self._changed = threading.Condition()
-        self._waiting: list[Delivery] = []
+        self._waiting: list[QueuedNotification] = []
         self._loops = LoopThreads(prefix="")
         self._closed = False
-        self._spaced_until_s = self._paused_until_s = float("-inf")
+        self._spaced_until_s = float("-inf")
+        """The end of the notifier's ``spacing_s`` after the last attempt."""
+        self._paused_until_s = float("-inf")
+        """The end of the pause that the receiver has asked for."""
 
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def put(self, escalation: Escalation) -> Delivery:
+    def put(self, escalation: Escalation) -> QueuedNotification:
         """Queue a notification, unless the same one still waits."""
         with self._changed:
-            for each in self._waiting:
-                if each.escalation == escalation:
-                    return each
+            for waiting in self._waiting:
+                if waiting.escalation == escalation:
+                    return waiting
             if len(self._waiting) >= _MOST_WAITING:
                 self._drop(self._waiting[0])
-            delivery = Delivery(escalation, time.monotonic(), time.monotonic())
+            delivery = QueuedNotification(
+                escalation, queued_s=time.monotonic(), due_s=time.monotonic()
+            )
             self._waiting.append(delivery)
             if self._paused_until_s > delivery.queued_s:
                 delivery.tried.set()
@@ -92,7 +100,7 @@ class DeliveryQueue:
             return delivery
 
     def close(self) -> None:
-        """Retry no more; wait a few seconds for first attempts."""
+        """Stop retrying, and wait a few seconds for the first attempts that are still due."""
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -108,7 +116,8 @@ class DeliveryQueue:
             finally:  # or a bug in the callback would repeat the notification without end
                 self._conclude(delivery, problem)
 
-    def _conclude(self, delivery: Delivery, problem: str) -> None:
+    def _conclude(self, delivery: QueuedNotification, problem: str) -> None:
+        """After an attempt, remove the notification, or schedule its retry."""
         with self._changed:
             self._spaced_until_s = time.monotonic() + getattr(self.notifier, "spacing_s", 0.0)
             delivery.due_s = time.monotonic() + back_off(delivery.attempts, _FIRST_S, _LONGEST_S)
@@ -118,20 +127,26 @@ class DeliveryQueue:
                 self._drop(delivery)
         delivery.tried.set()
 
-    def _next(self) -> Delivery | None:
+    def _next(self) -> QueuedNotification | None:
+        """Wait until a notification is due. Returns None if there is nothing more to send."""
         with self._changed:
             while self._waiting:
-                firsts = {each.escalation.failure_id: each for each in reversed(self._waiting)}
-                delivery = min(firsts.values(), key=lambda each: each.due_s)
+                # Only the oldest notification of each escalation may be sent, to keep their order.
+                oldest = {
+                    waiting.escalation.failure_id: waiting for waiting in reversed(self._waiting)
+                }
+                delivery = min(oldest.values(), key=lambda waiting: waiting.due_s)
                 if self._closed and (delivery.attempts or self._paused_until_s > time.monotonic()):
-                    break
+                    break  # a closed queue makes only first attempts, and waits for no pause
                 due_s = max(delivery.due_s, self._spaced_until_s, self._paused_until_s)
-                if (left_s := due_s - time.monotonic()) <= 0:
+                left_s = due_s - time.monotonic()
+                if left_s <= 0:
                     return delivery
                 self._changed.wait(left_s)
             return None
 
     def _attempt(self, escalation: Escalation) -> str:
+        """Call the notifier once. Returns the problem, or an empty string on success."""
         try:
             self.notifier.notify(outgoing(escalation, self._config))
         except HeadwaterError as error:
@@ -147,23 +162,23 @@ class DeliveryQueue:
     def _pause(self, pause_s: float) -> None:
         with self._changed:
             self._paused_until_s = time.monotonic() + pause_s
-            for each in self._waiting:  # no recovery waits for the pause's end
-                each.tried.set()
+            for waiting in self._waiting:  # no recovery waits for the pause's end
+                waiting.tried.set()
 
-    def _remove(self, delivery: Delivery) -> None:
-        self._waiting = [each for each in self._waiting if each is not delivery]
+    def _remove(self, delivery: QueuedNotification) -> None:
+        self._waiting = [waiting for waiting in self._waiting if waiting is not delivery]
 
-    def _drop(self, delivery: Delivery) -> None:
+    def _drop(self, delivery: QueuedNotification) -> None:
         failure_id = delivery.escalation.failure_id
         log.error("escalation %s: gave up delivering it to %s", failure_id, self.notifier.name)
         self._remove(delivery)
 
 
-def await_attempts(deliveries: Iterable[Delivery], timeout_s: float) -> None:
-    """Wait until each was tried once, at most so long in all."""
+def await_attempts(deliveries: Iterable[QueuedNotification], timeout_s: float) -> None:
+    """Wait until each delivery was tried once, for at most ``timeout_s`` in total."""
     deadline_s = time.monotonic() + timeout_s
-    for each in deliveries:
-        each.tried.wait(max(0.0, deadline_s - time.monotonic()))
+    for delivery in deliveries:
+        delivery.tried.wait(max(0.0, deadline_s - time.monotonic()))
 
 
 class DeliveryReceipts:
@@ -175,26 +190,32 @@ class DeliveryReceipts:
     """
 
     _MARK = "!notified"
-    _MOST = 100_000
+    _MOST_RECEIPTS = 100_000
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._updated_at: dict[tuple[str, str], str] = {}
+        """The version that was received last, by failure id and name of the notifier."""
 
     def key(self, escalation: Escalation, notifier: Notifier) -> str:
         """The receipt of a delivery."""
         return f"{self._MARK}|{escalation.updated_at}|{escalation.failure_id}|{notifier.name}"
 
     def take(self, key: str) -> None:
-        """Apply the key of any tombstone."""
+        """Register the key of a tombstone, if it is a receipt."""
         parts = key.split("|", 3)
-        if len(parts) == 4 and parts[0] == self._MARK:
-            with self._lock:
-                self._updated_at[parts[2], parts[3]] = parts[1]
-                if len(self._updated_at) > self._MOST:
-                    del self._updated_at[next(iter(self._updated_at))]
+        if len(parts) != 4 or parts[0] != self._MARK:
+            return
+        _, updated_at, failure_id, notifier_name = parts
+        with self._lock:
+            self._updated_at[failure_id, notifier_name] = updated_at
+            if len(self._updated_at) > self._MOST_RECEIPTS:
+                oldest = next(iter(self._updated_at))
+                del self._updated_at[oldest]
 
     def has(self, escalation: Escalation, notifier: Notifier, *, any_version: bool = False) -> bool:
         """Whether the notifier has received the escalation."""
-        found = self._updated_at.get((escalation.failure_id, notifier.name))
-        return found is not None and (any_version or found == str(escalation.updated_at))
+        received = self._updated_at.get((escalation.failure_id, notifier.name))
+        if received is None:
+            return False
+        return any_version or received == str(escalation.updated_at)

@@ -23,9 +23,9 @@ from ..runs.journal import RECEIVED, RecoveryJournal, bounded_record, failure_of
 from .delivery import (
     REPEAT_S,
     RETRY_FOR_S,
-    Delivery,
     DeliveryQueue,
     DeliveryReceipts,
+    QueuedNotification,
     await_attempts,
 )
 from .notifiers import LogNotifier, Notifier
@@ -49,22 +49,24 @@ class Escalator:
     ) -> None:
         self._sender = sender
         self._fleet = fleet
-        self._queues = [DeliveryQueue(each, self._note, config) for each in notifiers]
+        self._queues = [
+            DeliveryQueue(notifier, self._record_delivery, config) for notifier in notifiers
+        ]
         self.receipts = DeliveryReceipts()
         self._by = f"strategy:{node_id}"
 
     def open(
         self, journal: RecoveryJournal, message: str, *, wait: bool = True, anew: bool = False
     ) -> None:
-        """Open an escalation with everything that was tried, or update it, and notify. Without
-        ``wait``, notify in the background. An acknowledgement stays, unless ``anew``.
+        """Open an escalation with everything that was tried, or update the open one, and notify.
+
+        With ``wait``, this waits for the first attempt of each notification. An acknowledgement of
+        the escalation is kept, unless ``anew`` is set.
         """
         result = journal.result
         before = self._fleet.escalation(result.failure_id)
-        known = None if anew else before
-        ours = (
-            known if known is not None and known.status is not EscalationStatus.RESOLVED else None
-        )
+        is_unresolved = before is not None and before.status is not EscalationStatus.RESOLVED
+        continued = before if is_unresolved and not anew else None
         now = wall_ms()
         escalation = Escalation(
             failure_id=result.failure_id,
@@ -73,20 +75,21 @@ class Escalator:
             component=result.component,
             message=message,
             tried=attempts_of(result),
-            status=EscalationStatus.OPEN if ours is None else ours.status,
-            by=self._by if ours is None else ours.by,
-            note="" if ours is None else ours.note,
-            opened_at=now if ours is None else ours.opened_at,
+            status=EscalationStatus.OPEN if continued is None else continued.status,
+            by=self._by if continued is None else continued.by,
+            note="" if continued is None else continued.note,
+            opened_at=now if continued is None else continued.opened_at,
             updated_at=now,
             # Labels identify an alert, so they must not change while it is open.
-            drill=self._drill_of(result) if ours is None else ours.drill,
+            drill=self._drill_of(result) if continued is None else continued.drill,
         )
         journal.audit("escalated", message, {"attempts": result.attempt})
         self._put(journal, escalation, wait=wait)
 
         def is_read_back() -> bool:
-            found = self._fleet.escalation(result.failure_id)
-            return found is not None and (found == escalation or found != before)
+            stored = self._fleet.escalation(result.failure_id)
+            # A later record, such as an acknowledgement, may have replaced this one already.
+            return stored is not None and (stored == escalation or stored != before)
 
         # Otherwise a recovery that ends at once would find nothing to close.
         self._fleet.wait_for(is_read_back, _ATTEMPT_S)
@@ -115,12 +118,13 @@ class Escalator:
 
     def publish(self, escalation: Escalation) -> None:
         """Write the escalation of a condition, or its end, and notify in the background."""
-        over = escalation.status is EscalationStatus.RESOLVED
-        if not over:
+        is_over = escalation.status is EscalationStatus.RESOLVED
+        if not is_over:
             escalation = replace(escalation, drill=self._drill(escalation.component))
-        # The end may follow an erasure, which leaves later records if the id is used again.
-        message = "the condition has ended" if over else escalation.message
-        self._audit("alert.resolved" if over else "alert.fired", escalation, message)
+        # The audit of an end does not repeat the message. The end may follow an erasure, which
+        # leaves later records in place if the id is used again.
+        message = "the condition has ended" if is_over else escalation.message
+        self._audit("alert.resolved" if is_over else "alert.fired", escalation, message)
         self._sender.put("escalations", escalation.failure_id, escalation)
         self._notify(escalation)
         self._fleet.wait_for(
@@ -131,17 +135,20 @@ class Escalator:
         """Report that an escalated failure has cleared, which closes its escalation."""
         result = self._fleet.outcome(failure_id)
         if result is not None and result.status is RecoveryStatus.ESCALATED:
-            over = replace(failure_of(result), resolved=True, resolved_at=wall_ms())
-            self._sender.put("recovery", failure_id, over, by=over.component)
+            failure = replace(failure_of(result), resolved=True, resolved_at=wall_ms())
+            self._sender.put("recovery", failure_id, failure, by=failure.component)
 
     def notify_later(self, escalation: Escalation, *, again: bool = False) -> None:
-        """Call the notifiers that have not received this, in the background. With ``again``, only
-        those that an earlier instance has missed, and those whose alerts expire unless repeated.
+        """Call the notifiers that have not received this version of the escalation, in the
+        background.
+
+        With ``again``, call only the notifiers that an earlier instance has missed, and the
+        notifiers whose alerts expire unless they are repeated.
         """
         if again:
-            self._notify(escalation, lambda each: self._is_due_again(escalation, each))
+            self._notify(escalation, lambda notifier: self._is_due_again(escalation, notifier))
         else:
-            self._notify(escalation, lambda each: not self.receipts.has(escalation, each))
+            self._notify(escalation, lambda notifier: not self.receipts.has(escalation, notifier))
 
     @property
     def undelivered(self) -> int:
@@ -154,43 +161,50 @@ class Escalator:
             queue.close()
 
     def _drill(self, component: str) -> bool | None:
-        """The field ``drill`` of a new escalation."""
+        """The field ``drill`` of a new escalation: True, or None if it is not about a drill."""
         return is_of_drill(component, self._fleet.route, self._fleet.process) or None
 
     def _drill_of(self, result: RecoveryResult) -> bool | None:
-        """A shadow may be deleted before its failure is escalated, which then tells its kind."""
+        """Like :meth:`_drill`, for a failure. A drill's shadow agent may be deleted before its
+        failure is escalated, so the kind in the failure's context counts, too.
+        """
         is_of_shadow = failure_of(result).context.get("kind") == SHADOW_KIND
         return is_of_shadow or self._drill(result.component)
 
     def _is_due_again(self, escalation: Escalation, notifier: Notifier) -> bool:
         age_s = (wall_ms() - escalation.updated_at) / 1000
-        missed = _JUST_SENT_S < age_s < RETRY_FOR_S and not self.receipts.has(escalation, notifier)
+        is_in_retry_period = _JUST_SENT_S < age_s < RETRY_FOR_S
+        is_missed = is_in_retry_period and not self.receipts.has(escalation, notifier)
         if escalation.status is EscalationStatus.RESOLVED:
-            return missed and self.receipts.has(escalation, notifier, any_version=True)
+            # Only a notifier that received the alert needs its resolution.
+            return is_missed and self.receipts.has(escalation, notifier, any_version=True)
         if isinstance(notifier, LogNotifier):
             return False
-        return missed or (notifier.repeats and age_s > REPEAT_S / 2)
+        return is_missed or (notifier.repeats and age_s > REPEAT_S / 2)
 
     def _notify(
         self, escalation: Escalation, wanted: Callable[[Notifier], bool] = lambda _: True
-    ) -> list[Delivery]:
-        queues = [each for each in self._queues if wanted(each.notifier)]
+    ) -> list[QueuedNotification]:
+        queues = [queue for queue in self._queues if wanted(queue.notifier)]
         if queues and self._is_part_of_crash_loop(escalation):
-            queues = [each for each in queues if isinstance(each.notifier, LogNotifier)]
-        return [each.put(escalation) for each in queues]
+            queues = [queue for queue in queues if isinstance(queue.notifier, LogNotifier)]
+        return [queue.put(escalation) for queue in queues]
 
     def _is_part_of_crash_loop(self, escalation: Escalation) -> bool:
-        """Whether it is one more crash of a service whose crash loop has an alert."""
-        service = f"service:{escalation.component.partition(':')[0]}"
-        return Alert.of(escalation).name == "ServiceDown" and any(
-            each.component == service and each.since < escalation.opened_at
-            for each in firing(self._fleet.escalations())
+        """Whether ``escalation`` is one more crash of a service whose crash loop has an alert."""
+        if Alert.of(escalation).name != "ServiceDown":
+            return False
+        role, _, _ = escalation.component.partition(":")
+        return any(
+            alert.component == f"service:{role}" and alert.since < escalation.opened_at
+            for alert in firing(self._fleet.escalations())
         )
 
-    def _note(self, escalation: Escalation, notifier: Notifier, problem: str) -> None:
+    def _record_delivery(self, escalation: Escalation, notifier: Notifier, problem: str) -> None:
+        """Write the receipt and the audit record of a delivery, or of its ``problem``."""
         if not problem and self.receipts.has(escalation, notifier):
             return  # a repetition
-        # Without waiting for Kafka, whose outage must not delay further notifications.
+        # Nothing here waits for Kafka, whose outage must not delay further notifications.
         try:
             if not problem and not isinstance(notifier, LogNotifier):
                 receipt = self.receipts.key(escalation, notifier)
@@ -219,14 +233,14 @@ class Escalator:
 
 def attempts_of(result: RecoveryResult) -> list[dict[str, Any]]:
     """What was tried: each attempt with its steps and result."""
-    found: dict[int, dict[str, Any]] = {}
+    attempts: dict[int, dict[str, Any]] = {}
     for step in bounded_record(result, RECORD_BYTES // 2).steps:
-        number, _, name = step.name.partition(".")
+        number, _, name = step.name.partition(".")  # such as "2.result"
         if step.name == RECEIVED or not number.isdigit():
             continue
-        attempt = found.setdefault(int(number), {"attempt": int(number), "steps": []})
+        attempt = attempts.setdefault(int(number), {"attempt": int(number), "steps": []})
         if name == "result":
             attempt |= step.detail
         else:
             attempt["steps"].append(step.to_record() | {"detail": step.detail})
-    return [found[number] for number in sorted(found)]
+    return [attempts[number] for number in sorted(attempts)]

@@ -26,8 +26,9 @@ _OVER_S = 2.0
 
 
 class LocalAlarm:
-    """Fires once ``observe`` has returned a condition for five leases, and ten seconds at least;
-    resolves when it returns None again. All instances give the alert the same id.
+    """Fires once ``observe`` has returned a condition for five leases, and for at least ten
+    seconds. Resolves once ``observe`` has returned None for two seconds. All instances give the
+    alert the same id.
     """
 
     def __init__(
@@ -38,13 +39,15 @@ class LocalAlarm:
         on_resolved: Callable[[Escalation], None] = lambda _: None,
     ) -> None:
         self._config = config
-        self._queues = [DeliveryQueue(each) for each in notifiers]
+        self._queues = [DeliveryQueue(notifier) for notifier in notifiers]
         self._observe = observe
         self._on_resolved = on_resolved
         self._after_s = max(_LEAST_S, _LEASES * config.timing.lease.total_seconds())
         self._open: Escalation | None = None
+        """The escalation, while the alert fires."""
         self._differs_since_s: float | None = None
-        self._repeat_s = 0.0
+        """Since when the observation has disagreed with the alert; None while they agree."""
+        self._repeat_at_s = 0.0
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -60,10 +63,12 @@ class LocalAlarm:
 
     def tend(self, now_s: float) -> None:
         """Observe once, and send what is due."""
-        condition, open_, config = self._observe(), self._open, self._config
-        if (condition is None) == (open_ is None):
+        condition = self._observe()
+        open_, config = self._open, self._config
+        alert_agrees = (condition is None) == (open_ is None)
+        if alert_agrees:
             self._differs_since_s = None
-            if open_ is not None and now_s >= self._repeat_s:
+            if open_ is not None and now_s >= self._repeat_at_s:
                 self._send(open_, now_s, again=True)
         elif self._differs_since_s is None:
             self._differs_since_s = now_s
@@ -72,12 +77,14 @@ class LocalAlarm:
             self._open = escalation_of(condition, mark, wall_ms(), config.node_id)
             self._send(self._open, now_s)
         elif open_ is not None and now_s - self._differs_since_s >= _OVER_S:
-            self._open, over = None, resolved(open_, wall_ms(), config.node_id)
-            self._send(over, now_s)
-            self._on_resolved(over)
+            resolution = resolved(open_, wall_ms(), config.node_id)
+            self._open = None
+            self._send(resolution, now_s)
+            self._on_resolved(resolution)
 
     def _send(self, escalation: Escalation, now_s: float, *, again: bool = False) -> None:
-        self._differs_since_s, self._repeat_s = None, now_s + REPEAT_S
+        self._differs_since_s = None
+        self._repeat_at_s = now_s + REPEAT_S
         for queue in self._queues:
             if queue.notifier.repeats or not again:
                 queue.put(escalation)

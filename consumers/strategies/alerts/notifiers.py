@@ -52,12 +52,16 @@ log = logging.getLogger("headwater.strategies")
 _TIMEOUT_S = 10.0
 _SLACK_HOSTS = ("hooks.slack.com", "hooks.slack-gov.com")
 _URL = re.compile(r"(\w+://)(?:\S*@)?([^/?#\s]*)\S*")
+"""Matches a URL. The two groups are what may be shown: the scheme, and the host with its port."""
 _ALERTS = "/api/v2/alerts"
 # Alertmanager ends an alert after this time, unless it is repeated.
 _LASTS = timedelta(hours=1)
 _SLACK_SPACING_S = 1.0
 _WITHHELD = "text left out (encryption or alert_texts); see `headwater doctor` or the console"
-_SHORTEST_PAUSE_S, _USUAL_PAUSE_S, _LONGEST_PAUSE_S = 1.0, 10.0, 3600.0
+# The pause after a rate limit: its bounds, and its length if the receiver names none.
+_SHORTEST_PAUSE_S = 1.0
+_LONGEST_PAUSE_S = 3600.0
+_USUAL_PAUSE_S = 10.0
 
 
 class RateLimited(Unavailable):
@@ -77,12 +81,12 @@ class Notifier(Protocol):
 
     @property
     def name(self) -> str:
-        """Its name in the audit."""
+        """The notifier's name in the audit."""
         ...
 
     @property
     def repeats(self) -> bool:
-        """Whether its alerts expire unless they are repeated."""
+        """Whether the notifier's alerts expire unless they are repeated."""
         ...
 
     def notify(self, escalation: Escalation) -> None:
@@ -102,10 +106,10 @@ class LogNotifier:
     def notify(self, escalation: Escalation) -> None:
         """Log an error while the escalation is open, and an info message when it is resolved."""
         escalation = outgoing(escalation, self._config)
-        over = escalation.status is EscalationStatus.RESOLVED
-        named = _named(escalation, self._config)
+        is_over = escalation.status is EscalationStatus.RESOLVED
+        named = _alert_with_command(escalation, self._config)
         log.log(
-            logging.INFO if over else logging.ERROR,
+            logging.INFO if is_over else logging.ERROR,
             "escalation %s: %s (%s): %s [%s]",
             escalation.status, summary(escalation), escalation.severity,
             Content(escalation.message), named.command,
@@ -128,7 +132,7 @@ class CommandNotifier:
         """Run the command for ten seconds at most. Raises :class:`Unavailable` if it fails."""
         escalation = outgoing(escalation, self._config)
         try:
-            done = subprocess.run(
+            process = subprocess.run(
                 self._command,
                 input=json.dumps(escalation_json(escalation, self._config)).encode(),
                 stdout=subprocess.DEVNULL,
@@ -136,17 +140,18 @@ class CommandNotifier:
                 timeout=_TIMEOUT_S,
                 check=False,
             )
-        except subprocess.TimeoutExpired:  # whose text has the arguments
+        except subprocess.TimeoutExpired:  # its text would reveal the command's arguments
             raise Unavailable(f"{self.name} did not end in {_TIMEOUT_S:g} s") from None
         except OSError as error:
             raise Unavailable(f"{self.name}: {error}") from error
-        if done.returncode:
-            said = _URL.sub(r"\1\2", done.stderr.decode(errors="replace").strip())[-500:]
-            raise Unavailable(f"{self.name} ended with {done.returncode}: {said}")
+        if process.returncode:
+            stderr = process.stderr.decode(errors="replace").strip()
+            redacted = _URL.sub(r"\1\2", stderr)
+            raise Unavailable(f"{self.name} ended with {process.returncode}: {redacted[-500:]}")
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
-    """urllib would follow a redirect by a GET, without the alert."""
+    """Refuses redirects. urllib would follow one with a GET, which does not carry the alert."""
 
     def http_error_302(self, *_: Any, **__: Any) -> None:
         return None
@@ -163,18 +168,18 @@ class WebhookNotifier:
     """
 
     def __init__(self, url: str, *, slack: bool = False, config: Config | None = None) -> None:
-        parts = _split(url.strip())
+        parts = _split_url(url.strip())
         self._slack = slack or parts.hostname in _SLACK_HOSTS
         self.repeats = not self._slack
         self.spacing_s = _SLACK_SPACING_S if self._slack else 0.0
         self._config = config
-        place = parts._replace(netloc=parts.netloc.rpartition("@")[2])
-        self.name = f"webhook {place.scheme}://{place.netloc}"
-        path = parts.path if parts.path.strip("/") or self._slack else _ALERTS
-        path, query = (
-            quote(each, punctuation, errors="surrogateescape") for each in (path, parts.query)
-        )
-        self._url = urlunsplit(place._replace(path=path, query=query))
+        _, _, host = parts.netloc.rpartition("@")  # without the credentials
+        self.name = f"webhook {parts.scheme}://{host}"
+        has_path = bool(parts.path.strip("/"))
+        path = parts.path if has_path or self._slack else _ALERTS
+        path = quote(path, safe=punctuation, errors="surrogateescape")
+        query = quote(parts.query, safe=punctuation, errors="surrogateescape")
+        self._url = urlunsplit(parts._replace(netloc=host, path=path, query=query))
         self._headers = {"Content-Type": "application/json"}
         if parts.username is not None:
             secret = f"{unquote(parts.username)}:{unquote(parts.password or '')}".encode()
@@ -182,7 +187,8 @@ class WebhookNotifier:
 
     def notify(self, escalation: Escalation) -> None:
         """Post one alert. Raises :class:`Unavailable` unless the answer's status is 2xx."""
-        config, now = self._config, datetime.now(UTC)
+        config = self._config
+        now = datetime.now(UTC)
         escalation = outgoing(escalation, config)
         body = (
             slack_message(escalation, config) if self._slack else [alert(escalation, now, config)]
@@ -191,15 +197,16 @@ class WebhookNotifier:
         try:
             with urllib.request.build_opener(_NoRedirects).open(request, timeout=_TIMEOUT_S):
                 return
-        # Never the text of an answer, which may quote the URL.
+        # Errors never include the text of an answer, which may quote the URL.
         except HTTPError as error:
             error.close()
             if error.code == HTTPStatus.TOO_MANY_REQUESTS or error.headers.get("Retry-After"):
                 asked_s = header_wait_s(error.headers, wall_ms()) or _USUAL_PAUSE_S
                 pause_s = min(max(asked_s, _SHORTEST_PAUSE_S), _LONGEST_PAUSE_S)
                 raise RateLimited(f"{self.name}: status {error.code}", pause_s) from None
-            moved = ", a redirect: configure the final URL" if 300 <= error.code < 400 else ""
-            problem = f"status {error.code}{moved}"
+            problem = f"status {error.code}"
+            if 300 <= error.code < 400:
+                problem += ", a redirect: configure the final URL"
         except OSError as error:
             problem = str(getattr(error, "reason", error))
         except (HTTPException, ValueError) as error:
@@ -208,11 +215,13 @@ class WebhookNotifier:
 
 
 def outgoing(escalation: Escalation, config: Config | None) -> Escalation:
-    """The escalation, or a copy without any free text: no part of that is known to be harmless."""
+    """The escalation as a notifier may receive it. If ``config`` withholds texts, this is a copy
+    without any free text, since no part of such text is known to be harmless.
+    """
     if config is None or _sends_texts(config):
         return escalation
     tried: list[dict[str, Any]] = [
-        {"attempt": each.get("attempt"), "steps": []} for each in escalation.tried
+        {"attempt": attempt.get("attempt"), "steps": []} for attempt in escalation.tried
     ]
     return structs.replace(escalation, message=_WITHHELD, note="", tried=tried)
 
@@ -231,8 +240,8 @@ def _origin(config: Config | None) -> dict[str, str]:
     return {"prefix": config.prefix, "cluster": ",".join(servers)}
 
 
-def _named(escalation: Escalation, config: Config | None) -> Alert:
-    """The alert, with a command that acts on the topics that it is about."""
+def _alert_with_command(escalation: Escalation, config: Config | None) -> Alert:
+    """The escalation's alert, with a suggested command that names this installation's prefix."""
     named = Alert.of(escalation)
     if config is None or config.prefix == "headwater.":
         return named
@@ -240,8 +249,8 @@ def _named(escalation: Escalation, config: Config | None) -> Alert:
     return replace(named, command=shell_line(["headwater", *words]), words=words)
 
 
-def _split(url: str) -> SplitResult:
-    with suppress(ValueError):  # whose text quotes a part of it
+def _split_url(url: str) -> SplitResult:
+    with suppress(ValueError):  # its text would quote a part of the URL
         parts = urlsplit(url)
         if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
             return parts
@@ -258,7 +267,7 @@ def summary(escalation: Escalation) -> str:
 
 def slack_message(escalation: Escalation, config: Config | None = None) -> dict[str, Any]:
     """A message for an incoming webhook of Slack. Ids and errors stay text, and mention no one."""
-    named = _named(escalation, config)
+    named = _alert_with_command(escalation, config)
     is_open = escalation.status is EscalationStatus.OPEN
     status = f"FIRING, {escalation.severity.lower()}" if is_open else escalation.status
     lines = [f"[{status}] {named.name}: {named.component}", clean_text(named.message)]
@@ -276,8 +285,8 @@ def slack_message(escalation: Escalation, config: Config | None = None) -> dict[
 
 def alert(escalation: Escalation, now: datetime, config: Config | None = None) -> dict[str, Any]:
     """An alert for Alertmanager's API (v2). The labels identify the escalation."""
-    over = escalation.status is EscalationStatus.RESOLVED
-    named = _named(escalation, config)
+    is_over = escalation.status is EscalationStatus.RESOLVED
+    named = _alert_with_command(escalation, config)
     opened = datetime.fromtimestamp(escalation.opened_at / 1000, UTC)
     return {
         "labels": {
@@ -299,13 +308,13 @@ def alert(escalation: Escalation, now: datetime, config: Config | None = None) -
             "command": named.command,
         },
         "startsAt": opened.isoformat(),
-        "endsAt": (now if over else now + _LASTS).isoformat(),
+        "endsAt": (now if is_over else now + _LASTS).isoformat(),
     }
 
 
 def escalation_json(escalation: Escalation, config: Config | None = None) -> dict[str, Any]:
     """An escalation as JSON for commands, with ``tried`` as a list."""
-    named = _named(escalation, config)
+    named = _alert_with_command(escalation, config)
     about = {"alert": named.name, "advice": named.advice, "command": named.command}
     return {**escalation.to_record(), "tried": escalation.tried, **about, **_origin(config)}
 
@@ -317,13 +326,14 @@ def make_notifiers(
     config: Config | None = None,
 ) -> list[Notifier]:
     """The log notifier, and one for each webhook and command. Alerts name ``config``'s cluster."""
-    made: list[WebhookNotifier | CommandNotifier] = [
+    notifiers: list[WebhookNotifier | CommandNotifier] = [
         *(WebhookNotifier(url, config=config) for url in webhooks),
         *(WebhookNotifier(url, slack=True, config=config) for url in slack),
         *(CommandNotifier(command, config) for command in commands),
     ]
     names: Counter[str] = Counter()
-    for each in made:  # receipts and the audit tell them apart by name
-        names[each.name] += 1
-        each.name += f" #{names[each.name]}" if names[each.name] > 1 else ""
-    return [LogNotifier(config), *made]
+    for notifier in notifiers:  # receipts and the audit tell them apart by name
+        names[notifier.name] += 1
+        if names[notifier.name] > 1:
+            notifier.name += f" #{names[notifier.name]}"
+    return [LogNotifier(config), *notifiers]

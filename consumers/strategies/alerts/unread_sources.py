@@ -1,4 +1,7 @@
-"""Watches for records of a source that no node reads. They have no agent yet to be overdue."""
+"""Watches for records of a source that no node reads.
+
+The watch for overdue agents cannot find such records, because they have no agent yet.
+"""
 
 from __future__ import annotations
 
@@ -19,34 +22,44 @@ _LEAST_S = 1.0
 
 
 class UnreadSources:
-    """One thread runs :meth:`read_groups`. ``is_known`` says whether its last read was complete."""
+    """Finds the sources with unread records. One thread runs :meth:`read_groups`."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._before: Collection[tuple[str, str]] = ()
+        self._unread_before: Collection[tuple[str, str]] = ()
         self._unread: dict[tuple[str, str], int] = {}
+        """The number of unread records at the last read, by kind and topic."""
         self.is_known = False
+        """Whether the last read was complete."""
 
     def conditions(
         self, live: Iterable[NodeProcess], open_: Collection[tuple[str, str]]
     ) -> Iterator[Condition]:
-        """For the sources that two reads in a row have found, or whose alerts are ``open_``."""
-        # A former name has no deadline, and its kind reads in another group.
-        renamed = {k.kind for each in live for k in each.kinds.values() if not k.deadline_ms}
+        """Yield a condition for each unread source that two reads in a row have found, or whose
+        alert is among ``open_``.
+        """
+        # Nodes report a kind's former name without a deadline. The kind reads in another group.
+        reports = (report for node in live for report in node.kinds.values())
+        renamed = {report.kind for report in reports if not report.deadline_ms}
         for (kind, topic), lag in self._unread.items():
             key = SOURCE_UNREAD, source_component(kind, topic)
-            if kind not in renamed and (key in open_ or (kind, topic) in self._before):
+            is_lasting = key in open_ or (kind, topic) in self._unread_before
+            if is_lasting and kind not in renamed:
                 unread = f"{topic} has {counted(lag, 'unread record')}"
                 yield Condition(*key, f"{unread}, and no node reads it for the kind {kind}")
 
     def read_groups(self, stop: threading.Event) -> None:
-        """Once in each ``max_overdue``, until ``stop`` is set."""
-        config, admin = self._config, clients.LastingAdmin(self._config)
+        """Read the sources' lags once in each ``max_overdue``, until ``stop`` is set."""
+        config = self._config
+        admin = clients.LastingAdmin(config)
         while not stop.wait(max(config.max_overdue.total_seconds(), _LEAST_S)):
-            found = source_lags(
+            result = source_lags(
                 admin.client, config, config.read_timeout.total_seconds(), unread_only=True
             )
-            unread = {key: lag for key, lags in found.lags.items() if (lag := sum(lags.values()))}
-            self.is_known &= found.is_complete  # no alert may end by a read that lacks its source
-            self._before, self._unread = self._unread, unread
-            self.is_known = found.is_complete
+            totals = {source: sum(lags.values()) for source, lags in result.lags.items()}
+            unread = {source: total for source, total in totals.items() if total}
+            # Another thread reads these fields. No alert may end by a read that lacks its source,
+            # so `is_known` is cleared before `_unread` changes, and set only afterwards.
+            self.is_known &= result.is_complete
+            self._unread_before, self._unread = self._unread, unread
+            self.is_known = result.is_complete
