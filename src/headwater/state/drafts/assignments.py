@@ -1,7 +1,7 @@
-"""Assignments of a list or dict that holds parts of the one that it replaces.
+"""Assignments of a list or dict that reuses items of the container that it replaces.
 
-``state.messages = state.messages[-20:]`` and ``state.data = {**state.data, "k": 1}`` name what was
-there before. That stays where it is, and only the difference is recorded.
+``state.messages = state.messages[-20:]`` and ``state.data = {**state.data, "k": 1}`` are examples.
+The reused items are not copied, and only the difference is recorded.
 """
 
 from __future__ import annotations
@@ -12,55 +12,65 @@ from typing import Any
 from msgspec import Raw
 
 from headwater.state.drafts.loans import Loan
-from headwater.state.drafts.sequence_views import common_ends
+from headwater.state.drafts.sequence_views import common_ends, lend_items, store_items
 from headwater.state.drafts.views import View
 from headwater.state.patch import REMOVE, SET, SPLICE, keys_in_place
 from headwater.state.values.codec import pack
 
 
 def _share_list(replaced: View, container: Any, value: list[Any]) -> bool:
-    """Assign a list with parts of the old one at its start or end; False where there are none."""
+    """Assign a list that starts or ends with items of the old one. False if it does neither."""
     recorder, old, place = replaced._recorder, replaced._target, replaced._path
     head, tail = common_ends(old, value, recorder.stands_for)
     if head + tail == 0:
         return False
-    stop, items = len(old) - tail, value[head : len(value) - tail]
-    copied, packed = recorder.take_items(items, place, head)
-    ops = [(SPLICE, place, head, stop - head, Raw(packed))] if copied or head < stop else []
-    recorder.put_patched(container, place, old, old[:head] + copied + old[stop:], ops)
-    recorder.keep_items(replaced, (*place, head), items, copied)
+    stop = len(old) - tail
+    inserted = value[head : len(value) - tail]
+    copied, packed = store_items(replaced, inserted, place, head)
+    removed_count = stop - head
+    ops = []
+    if copied or removed_count > 0:
+        ops.append((SPLICE, place, head, removed_count, Raw(packed)))
+    new = old[:head] + copied + old[stop:]
+    recorder.put_patched(container, place, old, new, ops)
+    lend_items(replaced, place, head, inserted, copied)
     return True
 
 
 def _share_dict(replaced: View, container: Any, value: dict[Any, Any]) -> bool:
-    """Assign a dict with entries of the old one; False where there are none."""
+    """Assign a dict that has entries of the old one. False if it has none."""
     recorder, old, place = replaced._recorder, replaced._target, replaced._path
     store_key, stands_for = recorder.types.store_key, recorder.stands_for
-    items = {
-        name if type(name) is str and name.isascii() else store_key(name, place): item
-        for name, item in value.items()
+    # It starts with the program's values, and the loop below replaces them by stored ones.
+    new = {
+        key if type(key) is str and key.isascii() else store_key(key, place): item
+        for key, item in value.items()
     }
-    kept = {name for name, item in items.items() if name in old and stands_for(item, old[name])}
-    if not kept:
+    reused = {key for key, item in new.items() if key in old and stands_for(item, old[key])}
+    if not reused:
         return False
-    in_place = old.keys() if list(old) == list(items) else keys_in_place(old, items)
-    added = {name: item for name, item in items.items() if name not in kept}
-    taken = recorder.take_entries(added, place)
-    changed = {}
-    for name in items:
-        if name not in kept:
-            items[name], changed[name] = taken[name]
-            continue
-        items[name] = old[name]
-        if name not in in_place:
-            changed[name] = pack(old[name], (*place, name))
-    ops: list[Any] = [(REMOVE, (*place, name)) for name in old if name not in in_place]
-    ops += [(SET, (*place, name), Raw(packed)) for name, packed in changed.items()]
-    recorder.put_patched(container, place, old, items, ops)
-    for name, (copied, packed) in taken.items():
-        recorder.keep(Loan(added[name], copied, (*place, name), replaced, packed))
+
+    in_place = old.keys() if list(old) == list(new) else keys_in_place(old, new)
+    added = {key: item for key, item in new.items() if key not in reused}
+    stored = recorder.store_entries(added, place)
+    to_set = {}  # the packed value of each key that needs a SET
+    for key in new:
+        if key in reused:
+            new[key] = old[key]
+            if key not in in_place:  # it has moved, so the patch removes it and sets it again
+                to_set[key] = pack(old[key], (*place, key))
+        else:
+            new[key], to_set[key] = stored[key]
+
+    ops: list[Any] = [(REMOVE, (*place, key)) for key in old if key not in in_place]
+    ops += [(SET, (*place, key), Raw(packed)) for key, packed in to_set.items()]
+    recorder.put_patched(container, place, old, new, ops)
+    for key, (copied, packed) in stored.items():
+        recorder.lend(Loan(added[key], copied, (*place, key), replaced, packed))
     return True
 
 
 SHARING: dict[type, Callable[[View, Any, Any], bool]] = {list: _share_list, dict: _share_dict}
-"""Each takes a view of what is replaced, the container that holds it, and the new value."""
+"""The assignment for each type. Its arguments are a view of the old value, the container that holds
+the old value, and the new value.
+"""

@@ -1,14 +1,13 @@
 """Drafts: an agent changes its state through views, and every change is recorded as it is made.
 
-States are not compared or copied: the cost of a change depends on its size, not the state's.
-Only values that the program can edit by itself are compared; see `headwater.state.drafts.loans`.
-The document is changed in place, and `Recorder.rollback` takes all of it back.
+A draft neither copies nor compares the state, so the cost of a change depends only on its own size.
+The exception is a value that the program can edit without a view. Such a value is compared with its
+stored copy; see `headwater.state.drafts.loans`. The document is changed in place, and
+`Recorder.rollback` undoes the whole change.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import islice
 from typing import Any, Protocol, TypeVar, overload
 
 import msgspec
@@ -57,9 +56,13 @@ from headwater.state.values.unknown_fields import OUTDATED
 __all__ = ["ListView", "MapView", "Recorder", "SetView", "StateView", "plain", "read_only"]
 
 _SHORT_TEXT = 4096
-_UNMEASURED_BYTES, _UNMEASURED_ITEMS = 1 << 18, 1 << 16
-_MOST_TAKEN_BYTES = MOST_BYTES
-"""More than any patch may have: a draft ends here, before its values fill the memory."""
+"""ASCII text of up to this length is assigned without a check of its size."""
+_UNMEASURED_BYTES = 1 << 18
+"""Once the entries of one update exceed this size, they are also measured as a whole."""
+_MAX_STORED_BYTES = MOST_BYTES
+"""More than any patch may have. A draft stops here, before its values fill the memory."""
+_MAX_CHEAP_REMOVALS = 32
+"""See `Recorder.note_removal`."""
 
 T = TypeVar("T")
 _encode = msgspec.msgpack.Encoder().encode
@@ -67,13 +70,13 @@ _Raw = msgspec.Raw
 
 
 class EditWatch(Protocol):
-    """Notices edits of values that the state has returned, once they no longer count."""
+    """Detects edits of a value that the state has returned, once they can no longer be stored."""
 
     def add(self, value: Any, place: Place) -> None:
         """Watch a value from now on."""
 
     def note_inserted(self, value: Any, place: Place) -> None:
-        """Note that a change has stored a value, with all edits so far."""
+        """Note that a change has stored an inserted value, including all edits so far."""
 
 
 class Recorder:
@@ -84,12 +87,12 @@ class Recorder:
     """
 
     __slots__ = (
-        "_grown",
-        "_late",
+        "_has_unpacked_sets",
+        "_last_grown",
         "_loans",
         "_objects",
-        "_ordered",
-        "_taken_bytes",
+        "_order_saved",
+        "_stored_bytes",
         "_view",
         "closed",
         "document",
@@ -113,32 +116,40 @@ class Recorder:
         self.types = types
         self.document = document
         self.refusal = refusal
+        """The text of the error for an attempted change. None while changes are allowed."""
         self.runtime: dict[str, Any] | None = document["tool_contexts"].get(RUNTIME)
         """Headwater's own entries, even after the program has replaced ``tool_contexts``."""
         self.source: MessageSource | None = None
         self.taken: dict[int, int] | None = None
-        """The ids of the messages that were taken, each with its earlier attempts."""
+        """For each message that was taken from the inbox, by id, its earlier attempts."""
         self.closed = False
         self.ops: list[Any] = []
+        """The operations of the patch. Each is a tuple that is added after the document has
+        changed, or None for a gap. Only `record_set` adds a list, and does so beforehand."""
         self.undo: Undo = []
+        """One entry for each item of ``ops``, added before the document changes. So the two lists
+        differ in length only if an exception has interrupted an operation."""
         self.has_gaps = False
-        """Whether ``ops`` has None in place of what can be undone and is not recorded."""
+        """Whether ``ops`` may contain None: a step that can be undone, but is not in the patch."""
         self.is_internal = False
         """Whether the change is Headwater's own. It then inserts copies, may drop unknown fields,
         and need not store what the program has edited elsewhere."""
         self.views: dict[int, View] = {}
         """The views that this change has returned, by the ids of their containers."""
         self.popped: dict[int, View] = {}
-        """By their ids, those of them whose containers this change has popped."""
+        """The views whose containers this change has popped, by the ids of the views."""
         self.watch: EditWatch | None = None
-        self._grown: tuple[Place, int] | None = None
-        """The short text that was extended last, and its length; kept between drafts."""
-        self._late = False
+        self._last_grown: tuple[Place, int] | None = None
+        """The place and new length of the short text that was extended last. It survives `reset`,
+        because a stream extends its text over many drafts."""
+        self._has_unpacked_sets = False
+        # Most changes need none of the next three, so each is created on its first use.
         self._loans: Loans | None = None
         self._objects: DraftObjects | None = None
-        self._ordered: set[int] | None = None
+        self._order_saved: set[int] | None = None
         """The ids of the maps whose whole order of keys is in ``undo``."""
-        self._taken_bytes = 0
+        self._stored_bytes = 0
+        """The packed size of all values that `store` has converted in this change."""
         self._view: StateView | None = None
 
     @property
@@ -150,7 +161,7 @@ class Recorder:
 
     @property
     def tool_contexts(self) -> MapView:
-        """That field as the document has it, even if the program has assigned its own dict."""
+        """A view of the stored ``tool_contexts``, even if the program has assigned its own dict."""
         contexts = self.document["tool_contexts"]
         if self.is_lent(contexts):
             return MapView(self, contexts, ("tool_contexts",), None)
@@ -165,86 +176,105 @@ class Recorder:
 
     @property
     def objects(self) -> DraftObjects:
-        """What the check for dropped fields needs to know of this change."""
+        """The objects that this change has stored, for the check for dropped fields."""
         if self._objects is None:
             self._objects = DraftObjects()
         return self._objects
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing has been changed. Raises as `take` for an edited value."""
+        """Whether nothing has been changed. Raises like `store` if an edited value is invalid."""
         if self._loans is not None:
             self.write_back()
-        return not self.undo or (self.has_gaps and not any(self.ops))
+        if not self.undo:
+            return True
+        return self.has_gaps and not any(self.ops)
 
     def patch(self) -> bytes:
-        """The packed patch of what has been done so far; see `headwater.state.patch`.
+        """The packed patch of the change so far; see `headwater.state.patch`.
 
-        Raises `ChangeRejected` where an exception, as from a signal, has ended some operation
-        halfway, and the change continued after it, or where it may drop an unknown field.
+        Raises `ChangeRejected` if the change continued after an exception, such as a signal's, had
+        interrupted an operation. It also does so if the change may drop an unknown field.
         """
         if self._loans is not None:
             self.write_back()
-        # Each operation is noted in both: in `undo` before it is done, in `ops` after it.
         if len(self.ops) != len(self.undo):
             raise ChangeRejected(
                 "an exception interrupted an operation on this state; make the whole change again"
             )
         if OUTDATED and self._objects is not None:
             self._objects.check(self.undo, self.ops, self.types)
-        if self._late:
-            for i, op in enumerate(self.ops):
+        if self._has_unpacked_sets:
+            for index, op in enumerate(self.ops):
                 if type(op) is list:
-                    self.ops[i] = (SET, op[1], _Raw(pack(op[2], op[1])))
-            self._late = False
-        return _encode(list(filter(None, self.ops)) if self.has_gaps else self.ops)
+                    _, path, elements = op
+                    self.ops[index] = (SET, path, _Raw(pack(elements, path)))
+            self._has_unpacked_sets = False
+        if self.has_gaps:
+            return _encode(list(filter(None, self.ops)))
+        return _encode(self.ops)
 
     def write_back(self) -> None:
         """Record the edits of the values that the program shares, and stop sharing them."""
-        if (loans := self._loans) is None:
+        loans = self._loans
+        if loans is None:
             return
         exported = [(view, loans.current(view._target)) for view in list(loans.exported.values())]
-        for loan in (lent := list(loans)):
+        lent = list(loans)
+        for loan in lent:
             self._write_back(loan)
         if self.has_gaps:
+            # An operation on a container that has left the document becomes a gap.
             self.ops[:] = [op if op and op[1][0] is not REMOVED else None for op in self.ops]
         self._end_loans(lent, exported)
 
     def _write_back(self, loan: Loan) -> None:
+        """Record the edits of one lent value, unless it has left the document."""
         try:
             if loan.entries is None:
                 edited = self.loans.edited(loan)
                 is_edited = edited is not None
             else:
-                edited, is_edited = None, not loan.has_same_entries()
+                edited = None
+                is_edited = not loan.has_same_entries()
         except UnsupportedValue, TooLarge:
             if self.loans.place_of(loan, self.document) is None:
-                return
+                return  # a value that was removed need not be storable
             raise
-        if not is_edited or (place := self.loans.place_of(loan, self.document)) is None:
+        if not is_edited:
+            return
+        place = self.loans.place_of(loan, self.document)
+        if place is None:
             return
         container = at(self.document, place[:-1])
-        if edited is None:
+        if edited is None:  # its entries have changed, so it is assigned again
             self._replace(loan.parent, container, place, loan.stored, loan.value)
         else:
-            ops = [packed_op(op) for op in diff_values(place, loan.stored, edited[0])]
-            self.put_patched(container, place, loan.stored, edited[0], ops)
-            self._note_added(edited[0], place)
+            stored, _ = edited
+            ops = [packed_op(op) for op in diff_values(place, loan.stored, stored)]
+            self.put_patched(container, place, loan.stored, stored, ops)
+            self._note_added(stored, place)
 
     def _note_added(self, stored: Any, place: Place) -> None:
+        """Note the program's new objects, if this process has read any with unknown fields."""
         if OUTDATED and not self.is_internal and not is_reserved(place):
             self.objects.note_added(stored)
 
     def edited_places(self) -> list[Place]:
-        """Where the values stood at first that have edits which are not written back yet."""
+        """The original places of the lent values whose edits are not written back yet."""
         loans = self._loans
-        return [] if loans is None else [each.place for each in loans if loans.is_edited(each)]
+        if loans is None:
+            return []
+        return [loan.place for loan in loans if loans.is_edited(loan)]
 
     def _end_loans(self, loans: list[Loan], exported: list[tuple[View, Any]]) -> None:
-        """From now on, an edit of a shared value is refused. After an exception, it is repeated."""
+        """Stop sharing values with the program, and pass them to the watch, which refuses later
+        edits. The loans are cleared last, so after an exception the next call repeats the work.
+        """
         for view, stored in exported:  # another draft may read it until its own end
-            view._outlast(stored)
-        if (watch := self.watch) is not None and not self.is_internal:
+            view._detach(stored)
+        watch = self.watch
+        if watch is not None and not self.is_internal:
             for loan in loans:
                 if loan.was_read:
                     watch.add(loan.value, loan.place)
@@ -254,27 +284,29 @@ class Recorder:
 
     def rollback(self) -> None:
         """Undo all operations."""
-        if (loans := self._loans) is not None:
-            self._end_loans(list(loans), [(view, view._target) for view in loans.exported.values()])
-        self._objects = self._ordered = None
+        loans = self._loans
+        if loans is not None:
+            exported = [(view, view._target) for view in loans.exported.values()]
+            self._end_loans(list(loans), exported)
+        self._objects = self._order_saved = None
         roll_back(self.undo)
         self.ops.clear()
         self.runtime = self.document["tool_contexts"].get(RUNTIME)
-        self._late = self.has_gaps = False
+        self._has_unpacked_sets = self.has_gaps = False
 
     def reset(self) -> StateView:
-        """Keep what has been done and begin another change, with the same views.
+        """Keep the changes so far, and begin another change with the same views.
 
-        Reopens a recorder that was closed; saves about a microsecond over making a new one.
+        This also reopens a closed recorder, which saves about a microsecond over making a new one.
         """
         self.ops, self.undo = [], []
-        self._late = self.has_gaps = self.closed = self.is_internal = False
-        self.refusal = self._loans = self._objects = self._ordered = self.taken = None
-        if self.views or self.popped:
+        self._has_unpacked_sets = self.has_gaps = self.closed = self.is_internal = False
+        self.refusal = self._loans = self._objects = self._order_saved = self.taken = None
+        if self.views or self.popped:  # saves two new dicts in most changes
             self.views, self.popped = {}, {}
         self.runtime = self.document["tool_contexts"].get(RUNTIME)
-        self._taken_bytes = 0
-        return self._view or self.view
+        self._stored_bytes = 0
+        return self._view or self.view  # saves the call of the property
 
     def close(self) -> None:
         """End the change: until `reset`, every view of it raises `ChangeRejected`."""
@@ -284,67 +316,65 @@ class Recorder:
         if self.views or self.popped:
             self.views, self.popped = {}, {}
 
-    # What follows is for the views.
+    # The remaining methods are called by the views.
 
     def shown(self, container: Any) -> Any:
-        """What a view that cannot change ``container`` reads in its place."""
+        """The container that a read-only view should read. Raises if the change has ended.
+
+        A subclass may return a copy, to hide another caller's draft.
+        """
         if self.closed:
             raise ChangeRejected(self.refusal)
         return container
 
     def whole(self, container: Any) -> Any:
-        """As `shown`, for a reader of all that is in it."""
+        """Like `shown`, for a caller that also reads the nested containers."""
         return self.shown(container)
 
     def show(self, stored: Any, place: Place, parent: View | None) -> Any:
-        """What the program gets for a part of the document: a view, or a value."""
-        kind = VIEWS.get(type(stored))
-        if kind is None and is_frozen(stored):
+        """The view or value that the program gets when it reads a part of the document."""
+        view_class = VIEWS.get(type(stored))
+        if view_class is None and is_frozen(stored):
             return stored
         if self.refusal is not None:
-            if kind is None:
-                return self.watched(self.types.load(stored), place)
-            return kind(self, stored, place, parent)
+            if view_class is None:
+                return self.watch_copy(self.types.load(stored), place)
+            return view_class(self, stored, place, parent)
         loan = None if self._loans is None else self._loans.of(stored)
-        if loan is None and kind is not None:
-            return self._view_of(kind, stored, place, parent)
         if loan is None:
+            if view_class is not None:
+                return self._view_of(view_class, stored, place, parent)
+            # Objects and tuples have no views, so the program gets a loan.
             value = self.types.load(stored)
             loan = self.loans.add(Loan(value, stored, place, parent, was_loaded=True))
         loan.was_read = True
         return loan.value
 
-    def _view_of(self, kind: type[View], stored: Any, place: Place, parent: View | None) -> View:
-        """The same view throughout a change."""
+    def _view_of(
+        self, view_class: type[View], stored: Any, place: Place, parent: View | None
+    ) -> View:
+        """The view of a container, which is the same object throughout a change."""
         view = self.views.get(id(stored))
         if view is None:
-            view = self.views[id(stored)] = kind(self, stored, place, parent)
+            view = self.views[id(stored)] = view_class(self, stored, place, parent)
         else:
-            view._path, view._parent = place, parent
+            view._path, view._parent = place, parent  # the container may have moved
         return view
 
-    def watched(self, value: T, place: Place) -> T:
-        """A copy for the program, whose edits would not count."""
+    def watch_copy(self, value: T, place: Place) -> T:
+        """Watch a copy that goes to the program, since its edits would be lost, and return it."""
         if self.watch is not None:
             self.watch.add(value, place)
         return value
 
-    def keep(self, loan: Loan) -> None:
+    def lend(self, loan: Loan) -> None:
         """Share a value that was just inserted, if the program can edit it."""
         is_own = self.is_internal or is_reserved(loan.place)
         if not is_own and is_editable(loan.value, loan.stored):
             self.loans.add(loan)
 
-    def keep_items(self, parent: View, first: Place, items: list[Any], copies: list[Any]) -> None:
-        """`keep` for the items of a list, from the place ``first`` on."""
-        if SCALARS.issuperset(map(type, copies)):
-            return
-        *path, start = first
-        for i, (item, copied) in enumerate(zip(items, copies, strict=True)):
-            self.keep(Loan(item, copied, (*path, int(start) + i), parent))
-
-    def take_out(self, stored: Any) -> Any:
-        """The value of a part that was popped. Its views stand for that value from now on."""
+    def release_popped(self, stored: Any) -> Any:
+        """The value of a popped part. Its views forward their calls to that value from now on."""
         loans = self.loans
 
         def release(part: Any, value: Any) -> None:
@@ -356,11 +386,11 @@ class Recorder:
         return loans.value(stored, release)
 
     def is_lent(self, stored: Any) -> bool:
-        """Whether the program has a value of its own for this part of the document."""
+        """Whether this part of the document is the stored copy of a lent value."""
         return self._loans is not None and self._loans.of(stored) is not None
 
     def stands_for(self, value: Any, stored: Any) -> bool:
-        """Whether ``value`` is what the program gets for this part of the document."""
+        """Whether ``value`` is this part of the document, or its view, or its lent value."""
         if value is stored or (isinstance(value, View) and value._read() is stored):
             return True
         loan = None if self._loans is None else self._loans.of(stored)
@@ -371,15 +401,16 @@ class Recorder:
         return container if self._loans is None else self._loans.successor(container)
 
     def note_removed_edit(self) -> None:
-        """Note that an operation on a removed container follows, which `write_back` leaves out."""
+        """Prepare for an operation on a removed container, which `write_back` turns into a gap."""
+        # Creating the loans ensures that `write_back` runs.
         self._loans, self.has_gaps = self.loans, True
 
-    def ended(self) -> Recorder:
-        """A recorder for the views that can still be read after this change."""
+    def for_detached_view(self) -> Recorder:
+        """A read-only recorder for a view that stays readable after this change."""
         return Recorder(self.document, ENDED, types=self.types)
 
     def note_export(self, view: View) -> None:
-        """Note that what a view shows is being stored, perhaps outside of this draft."""
+        """Note that a view's content is being stored, if that happens outside of this draft."""
         if self.refusal is None and not self.loans.is_storing:
             self.loans.exported[id(view)] = view
 
@@ -399,150 +430,144 @@ class Recorder:
         return self.types.load(self.current(stored))
 
     def note_removal(self, target: dict[str, Any], key: str) -> None:
-        """Note how to put a key back in its position. A map's keys are listed once at most."""
-        ordered = self._ordered = self._ordered or set()
-        if id(target) in ordered or key == next(reversed(target)):
+        """Add the undo entry for removing a key. Undoing also restores the order of the keys.
+
+        Saving that order takes time in proportion to the map, so it is done at most once a map.
+        """
+        order_saved = self._order_saved = self._order_saved or set()
+        if id(target) in order_saved or key == next(reversed(target)):
             self.undo.append((UNSET, target, key, target[key]))
-        elif len(self.undo) < 32 and key == next(iter(target)):  # undoing each rebuilds the map
+        elif len(self.undo) < _MAX_CHEAP_REMOVALS and key == next(iter(target)):
+            # The first key needs no saved order. But undoing each such entry rebuilds the map, so
+            # their number is limited.
             self.undo.append((REINSERT, target, key, target[key], (key,)))
         else:
             self.undo.append((REINSERT, target, key, target[key], list(target)))
-            ordered.add(id(target))
+            order_saved.add(id(target))
 
-    def take(self, value: Any, place: Place) -> tuple[Any, bytes]:
+    def store(self, value: Any, place: Place) -> tuple[Any, bytes]:
         """The stored form of a value and its bytes. Raises `UnsupportedValue` and `TooLarge`."""
         if type(value) in SCALARS:
-            taken = self.types.store(value, place)
+            stored_and_packed = self.types.store(value, place)
         else:
-            taken = self.loans.store(value, place)
-            self._note_added(taken[0], place)
-        self._taken_bytes += len(taken[1])
-        if self._taken_bytes > _MOST_TAKEN_BYTES:
-            size_bytes, self._taken_bytes = self._taken_bytes, 0  # the caller may continue
-            limit = min(self.types.max_bytes, _MOST_TAKEN_BYTES)
+            stored_and_packed = self.loans.store(value, place)
+            self._note_added(stored_and_packed[0], place)
+        self._stored_bytes += len(stored_and_packed[1])
+        if self._stored_bytes > _MAX_STORED_BYTES:
+            size_bytes = self._stored_bytes
+            self._stored_bytes = 0  # the caller may catch the error and continue
+            limit = min(self.types.max_bytes, _MAX_STORED_BYTES)
             raise TooLarge("a change", size_bytes, limit, shown_path(place[:-1]))
-        return taken
+        return stored_and_packed
 
-    def take_entries(self, entries: dict[str, Any], path: Place) -> dict[str, tuple[Any, bytes]]:
-        """`take` for each entry of the map at ``path``. Large ones must also fit together."""
-        taken, unmeasured_until = {}, self._taken_bytes + _UNMEASURED_BYTES
+    def store_entries(self, entries: dict[str, Any], path: Place) -> dict[str, tuple[Any, bytes]]:
+        """`store` for each new entry of the map at ``path``. Large ones must also fit together."""
+        stored = {}
+        measure_above = self._stored_bytes + _UNMEASURED_BYTES
         for key, value in entries.items():
-            if self._taken_bytes > unmeasured_until:
+            if self._stored_bytes > measure_above:
                 self.types.check_size(entries, path)
-                unmeasured_until = _MOST_TAKEN_BYTES
-            taken[key] = self.take(value, (*path, key))
-        return taken
-
-    def listed(self, values: Iterable[Any], path: Place) -> list[Any]:
-        """Items as a list, which must not be changed. `TooLarge` ends an endless iterator."""
-        if type(values) is list:
-            return values
-        rest, wanted = iter(values), _UNMEASURED_ITEMS
-        items = list(islice(rest, wanted))
-        while len(items) == wanted:
-            self.types.check_size(items, path)
-            items += islice(rest, wanted)
-            wanted *= 2
-        return items
-
-    def take_items(self, items: list[Any], path: Place, index: int) -> tuple[list[Any], bytes]:
-        """`take` for items that are to stand in a list from ``index`` on."""
-        try:
-            return self.take(items, path)
-        except UnsupportedValue:
-            for i, item in enumerate(items, start=index):
-                self.take(item, (*path, i))
-            raise
+                measure_above = _MAX_STORED_BYTES  # once is enough
+            stored[key] = self.store(value, (*path, key))
+        return stored
 
     def put(self, parent: View | None, container: Any, place: Place, old: Any, value: Any) -> None:
-        """Set the item of ``container`` that stands at ``place`` and was ``old``. ``parent`` is the
-        container's view, or None for the document.
+        """Replace ``old`` by ``value`` at ``place``, which is a key or index of ``container``.
+
+        ``parent`` is the container's view, or None if the container is the document.
         """
-        kind = type(value)
-        if kind not in SCALARS:
+        value_type = type(value)
+        if value_type not in SCALARS:
             # `state.data["list"] += [1]` ends by assigning the list that it has just changed.
             if not self.stands_for(value, old):
                 self._replace(parent, container, place, old, value)
             return
-        if kind is str and type(old) is str:
-            if value.startswith(old) and self._grow(container, place, old, value):
+        if value_type is str and type(old) is str:
+            if value.startswith(old) and self._append_text(container, place, old, value):
                 return
         elif value is old:
             return
-        if kind is str and len(value) <= _SHORT_TEXT and value.isascii():  # saves two calls
+        if value_type is str and len(value) <= _SHORT_TEXT and value.isascii():
+            # `store` is inlined for speed, and so is `put_patched` below.
             copied, packed = value, _encode(value)
         else:
-            copied, packed = self.take(value, place)
+            copied, packed = self.store(value, place)
         key = place[-1]
         self.undo.append((UNSET, container, key, old))
         container[key] = copied
         self.ops.append((SET, place, _Raw(packed)))
 
     def _replace(self, parent: Any, container: Any, place: Place, old: Any, value: Any) -> None:
+        """Assign a value that is not a scalar. Items that it reuses from ``old`` are not copied."""
         share = SHARING.get(type(value)) if type(value) is type(old) else None
         if share is not None and share(View(self, old, place, parent), container, value):
             new = container[place[-1]]
             self.loans.note_successor(old, new)
             self.objects.note_successor(old, new)
-            self.keep(Loan(value, new, place, parent, entries=entries_of(value)))
+            self.lend(Loan(value, new, place, parent, entries=entries_of(value)))
         else:
-            copied, packed = self.take(value, place)
-            self.put_taken(container, place, old, copied, packed)
-            self.keep(Loan(value, copied, place, parent, packed))
+            copied, packed = self.store(value, place)
+            self.put_patched(container, place, old, copied, [(SET, place, _Raw(packed))])
+            self.lend(Loan(value, copied, place, parent, packed))
 
-    def _grow(self, container: Any, place: Place, old: str, value: str) -> bool:
-        """Set a text that begins with the old one; False where it is better set as a whole."""
+    def _append_text(self, container: Any, place: Place, old: str, value: str) -> bool:
+        """Assign a text that begins with ``old``, and record only the addition.
+
+        Returns False, with the document unchanged, if the caller should set the whole text.
+        """
         if len(value) == len(old):
             return True
-        if len(old) < TEXT_FROM:  # a short one only if it keeps growing, as a stream does
-            grown, self._grown = self._grown, (place, len(value))
-            if grown != (place, len(old)):
+        if len(old) < TEXT_FROM:
+            # A short text qualifies only if it grows twice in a row, as a streamed answer does.
+            last_grown = self._last_grown
+            self._last_grown = (place, len(value))
+            if last_grown != (place, len(old)):
                 return False
         if len(value) > self.types.max_bytes:
-            return False
-        added, packed = self.take(value[len(old) :], place)
-        if type(added) is not str:  # it has a lone surrogate
+            return False  # setting the whole text raises `TooLarge`
+        added, packed = self.store(value[len(old) :], place)
+        if type(added) is not str:  # it has a lone surrogate, so its stored form is a tuple
             return False
         self.undo.append((UNSET, container, place[-1], old))
         container[place[-1]] = value
         self.ops.append((TEXT, place, _Raw(packed)))
         return True
 
-    def put_taken(self, container: Any, place: Place, old: Any, copied: Any, packed: bytes) -> None:
-        """Like `put`, with what `take` returned."""
-        self.put_patched(container, place, old, copied, [(SET, place, _Raw(packed))])
-
     def put_patched(self, container: Any, place: Place, old: Any, new: Any, ops: list[Any]) -> None:
-        """Like `put`, with a stored value and the operations that turn ``old`` into it."""
+        """Like `put`, for a value in its stored form. ``ops`` must turn ``old`` into ``new``."""
         if not ops:  # nothing to record, but the replacement has to be undone
             ops, self.has_gaps = [None], True
+        # `undo` must stay as long as `ops`. Repeating an undo entry is harmless.
         self.undo += [(UNSET, container, place[-1], old)] * len(ops)
         container[place[-1]] = new
         self.ops += ops
 
     def record_set(self, path: Place, target: set[Any]) -> None:
-        """Note that a set is about to change; it is packed once, with the patch.
+        """Note that a set is about to change. It is packed only once, in `patch`.
 
-        The packed set may already include later changes of the same set. Harmless: the result
-        at each path is the same, because no other recorded operation depends on the elements.
+        So the operation may include later changes of the same set. That is harmless, because no
+        other operation depends on the elements, and the final value at each path is the same.
         """
         last = self.ops[-1] if self.ops else None
-        if type(last) is not list or last[2] is not target or last[1] != path:
-            self.undo.append((REFILL, target, target.copy()))
-            self._late = True
-            self.ops.append([SET, path, target])
+        if type(last) is list:
+            _, last_path, last_target = last
+            if last_target is target and last_path == path:
+                return
+        self.undo.append((REFILL, target, target.copy()))
+        self._has_unpacked_sets = True
+        self.ops.append([SET, path, target])
 
-    def refill_set(self, path: Place, target: set[Any], own: set[Any], packed: bytes) -> None:
-        """Replace all elements of a set."""
+    def refill_set(self, path: Place, target: set[Any], elements: set[Any], packed: bytes) -> None:
+        """Replace all elements of a set by stored forms, whose bytes are ``packed``."""
         self.undo.append((REFILL, target, target.copy()))
         target.clear()
-        target.update(own)
-        self._note_added(own, path)
+        target.update(elements)
+        self._note_added(elements, path)
         self.ops.append((SET, path, _Raw(packed)))
 
 
 class _Field[T]:
-    """A field of the state: read and assigned, containers as views."""
+    """The descriptor of one field of a `StateView`. Reading a container returns its view."""
 
     __slots__ = ("name",)
 
@@ -559,32 +584,40 @@ class _Field[T]:
         if state is None:
             return self
         recorder = state._recorder
-        name, document = self.name, recorder.document
-        value = (document if recorder.refusal is None else recorder.shown(document))[name]
+        name = self.name
+        document = recorder.document
+        if recorder.refusal is not None:
+            document = recorder.shown(document)
+        value = document[name]
         view = state._views.get(name)
         if view is not None and view._target is value:
             return view
         if type(value) in SCALARS:
             return value
         shown = recorder.show(value, (name,), None)
-        if isinstance(shown, View) and shown._target is value:
+        if isinstance(shown, View) and shown._target is value:  # not a lent value, nor a copy
             if name == "messages" and recorder.refusal is not None:
                 shown = MessagesView(recorder, value, (name,), None)
             state._views[name] = shown
         return shown
 
     def __set__(self, state: StateView, value: Any) -> None:
-        recorder, name = state._recorder, self.name
+        recorder = state._recorder
+        name = self.name
         if recorder.refusal is not None:
             raise ChangeRejected(recorder.refusal)
-        document, kind = recorder.document, type(value)
+        document = recorder.document
         old = document[name]
-        if kind is not type(old) or (kind is str and not value.isascii()):
+        value_type = type(value)
+        # The check is skipped if the type stays the same, unless text may have a lone surrogate.
+        if value_type is not type(old) or (value_type is str and not value.isascii()):
             builtin = field_value(name, unwrap(value))
             if type(builtin) not in VIEWS:  # a container stays the program's own object
                 value = builtin
         if type(old) in VIEWS and name in state._views and state._views[name]._target is old:
-            recorder.views[id(old)] = state._views[name]  # it may be from an earlier change
+            # The cached view may be from an earlier change. Registering it with this one keeps it
+            # usable after its container has been replaced.
+            recorder.views[id(old)] = state._views[name]
         recorder.put(None, document, (name,), old, value)
 
 
@@ -608,6 +641,7 @@ class StateView(Proxy):
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder
         self._views: dict[str, View] = {}
+        """The views of the fields, by name. They are reused across changes."""
 
     @property
     def inbox(self) -> Inbox:
@@ -617,7 +651,8 @@ class StateView(Proxy):
     @property
     def children(self) -> dict[str, str]:
         """The kind of each agent that this one has spawned, by id."""
-        return dict(self._recorder.tool_contexts.get(RUNTIME, {}).get(lifecycle.CHILDREN, {}))
+        runtime = self._recorder.tool_contexts.get(RUNTIME, {})
+        return dict(runtime.get(lifecycle.CHILDREN, {}))
 
     @property
     def parent(self) -> str | None:
@@ -648,7 +683,8 @@ class StateView(Proxy):
     @property
     def attached(self) -> dict[str, bool]:
         """The ``keep`` of each agent that is attached to this one, by id."""
-        return dict(self._recorder.tool_contexts.get(RUNTIME, {}).get(belongings.ATTACHED, {}))
+        runtime = self._recorder.tool_contexts.get(RUNTIME, {})
+        return dict(runtime.get(belongings.ATTACHED, {}))
 
     def attach(self, agent_id: IdLike, *, keep: bool = False) -> None:
         """Have another agent, such as a conversation, deleted and erased with this one. With
@@ -681,14 +717,16 @@ class StateView(Proxy):
         return f"StateView({fields})"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A copy has the values, without the session and the connection behind them."""
+        """Copy or pickle only the values, without the session and the connection behind them."""
         recorder = self._recorder
         return _state_of, (recorder.load(recorder.document), recorder.refusal)
 
 
 def _state_of(fields: dict[str, Any], refusal: str | None) -> StateView:
+    """Rebuild a `StateView` that was copied or pickled."""
     types = Types.any()
-    return Recorder(types.store(fields)[0], refusal, types=types).view
+    document, _ = types.store(fields)
+    return Recorder(document, refusal, types=types).view
 
 
 def read_only(
@@ -712,4 +750,5 @@ def plain(value: Any) -> Any:
     types = Types.any()
     if type(value) in (dict, list, tuple):
         types.check_size(value)
-    return types.load(types.store(unwrap_deep(value))[0])
+    stored, _ = types.store(unwrap_deep(value))
+    return types.load(stored)

@@ -1,8 +1,8 @@
 """The refusal of a change that may drop unknown fields; see `values/unknown_fields.py`.
 
-Nothing shows whether a new object was built from another, as by ``dataclasses.replace``. So one
-change cannot both remove an object that has unknown fields, and add one of its class without them.
-An object that was read, edited and stored again counts as neither removed nor added.
+There is no way to tell whether a new object was built from another, as by ``dataclasses.replace``.
+So one change cannot both remove an object that has unknown fields, and add one of its class without
+them. An object that was read, edited and stored again counts as neither removed nor added.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ class DraftObjects:
     def __init__(self) -> None:
         self.origins: Origins = {}
         self._added: dict[int, ObjectForm] = {}
-        """By their ids."""
+        """The objects that the draft has stored, by the ids of their stored forms."""
         self._successors: dict[int, Any] = {}
-        """By the id of a replaced list or dict, the one that has taken over some of its items."""
+        """By the id of a replaced list or dict, the replacement that reuses some of its items."""
 
     def note_added(self, stored: Any) -> None:
         """Note the objects in a value that goes into the document."""
-        self._added |= {id(each): each for each in _objects_in(stored, {})}
+        self._added |= {id(form): form for form in _objects_in(stored, {})}
 
     def note_successor(self, old: Any, new: Any) -> None:
         """Note that ``new`` has replaced the list or dict ``old``, which the undo log holds."""
@@ -45,16 +45,17 @@ class DraftObjects:
         """Raise :class:`ChangeRejected` if the draft may drop an unknown field."""
         if not self._added:
             return
+        # Headwater's own entries are exempt. A gap has no path, so it always counts.
         entries = {
             id(entry): entry  # several operations may share one
             for entry, op in zip(undo, ops, strict=True)
             if op is None or not is_reserved(op[1])
         }
-        values = list(map(_removed_by, entries.values()))
-        removed = {id(each): each for each in _objects_in(values, self._successors)}
+        removed_values = list(map(_removed_by, entries.values()))
+        removed = {id(form): form for form in _objects_in(removed_values, self._successors)}
         # An object that the draft has stored and removed again counts as neither.
-        before = [each for key, each in removed.items() if key not in self._added]
-        after = [each for key, each in self._added.items() if key not in removed]
+        before = [form for key, form in removed.items() if key not in self._added]
+        after = [form for key, form in self._added.items() if key not in removed]
         _check(before, after, self.origins, types)
 
 
@@ -67,29 +68,50 @@ def check_replacement(old: Any, new: Any, origins: Origins, types: Types) -> Non
 def _check(
     before: Iterable[ObjectForm], after: Iterable[ObjectForm], origins: Origins, types: Types
 ) -> None:
-    """Apply the rule to a change that takes out the objects ``before``, and stores ``after``."""
-    old = [(pack(each), each) for each in before if types.class_for(each[1]) in OUTDATED]
+    """Apply the rule to a change that removes the objects ``before``, and stores ``after``."""
+    old = [(pack(form), form) for form in before if _class_of(form, types) in OUTDATED]
     removed = Counter(packed for packed, _ in old)
-    added: dict[Any, set[frozenset[str]]] = {}  # by class, the field names of each added object
-    for each in after:
-        if (cls := types.class_for(each[1])) not in OUTDATED:
+
+    # An object that is stored again cancels one removal. Any other object is new.
+    added: dict[Any, set[frozenset[str]]] = {}  # by class, the field names of each new object
+    for form in after:
+        cls = _class_of(form, types)
+        if cls not in OUTDATED:
             continue
-        packed = pack(each)
-        if removed[origin := origins.get(packed, packed)]:
+        packed = pack(form)
+        origin = origins.get(packed, packed)
+        if removed[origin]:
             removed[origin] -= 1
         elif removed[packed]:
             removed[packed] -= 1
         else:
-            added.setdefault(cls, set()).add(frozenset(each[2][::2]))
-    for packed, each in old:
-        if removed[packed] and (cls := types.class_for(each[1])) in added:
-            unknown = set(each[2][::2]) - declared_fields(cls)
-            if dropped := unknown.difference(frozenset.intersection(*added[cls])):
+            added.setdefault(cls, set()).add(_field_names(form))
+
+    # Every new object must have the unknown fields of every removed object of its class.
+    for packed, form in old:
+        if not removed[packed]:
+            continue
+        cls = _class_of(form, types)
+        if cls in added:
+            unknown = _field_names(form) - declared_fields(cls)
+            dropped = unknown - frozenset.intersection(*added[cls])
+            if dropped:
                 raise _refusal(cls, dropped)
 
 
-def _refusal(cls: Any, dropped: set[str]) -> ChangeRejected:
-    name, fields = cls.__name__, ", ".join(map(repr, sorted(dropped)))
+def _class_of(form: ObjectForm, types: Types) -> Any:
+    _, class_name, *_ = form
+    return types.class_for(class_name)
+
+
+def _field_names(form: ObjectForm) -> frozenset[str]:
+    _, _, names_and_values, *_ = form
+    return frozenset(names_and_values[::2])
+
+
+def _refusal(cls: Any, dropped: frozenset[str]) -> ChangeRejected:
+    name = cls.__name__
+    fields = ", ".join(map(repr, sorted(dropped)))
     return ChangeRejected(
         f"this change removes a {name} whose stored fields include {fields}, which the class does "
         f"not declare, and adds a {name} without that data, so it might be lost. Nothing was "
@@ -106,7 +128,8 @@ def _objects_in(stored: Any, successors: dict[int, Any]) -> Iterator[ObjectForm]
         part = waiting.pop()
         if type(part) not in CONTAINERS:
             continue
-        if type(part) is tuple and len(part) == 5 and part[0] == OBJECT:
+        is_object = type(part) is tuple and len(part) == 5 and part[0] == OBJECT
+        if is_object:
             yield part
         if id(part) in successors:
             waiting += _missing_from(successors[id(part)], _items(part))
@@ -115,18 +138,23 @@ def _objects_in(stored: Any, successors: dict[int, Any]) -> Iterator[ObjectForm]
 
 
 def _removed_by(entry: tuple[Any, ...]) -> list[Any]:
-    """The stored values that the operation of an undo entry has taken out of their container."""
-    kind, container, *rest = entry
-    if kind == REFILL:
-        return _missing_from(container, _items(rest[0]))
-    if kind != UNSPLICE:
-        return [rest[1]]
-    _, _, old, size = rest
-    # Sorting replaces a whole list by its own items.
-    return _missing_from(container, old) if old and len(old) == size else list(old)
+    """The stored values that the operation of an undo entry has removed from their container."""
+    code, container, *rest = entry
+    if code == REFILL:
+        (old_content,) = rest
+        return _missing_from(container, _items(old_content))
+    if code == UNSPLICE:
+        _, _, old_items, old_size = rest
+        if old_items and len(old_items) == old_size:
+            # Sorting replaces a whole list by its own items, which is no removal.
+            return _missing_from(container, old_items)
+        return list(old_items)
+    _, old_value, *_ = rest  # UNSET or REINSERT
+    return [old_value]
 
 
 def _items(container: Any) -> Iterable[Any]:
+    """The items of a container, or the values of a dict without Headwater's own entries."""
     if type(container) is dict:
         return [item for key, item in container.items() if not str(key).startswith(OWN_PREFIX)]
     items: Iterable[Any] = container
@@ -134,5 +162,6 @@ def _items(container: Any) -> Iterable[Any]:
 
 
 def _missing_from(container: Any, items: Iterable[Any]) -> list[Any]:
+    """The ``items`` that the container does not hold, compared by identity."""
     held = set(map(id, _items(container)))
     return [item for item in items if id(item) not in held]

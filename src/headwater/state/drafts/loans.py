@@ -1,8 +1,9 @@
-"""The values that a draft shares with the program: the values that the program has inserted, and
-the objects and tuples that it has read.
+"""Loans: the values that a draft shares with the program. These are the values that the program has
+inserted, and the objects and tuples that it has read.
 
-They cannot record edits as views do. So the document holds a copy of each, the state shows the
-value itself in place of that copy, and the end of the change writes back what differs.
+Unlike a view, such a value cannot record its edits. So the document holds a stored copy, and
+reading the state returns the value itself in place of that copy. The end of the change compares the
+two, and writes back the difference.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from headwater.state.values.conversion import Types, shown_path
 from headwater.state.values.unknown_fields import Origins
 
 Place = tuple[PathItem, ...]
+"""A path in the document, which starts with the name of a field."""
 
 
 class ContainerView(Protocol):
@@ -35,16 +37,17 @@ class Loan:
 
     value: Any
     stored: Any
-    """The copy. It is known by its identity, wherever it moves within its parent."""
+    """The copy. It is tracked by identity, so it may move within its parent."""
     place: Place
-    """Where the copy stood at first."""
+    """The path of the copy when the loan began."""
     parent: ContainerView | None
     """The view of the container that holds the copy; None for a field of the state."""
     packed: bytes | None = None
     """The bytes of the copy, if they are known."""
     entries: list[Any] | None = None
-    """Only for a list or dict that shares items with the one that it replaced: its entries when it
-    was assigned. Each item records its own edits, or has its own loan."""
+    """The `entries_of` the value when it was assigned. It is set only for a list or dict that
+    reuses items of the container that it replaced. Comparing the entries is then enough, because
+    each item records its own edits, or has its own loan."""
     was_loaded: bool = False
     """Whether the value was made from the copy, and not inserted."""
     was_read: bool = False
@@ -55,8 +58,10 @@ class Loan:
     def has_same_entries(self) -> bool:
         """For a loan with `entries`: whether nothing was added, removed, replaced or moved."""
         assert self.entries is not None
-        now = entries_of(self.value)
-        return len(now) == len(self.entries) and all(map(is_, now, self.entries, strict=False))
+        current = entries_of(self.value)
+        return len(current) == len(self.entries) and all(
+            map(is_, current, self.entries, strict=False)
+        )
 
 
 class Loans:
@@ -67,10 +72,12 @@ class Loans:
         self._origins = origins
         self._by_stored: dict[int, Loan] = {}
         self._successors: dict[int, tuple[Any, Any]] = {}
-        """By id, a replaced list or dict, and the one that has taken over some of its items."""
+        """By the id of a replaced list or dict: that container, which keeps the id in use, and its
+        successor. A successor is the replacement, if it reuses some of the items."""
         self._keys: dict[int, dict[int, Any]] = {}
-        """For each container that `place_of` has searched, the key of each item; all by id."""
+        """The cache of `place_of`: by the id of a container, the key for the id of each item."""
         self._being_stored: set[int] = set()
+        """The ids of the loans that are being converted, to detect a value that contains itself."""
         self.exported: dict[int, Any] = {}
         """The draft's views that were stored elsewhere, as in another agent's draft."""
         self.is_storing = False
@@ -80,7 +87,7 @@ class Loans:
         return iter(list(self._by_stored.values()))
 
     def of(self, stored: Any) -> Loan | None:
-        """The loan whose copy this is."""
+        """The loan that has ``stored`` as its copy, if there is one."""
         return self._by_stored.get(id(stored))
 
     def add(self, loan: Loan) -> Loan:
@@ -93,26 +100,33 @@ class Loans:
         self._successors[id(old)] = old, new
 
     def successor(self, container: Any) -> Any:
-        """The newest container that may hold the items of this one."""
+        """The newest replacement that may hold this container's items, or else the container."""
         while id(container) in self._successors:
-            container = self._successors[id(container)][1]
+            _, container = self._successors[id(container)]
         return container
 
     def place_of(self, loan: Loan, document: Any) -> Place | None:
-        """At the end of the change, where a value's copy stands; None if it was removed."""
+        """The current path of a loan's copy; None if it was removed.
+
+        Call it only at the end of the change, because it caches the keys of the containers.
+        """
         if at(document, loan.place) is loan.stored:
             return loan.place
-        if loan.parent is None or (path := loan.parent._locate()) is None:
+        if loan.parent is None:
+            return None
+        parent_path = loan.parent._locate()
+        if parent_path is None:
             return None
         siblings = self.successor(loan.parent._target)
         if id(siblings) not in self._keys:
             self._keys[id(siblings)] = {id(item): key for key, item in pairs_of(siblings)}
         key = self._keys[id(siblings)].get(id(loan.stored))
-        return None if key is None else (*path, key)
+        return None if key is None else (*parent_path, key)
 
     def current(self, stored: Any) -> Any:
         """A part of the document, with the edits that are not written back yet."""
-        if (loan := self.of(stored)) is not None:
+        loan = self.of(stored)
+        if loan is not None:
             if loan.entries is not None:
                 return self._store_lent(loan)[0]
             edited = self.edited(loan)
@@ -124,8 +138,8 @@ class Loans:
         return stored
 
     def value(self, stored: Any, on_part: Callable[[Any, Any], None] | None = None) -> Any:
-        """The value of a part of the document: a copy that holds the lent values themselves.
-        ``on_part`` gets each stored part with its value.
+        """The application's value for a part of the document. It is a copy, except that it holds
+        the lent values themselves. ``on_part`` is called with each stored part and its value.
         """
         value: Any
         if (loan := self.of(stored)) is not None:
@@ -143,18 +157,21 @@ class Loans:
 
     def is_edited(self, loan: Loan) -> bool:
         """Whether the end of the change has to write a value back."""
-        return (
-            self.edited(loan) is not None if loan.entries is None else not loan.has_same_entries()
-        )
+        if loan.entries is None:
+            return self.edited(loan) is not None
+        return not loan.has_same_entries()
 
     def edited(self, loan: Loan) -> tuple[Any, bytes] | None:
         """The new stored form of a value and its bytes; None if its copy is up to date."""
         stored, packed = self._store_lent(loan)
         if packed == (loan.packed or pack(loan.stored)):
             return None
-        # A class that changed gives other bytes for the same object; reading must not rewrite it.
-        if loan.was_loaded and packed == self._types.store(self._types.load(loan.stored))[1]:
-            return None
+        if loan.was_loaded:
+            # If its class has changed, even an unedited object packs to other bytes than the stored
+            # ones. Merely reading it must not rewrite it.
+            _, packed_unedited = self._types.store(self._types.load(loan.stored))
+            if packed == packed_unedited:
+                return None
         return stored, packed
 
     def store(self, value: Any, place: Place) -> tuple[Any, bytes]:
@@ -166,6 +183,7 @@ class Loans:
             self.is_storing = was_storing
 
     def _store_lent(self, loan: Loan) -> tuple[Any, bytes]:
+        """The stored form and the bytes of a lent value, with its edits so far."""
         if id(loan) in self._being_stored:
             where = shown_path(loan.place)
             raise UnsupportedValue(
@@ -191,7 +209,7 @@ def pairs_of(container: Any) -> Iterable[tuple[Any, Any]]:
 
 
 def at(node: Any, place: Place) -> Any:
-    """What stands at a place; None if nothing does."""
+    """The value at a path below ``node``; None if there is none."""
     with suppress(LookupError, TypeError):
         for key in place:
             node = node[key]

@@ -1,7 +1,8 @@
-"""Views of what ``pop`` has taken out of a draft.
+"""Views of the containers that ``pop`` has removed from a draft.
 
-``pop`` returns real lists and dicts, which outlast the change. A view that the program got earlier
-stands for the same value, so from then on it passes every call to that list, dict or set.
+``pop`` returns a real list, dict or set, which stays usable after the change. A view that the
+program got earlier must show the same value, so from then on it forwards every call to that
+container.
 """
 
 from __future__ import annotations
@@ -29,10 +30,11 @@ class _Popped(View):
 
     def _stored(self) -> Any:
         self._recorder.note_export(self)
-        return self._recorder.types.store(self._read(), self._path)[0]
+        stored, _ = self._recorder.types.store(self._read(), self._path)
+        return stored
 
-    def _outlast(self, stored: Any) -> None:
-        self._recorder = self._recorder.ended()
+    def _detach(self, stored: Any) -> None:
+        self._recorder = self._recorder.for_detached_view()
         self._recorder.popped[id(self)] = self
 
     def _plain_copy(self) -> Any:
@@ -46,11 +48,13 @@ class _Popped(View):
 
 
 def _operand(value: Any) -> Any:
-    """The value for a popped view, so that it is one object wherever it is inserted."""
+    """Replace a popped view by its value, which is then one object wherever it is inserted."""
     return value._value() if isinstance(value, _Popped) else value
 
 
 def _forward(name: str) -> Callable[..., Any]:
+    """A method that calls the method ``name`` of the view's target."""
+
     def call(self: View, /, *args: Any, **options: Any) -> Any:
         operand = value_of if isinstance(self, SetView) else _operand  # a set takes no views
         return getattr(self._read(), name)(*map(operand, args), **options)
@@ -61,18 +65,19 @@ def _forward(name: str) -> Callable[..., Any]:
 def _popped_class(view: type[View], container: type) -> type[View]:
     """A subclass of ``view`` in which each of its own methods calls that of ``container``."""
     names = [name for name in vars(view) if callable(vars(container).get(name))]
-    # The view's own `__add__` also takes another view, which that of a list does not.
+    # `__add__` is not forwarded: the view's version accepts another view, and a list's does not.
     methods = {name: _forward(name) for name in (*names, "copy") if name != "__add__"}
     return type(f"Popped{view.__name__}", (_Popped, view), {"__slots__": (), **methods})
 
 
-_CLASSES: dict[type[View], type[View]] = {
+_POPPED_CLASSES: dict[type[View], type[View]] = {
     view: _popped_class(view, container)
     for view, container in ((MapView, dict), (ListView, list), (SetView, set))
 }
 
 
 def forward_to(view: View, value: Any) -> None:
-    """Let a view stand for ``value``, which ``pop`` has made from its target."""
-    view.__class__, view._target = _CLASSES[type(view)], value
+    """Make a view forward its calls to ``value``, which ``pop`` has made from the view's target."""
+    # The program holds this very object, so its class is changed in place.
+    view.__class__, view._target = _POPPED_CLASSES[type(view)], value
     view._recorder.popped[id(view)] = view

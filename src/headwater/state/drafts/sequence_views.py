@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, MutableSequence, MutableSet
 from functools import partial
-from itertools import cycle, islice
+from itertools import chain, cycle, islice
 from operator import index as as_index
+from operator import is_
 from typing import Any
 
 from msgspec import Raw
 
 from headwater.errors import UnsupportedValue
-from headwater.state.drafts.loans import Loan
+from headwater.state.drafts.loans import Loan, Place
 from headwater.state.drafts.views import VIEWS, View, value_of
 from headwater.state.patch import APPEND, MISSING, REMOVE, SPLICE, UNSPLICE
 from headwater.state.values.codec import SCALARS, pack
+from headwater.state.values.conversion import Types
 from headwater.state.values.tags import has_tags
+
+_UNMEASURED_ITEMS = 1 << 16
+"""This many items are read from an iterator before their size is first checked."""
 
 
 class ListView(View):
@@ -34,6 +39,7 @@ class ListView(View):
         return self._show(value, index if index >= 0 else index + len(target))
 
     def __iter__(self) -> Iterator[Any]:
+        # The target is read again for each item, because the change may end during the loop.
         index = 0
         while index < len(target := self._read()):
             yield self._show(target[index], index)
@@ -45,30 +51,32 @@ class ListView(View):
                 yield self._show(target[index], index)
 
     def __contains__(self, item: object) -> bool:
-        return value_of(item) in self._searched_for(item)
+        return value_of(item) in self._searchable_for(item)
 
     def index(self, value: Any, *bounds: int) -> int:
         """As `list.index`."""
-        return int(self._searched_for(value).index(value_of(value), *bounds))
+        return int(self._searchable_for(value).index(value_of(value), *bounds))
 
     def count(self, value: Any) -> int:
         """As `list.count`."""
-        return int(self._searched_for(value).count(value_of(value)))
+        return int(self._searchable_for(value).count(value_of(value)))
 
     def append(self, value: Any) -> None:
         """As `list.append`."""
-        path, target, recorder = self._place(), self._target, self._recorder
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
         size = len(target)
-        copied, packed = recorder.take(value, place := (*path, size))
+        place = (*path, size)
+        copied, packed = recorder.store(value, place)
         recorder.undo.append((UNSPLICE, target, size, 1, (), size))
         target.append(copied)
         recorder.ops.append((APPEND, path, Raw(packed)))
         if type(copied) not in SCALARS:
-            recorder.keep(Loan(value, copied, place, self, packed))
+            recorder.lend(Loan(value, copied, place, self, packed))
 
     def extend(self, values: Iterable[Any]) -> None:
-        """As `list.extend`; where one value is unsupported, nothing changes."""
-        items = self._recorder.listed(values, self._path)
+        """As `list.extend`. If any value is unsupported, nothing changes."""
+        items = _bounded_list(values, self._recorder.types, self._path)
         size = len(self._read())
         if len(items) == 1:
             self.append(items[0])
@@ -77,46 +85,52 @@ class ListView(View):
 
     def insert(self, index: int, value: Any) -> None:
         """As `list.insert`."""
+        # A slice clamps an index that is out of range, as `list.insert` does.
         start, _, _ = slice(as_index(index), None).indices(len(self._read()))
         self._splice(start, start, [value])
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        path, target = self._place(), self._target
+        path = self._writable_path()
+        target = self._target
         if not isinstance(index, slice):
             old = target[index]
             index = as_index(index)
-            index = index if index >= 0 else index + len(target)
+            if index < 0:
+                index += len(target)
             self._recorder.put(self, target, (*path, index), old, value)
             return
-        items = self._recorder.listed(value, path)
+        items = _bounded_list(value, self._recorder.types, path)
         start, stop, step = index.indices(len(target))
         if step == 1:
             self._splice(start, max(start, stop), items)
             return
-        changed = list(self)
+        changed = list(self)  # an extended slice: let a real list do the assignment
         changed[index] = items
         self._splice(0, len(target), changed)
 
     def __delitem__(self, index: Any) -> None:
-        path, target, recorder = self._place(), self._target, self._recorder
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
         if isinstance(index, slice):
             start, stop, step = index.indices(len(target))
             if step == 1:
                 self._splice(start, max(start, stop), [])
             else:
+                # From the end, so that the remaining indexes stay valid.
                 for i in sorted(range(start, stop, step), reverse=True):
                     del self[i]
             return
         old = target[index]
         index = as_index(index)
-        index = index if index >= 0 else index + len(target)
+        if index < 0:
+            index += len(target)
         recorder.undo.append((UNSPLICE, target, index, 0, (old,), len(target)))
         del target[index]
         recorder.ops.append((REMOVE, (*path, index)))
 
     def pop(self, index: int = -1) -> Any:
-        """As `list.pop`; a container comes as a real one."""
-        self._place()
+        """As `list.pop`, and a container is returned as a real one, not as a view."""
+        self._writable_path()
         if not self._target:
             raise IndexError("pop from empty list")
         return self._pop(as_index(index), partial(self.__delitem__, index))
@@ -149,7 +163,9 @@ class ListView(View):
             self.clear()
         else:
             items = list(self)
-            self.extend(islice(cycle(items), len(items) * (as_index(times) - 1)))
+            added_count = len(items) * (as_index(times) - 1)
+            # An iterator, so that a huge product raises `TooLarge` before it is built.
+            self.extend(islice(cycle(items), added_count))
         return self
 
     def __add__(self, other: Any) -> Any:
@@ -164,25 +180,28 @@ class ListView(View):
     __rmul__ = __mul__
 
     def _splice(self, start: int, stop: int, items: list[Any]) -> None:
-        """Replace ``[start:stop]`` by the items; what stands there already stays where it is."""
-        path, target, recorder = self._place(), self._target, self._recorder
+        """Replace ``[start:stop]`` by ``items``. Unchanged items at either end are not recorded."""
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
         old = target[start:stop]
         head, tail = common_ends(old, items, recorder.stands_for)
-        new, old = items[head : len(items) - tail], old[head : len(old) - tail]
+        new = items[head : len(items) - tail]
+        old = old[head : len(old) - tail]
         if not new and not old:
             return
         start += head
-        copied, packed = recorder.take_items(new, path, start)
+        copied, packed = store_items(self, new, path, start)
         recorder.undo.append((UNSPLICE, target, start, len(copied), old, len(target)))
         target[start : start + len(old)] = copied
         recorder.ops.append((SPLICE, path, start, len(old), Raw(packed)))
-        recorder.keep_items(self, (*path, start), new, copied)
+        lend_items(self, path, start, new, copied)
 
     def _reorder(self, ordered: list[Any]) -> None:
-        """Put the same items in another order: none of them is copied, views of them stay good."""
-        path, target, recorder = self._place(), self._target, self._recorder
+        """Put the same items in another order. None is copied, so their views stay valid."""
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
         size = len(target)
-        if all(map(_identical, target, ordered, strict=False)):
+        if all(map(is_, target, ordered, strict=False)):
             return
         packed = pack(ordered, path)
         recorder.undo.append((UNSPLICE, target, 0, size, target.copy(), size))
@@ -191,7 +210,10 @@ class ListView(View):
 
 
 class MessagesView(ListView):
-    """The read-only ``messages``. OpenAI's SDK converts its ``input`` only if it is a `list`."""
+    """The read-only view of ``messages``, which passes ``isinstance(view, list)``.
+
+    OpenAI's SDK converts its ``input`` only if it is a `list`.
+    """
 
     __slots__ = ()
 
@@ -201,49 +223,59 @@ class MessagesView(ListView):
 
 
 class SetView(View):
-    """A set inside the document; the session refuses an edit of an object in it."""
+    """A set inside the document. The session refuses an edit of an object that is in it."""
 
     __slots__ = ()
 
     def __iter__(self) -> Iterator[Any]:
         elements = self._value()
-        return map(self._watched, elements) if has_tags(self._read()) else iter(elements)
+        return map(self._watch_copy, elements) if has_tags(self._read()) else iter(elements)
 
     def __contains__(self, element: object) -> bool:
-        return self._element(element) in self._read()
+        return self._stored_element(element) in self._read()
 
-    def _element(self, element: Any) -> Any:
-        """The stored form of the element that equals this one, if the set has one."""
-        types, element = self._recorder.types, value_of(element)
+    def _stored_element(self, element: Any) -> Any:
+        """The value to look up in the stored set. It is in that set only if an equal element is."""
+        types = self._recorder.types
+        element = value_of(element)
         try:
-            stored = types.store(element)[0]
+            stored, _ = types.store(element)
         except UnsupportedValue:
             return element
-        if has_tags(stored) or (
-            types.members and type(element) is not set and element in types.members
-        ):
-            return next((each for each in self._read() if types.load(each) == element), MISSING)
-        return element
+        # Equal values may have different tagged forms, such as an enum member and its value. So
+        # these cases compare the loaded elements.
+        needs_search = has_tags(stored)
+        if not needs_search and types.members and type(element) is not set:
+            needs_search = element in types.members
+        if not needs_search:
+            return element
+        for candidate in self._read():
+            if types.load(candidate) == element:
+                return candidate
+        return MISSING
 
     def add(self, element: Any) -> None:
         """As `set.add`."""
-        path, target = self._place(), self._target
+        path = self._writable_path()
+        target = self._target
         if element not in self:
-            own = self._recorder.take({element}, path)[0]
+            stored, _ = self._recorder.store({element}, path)
             self._recorder.record_set(path, target)
-            target.update(own)
-            if has_tags(own):
-                self._watched(element)
+            target.update(stored)
+            if has_tags(stored):
+                self._watch_copy(element)
 
     def discard(self, element: Any) -> None:
         """As `set.discard`."""
-        self._place()
+        self._writable_path()
         if element in self:
             self.remove(element)
 
     def remove(self, element: Any) -> None:
         """As `set.remove`."""
-        path, target, stored = self._place(), self._target, self._element(element)
+        path = self._writable_path()
+        target = self._target
+        stored = self._stored_element(element)
         if stored not in target:
             raise KeyError(element)
         self._recorder.record_set(path, target)
@@ -251,7 +283,8 @@ class SetView(View):
 
     def pop(self) -> Any:
         """As `set.pop`."""
-        path, target = self._place(), self._target
+        path = self._writable_path()
+        target = self._target
         if not target:
             raise KeyError("pop from an empty set")
         self._recorder.record_set(path, target)
@@ -259,51 +292,54 @@ class SetView(View):
 
     def clear(self) -> None:
         """As `set.clear`."""
-        self._change(set.clear)
+        self._apply(set.clear)
 
     def update(self, *others: Iterable[Any]) -> None:
         """As `set.update`."""
-        self._change(set.update, *others)
+        self._apply(set.update, *others)
 
     def intersection_update(self, *others: Iterable[Any]) -> None:
         """As `set.intersection_update`."""
-        self._change(set.intersection_update, *others)
+        self._apply(set.intersection_update, *others)
 
     def difference_update(self, *others: Iterable[Any]) -> None:
         """As `set.difference_update`."""
-        self._change(set.difference_update, *others)
+        self._apply(set.difference_update, *others)
 
     def symmetric_difference_update(self, other: Iterable[Any]) -> None:
         """As `set.symmetric_difference_update`."""
-        self._change(set.symmetric_difference_update, other)
+        self._apply(set.symmetric_difference_update, other)
 
     def __ior__(self, other: Any) -> SetView:
-        return self._change(set.__ior__, other)
+        return self._apply(set.__ior__, other)
 
     def __iand__(self, other: Any) -> SetView:
-        return self._change(set.__iand__, other)
+        return self._apply(set.__iand__, other)
 
     def __isub__(self, other: Any) -> SetView:
-        return self._change(set.__isub__, other)
+        return self._apply(set.__isub__, other)
 
     def __ixor__(self, other: Any) -> SetView:
-        return self._change(set.__ixor__, other)
+        return self._apply(set.__ixor__, other)
 
-    def _change(self, method: Callable[..., Any], *others: Any) -> SetView:
-        # First: iterating a generator may change the state.
-        given = [
-            each if isinstance(each, set | frozenset) else list(each)
-            for each in map(value_of, others)
+    def _apply(self, method: Callable[..., Any], *others: Any) -> SetView:
+        """Apply a method of `set` to a copy, and record the result if it differs."""
+        # The operands are read first, because iterating a generator may change the state.
+        operands = [
+            other if isinstance(other, set | frozenset) else list(other)
+            for other in map(value_of, others)
         ]
-        path, target = self._place(), self._target
+        path = self._writable_path()
+        target = self._target
         changed = self._plain().copy()
-        if method(changed, *given) is NotImplemented:
+        if method(changed, *operands) is NotImplemented:
             raise TypeError(f"not a set: {type(others[0]).__name__}")
-        own, packed = self._recorder.types.store(changed, path, self._recorder.objects.origins)
+        stored, packed = self._recorder.types.store(changed, path, self._recorder.objects.origins)
         if packed != pack(target, path):
-            self._recorder.refill_set(path, target, own, packed)
-            if has_tags(own):
-                self._watched([each for other in given for each in other if each in changed])
+            self._recorder.refill_set(path, target, stored, packed)
+            if has_tags(stored):
+                given = chain.from_iterable(operands)
+                self._watch_copy([element for element in given if element in changed])
         return self
 
     def __or__(self, other: Any) -> Any:
@@ -354,6 +390,7 @@ class SetView(View):
         return self._plain().isdisjoint(other)
 
     def _plain(self) -> set[Any]:
+        """The elements as the application's values. The caller must not change this set."""
         target: set[Any] = self._value()
         return target
 
@@ -367,7 +404,7 @@ VIEWS[set] = SetView
 def common_ends(
     old: list[Any], new: list[Any], stands_for: Callable[[Any, Any], bool]
 ) -> tuple[int, int]:
-    """How many items at the start, and how many at the end, are the very same in both lists."""
+    """The number of items at the start, and at the end, that ``new`` reuses from ``old``."""
     limit = min(len(old), len(new))
     head = 0
     while head < limit and stands_for(new[head], old[head]):
@@ -379,5 +416,35 @@ def common_ends(
     return head, tail
 
 
-def _identical(one: Any, other: Any) -> bool:
-    return one is other
+def store_items(view: View, items: list[Any], path: Place, start: int) -> tuple[list[Any], bytes]:
+    """`Recorder.store` for items that go into the list at ``path``, from the index ``start`` on."""
+    recorder = view._recorder
+    try:
+        return recorder.store(items, path)
+    except UnsupportedValue:
+        # Find the item again, so that the error names its index in the state's list.
+        for index, item in enumerate(items, start):
+            recorder.store(item, (*path, index))
+        raise
+
+
+def lend_items(view: View, path: Place, start: int, items: list[Any], copies: list[Any]) -> None:
+    """`Recorder.lend` for the items that were inserted into a list from the index ``start`` on."""
+    if SCALARS.issuperset(map(type, copies)):
+        return
+    for index, (item, copied) in enumerate(zip(items, copies, strict=True), start):
+        view._recorder.lend(Loan(item, copied, (*path, index), view))
+
+
+def _bounded_list(values: Iterable[Any], types: Types, path: Place) -> list[Any]:
+    """The values as a list, which must not be changed. An endless iterator raises `TooLarge`."""
+    if type(values) is list:
+        return values
+    remaining = iter(values)
+    wanted = _UNMEASURED_ITEMS
+    items = list(islice(remaining, wanted))
+    while len(items) == wanted:
+        types.check_size(items, path)
+        items += islice(remaining, wanted)
+        wanted *= 2
+    return items

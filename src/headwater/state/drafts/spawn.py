@@ -32,8 +32,10 @@ from headwater.state.runtime.spawns import OUTBOX, RETRIES, VERSIONS
 from headwater.state.values.conversion import Types
 
 REQUESTS = "requests"
-"""The runtime entry with what each child was asked, by id: the two `RequestDigests` of its task and
-of its retries' tasks, and the digest of its labels. Releases before 0.13.0 did not write it.
+"""The runtime entry with the request of each child, by id, as ``[plain, typed, labels]``.
+
+The first two are the `RequestDigests` of its task and of its retries' tasks. The third is the
+digest of its labels. Releases before 0.13.0 did not write this entry.
 """
 _LONGEST_TOPIC = 200
 
@@ -54,7 +56,7 @@ def spawn(
     *,
     retry: bool,
 ) -> str:
-    """See ``StateView.spawn``."""
+    """Start a child, retry it, or check a repeated spawn; see ``StateView.spawn``."""
     start = StartRecord(kind_name(kind), as_labels(labels), topic=as_id(topic, "topic"))
     child = check_not_own(agent_id)
     if len(start.topic.encode()) > _LONGEST_TOPIC:
@@ -63,27 +65,31 @@ def spawn(
         raise ConfigError(f"retry must be True or False, not {describe(retry)}")
     draft.types.store(task, ("task",))  # refuses a task that has no digest
     digests = request_digests(task, draft.types)
-    labelled = request_digests(start.labels, draft.types).plain if start.labels else b""
+    labels_digest = request_digests(start.labels, draft.types).plain if start.labels else b""
     reinstate_runtime(draft)
     runtime = runtime_of(draft.document)
-    asked = runtime.get(REQUESTS, {}).get(child)
+    earlier = runtime.get(REQUESTS, {}).get(child)
+
     if child not in runtime.get(CHILDREN, ()):
         add_child(draft, child, start, task, state_version_of(kind))
-        put_entry(draft, REQUESTS, child, [*digests, labelled])
+        put_entry(draft, REQUESTS, child, [*digests, labels_digest])
     elif retry and may_retry(draft.document, child):
         add_child(draft, child, start, task, state_version_of(kind))
-        if asked is not None:  # a step may repeat the first spawn as well as this one
-            put_entry(
-                draft, REQUESTS, child, [*digests.union(RequestDigests(*asked[:2])), asked[2]]
-            )
-    elif asked is not None:
+        if earlier is not None:
+            # A step may repeat the first spawn as well as this one, so both must match later.
+            plain, typed, earlier_labels = earlier[:3]
+            both_tasks = digests.union(RequestDigests(plain, typed))
+            put_entry(draft, REQUESTS, child, [*both_tasks, earlier_labels])
+    elif earlier is not None:
+        # A repetition changes nothing, but it must be the same request.
+        plain, typed, earlier_labels = earlier[:3]
         if runtime[CHILDREN][child] not in (start.kind, *former_names(kind)):
             raise _other_request(child, "another kind")
-        if labelled not in (b"", asked[2]):
+        if labels_digest and labels_digest != earlier_labels:
             raise _other_request(child, "other labels")
         if not retry:  # the task and topic of a retry apply only if the child has failed
             _check_topic(runtime, child, start.topic)
-            if task is not None and not digests.matches(RequestDigests(*asked[:2])):
+            if task is not None and not digests.matches(RequestDigests(plain, typed)):
                 raise _other_request(child, "another task")
     return child
 
@@ -93,14 +99,14 @@ def add_child(
 ) -> None:
     """Put a child into the outbox. For one that was spawned before, this is a retry."""
     if is_cleaning(draft.document):
-        what = "failed" if is_failing(draft.document) else "cancelled"
-        raise ChangeRejected(f"a {what} agent spawns no children; use hw.start() instead")
-    kind = runtime_of(draft.document).get(CHILDREN, {}).get(child)
+        outcome = "failed" if is_failing(draft.document) else "cancelled"
+        raise ChangeRejected(f"a {outcome} agent spawns no children; use hw.start() instead")
+    earlier_kind = runtime_of(draft.document).get(CHILDREN, {}).get(child)
     put_entry(draft, OUTBOX, child, [start._asdict(), task])
-    put_entry(draft, CHILDREN, child, kind or start.kind)
+    put_entry(draft, CHILDREN, child, earlier_kind or start.kind)
     if version is not None:
         put_entry(draft, VERSIONS, child, version)
-    await_report(draft, child, start.topic, is_retry=kind is not None)
+    await_report(draft, child, start.topic, is_retry=earlier_kind is not None)
 
 
 def _check_topic(runtime: Mapping[str, Any], child: str, topic: str) -> None:

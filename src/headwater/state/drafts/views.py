@@ -1,10 +1,12 @@
 """Views of the containers inside a document, which record what is done to them.
 
-A view behaves like the dict, list or set that it shows. It reads the document itself, and hands out
-further views for containers; a change goes into the document at once, and into the recorder as one
-operation. A value that the program has inserted is shown as itself; see
-`headwater.state.drafts.loans`. Views convert between the stored forms in the document and the
-application's values; see `headwater.state.values.conversion`.
+A view behaves like the dict, list or set that it shows, which is its *target*. It reads the
+document directly, and returns further views for nested containers. A value that the program has
+inserted is returned as itself; see `headwater.state.drafts.loans`. Views convert between the stored
+forms in the document and the application's values; see `headwater.state.values.conversion`.
+
+Every edit adds its undo entry before it changes the document. So a rollback is correct wherever an
+exception interrupts the edit.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ from __future__ import annotations
 from collections.abc import (
     Callable,
     ItemsView,
-    Iterable,
     Iterator,
     KeysView,
     MutableMapping,
@@ -25,6 +26,8 @@ from enum import Enum
 from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 from uuid import UUID
+
+from msgspec import Raw
 
 from headwater.errors import ChangeRejected, PathItem, UnsupportedValue, format_path
 from headwater.state.drafts.dropped_fields import DraftObjects
@@ -45,13 +48,13 @@ REMOVED = "(removed)"
 T = TypeVar("T")
 
 _PLAIN = SCALARS | {datetime, date, UUID, Decimal}
+"""Immutable types that a document holds as they are. They need neither a view nor a conversion."""
 
 
 class _Recorder(Protocol):
-    """What views may use of the change that they belong to.
+    """The members of `headwater.state.drafts.draft.Recorder` that views use; see there for each.
 
-    `headwater.state.drafts.draft.Recorder` implements and documents these members. It creates the
-    views, so they cannot import it.
+    The recorder creates the views, so importing it here would be a cycle.
     """
 
     document: Document
@@ -67,45 +70,44 @@ class _Recorder(Protocol):
     @property
     def objects(self) -> DraftObjects: ...
 
+    # Reading
     def shown(self, container: Any) -> Any: ...
     def whole(self, container: Any) -> Any: ...
     def show(self, stored: Any, place: Place, parent: View | None) -> Any: ...
-    def watched(self, value: T, place: Place) -> T: ...
-    def keep(self, loan: Loan) -> None: ...
-    def keep_items(
-        self, parent: View, first: Place, items: list[Any], copies: list[Any]
-    ) -> None: ...
-    def take_out(self, stored: Any) -> Any: ...
-    def stands_for(self, value: Any, stored: Any) -> bool: ...
-    def successor(self, container: Any) -> Any: ...
-    def note_removed_edit(self) -> None: ...
-    def ended(self) -> _Recorder: ...
-    def note_export(self, view: View) -> None: ...
     def value(self, stored: Any) -> Any: ...
     def current(self, stored: Any) -> Any: ...
     def load(self, stored: Any) -> Any: ...
-    def note_removal(self, target: dict[str, Any], key: str) -> None: ...
-    def take(self, value: Any, place: Place) -> tuple[Any, bytes]: ...
-    def take_entries(
+    def watch_copy(self, value: T, place: Place) -> T: ...
+
+    # Tracking the values and views that the program holds
+    def lend(self, loan: Loan) -> None: ...
+    def release_popped(self, stored: Any) -> Any: ...
+    def stands_for(self, value: Any, stored: Any) -> bool: ...
+    def successor(self, container: Any) -> Any: ...
+    def note_export(self, view: View) -> None: ...
+    def for_detached_view(self) -> _Recorder: ...
+
+    # Writing
+    def store(self, value: Any, place: Place) -> tuple[Any, bytes]: ...
+    def store_entries(
         self, entries: dict[str, Any], path: Place
     ) -> dict[str, tuple[Any, bytes]]: ...
-    def listed(self, values: Iterable[Any], path: Place) -> list[Any]: ...
-    def take_items(self, items: list[Any], path: Place, index: int) -> tuple[list[Any], bytes]: ...
     def put(
         self, parent: View | None, container: Any, place: Place, old: Any, value: Any
-    ) -> None: ...
-    def put_taken(
-        self, container: Any, place: Place, old: Any, copied: Any, packed: bytes
     ) -> None: ...
     def put_patched(
         self, container: Any, place: Place, old: Any, new: Any, ops: list[Any]
     ) -> None: ...
+    def note_removal(self, target: dict[str, Any], key: str) -> None: ...
+    def note_removed_edit(self) -> None: ...
     def record_set(self, path: Place, target: set[Any]) -> None: ...
-    def refill_set(self, path: Place, target: set[Any], own: set[Any], packed: bytes) -> None: ...
+    def refill_set(
+        self, path: Place, target: set[Any], elements: set[Any], packed: bytes
+    ) -> None: ...
 
 
 class View(Proxy):
-    """Base class of the views: their path, and whether they may still be used."""
+    """The base class of the views. It tracks where its container is, and whether it may be used."""
 
     __slots__ = ("_parent", "_path", "_recorder", "_target")
     __hash__ = None  # type: ignore[assignment]
@@ -113,11 +115,14 @@ class View(Proxy):
     def __init__(self, recorder: _Recorder, target: Any, path: Place, parent: View | None) -> None:
         self._recorder = recorder
         self._target = target
+        """The container in the document. The view follows it by identity when it moves."""
         self._path = path
+        """Where the container was last seen. An edit of an enclosing list makes this stale."""
         self._parent = parent
+        """The view of the enclosing container; None for a field of the state."""
 
     def _read(self) -> Any:
-        """The container itself, as long as it may be read."""
+        """The container, for reading. Raises `ChangeRejected` if its change has ended."""
         recorder = self._recorder
         return self._target if recorder.refusal is None else recorder.shown(self._target)
 
@@ -126,9 +131,9 @@ class View(Proxy):
         recorder.note_export(self)
         return recorder.current(recorder.whole(self._target))
 
-    def _outlast(self, stored: Any) -> None:
+    def _detach(self, stored: Any) -> None:
         """Become a read-only view of a copy of ``stored``, which can be read after the change."""
-        self._recorder, self._target = self._recorder.ended(), copy_stored(stored)
+        self._recorder, self._target = self._recorder.for_detached_view(), copy_stored(stored)
 
     def _value(self) -> Any:
         """The container with the application's values, which the caller must not change."""
@@ -136,36 +141,46 @@ class View(Proxy):
 
     def _plain_copy(self) -> Any:
         """A plain deep copy."""
-        self._read()
+        self._read()  # raises if the change has ended
         return self._recorder.load(self._target)
 
-    def _searched_for(self, item: Any) -> Any:
-        """As `_value`, without its cost if no tagged form can equal ``item``."""
-        is_plain = item.isascii() if type(item) is str else type(item) in _PLAIN
-        if is_plain and not (self._recorder.types.members and item in self._recorder.types.members):
-            return self._read()
-        return self._value()
+    def _searchable_for(self, item: Any) -> Any:
+        """The container in which to search for ``item``.
 
-    def _place(self) -> Place:
-        """Where the container stands now, as long as it may be changed."""
+        This is `_value`, but the costly conversion is skipped if no tagged form can equal the item.
+        """
+        is_plain = item.isascii() if type(item) is str else type(item) in _PLAIN
+        if not is_plain:
+            return self._value()
+        members = self._recorder.types.members
+        if members and item in members:  # it may equal a stored enum member
+            return self._value()
+        return self._read()
+
+    def _writable_path(self) -> Place:
+        """The container's current path, for an edit. Raises `ChangeRejected` if none is allowed."""
         recorder = self._recorder
         if recorder.refusal is not None:
             raise ChangeRejected(recorder.refusal)
         node: Any = recorder.document
-        try:
-            for item in self._path:
-                node = node[item]
+        try:  # `at` is inlined for speed
+            for step in self._path:
+                node = node[step]
         except KeyError, IndexError, TypeError:
             node = None
-        return self._path if node is self._target else self._find()
+        return self._path if node is self._target else self._path_after_move()
 
-    def _find(self) -> Place:
-        """The place of a container that has moved. One that the change has removed can still be
-        edited, since the program may have inserted it elsewhere.
+    def _path_after_move(self) -> Place:
+        """The path of a container that is no longer at ``_path``.
+
+        A container that this change has removed can still be edited, because the program may have
+        inserted it elsewhere. Its path is then `REMOVED`.
         """
         has_successor = self._recorder.successor(self._target) is not self._target
-        if not has_successor and (place := self._locate()) is not None:
-            return place
+        if not has_successor:
+            place = self._locate()
+            if place is not None:
+                return place
         if not self._is_of_this_change():
             raise ChangeRejected(
                 f"{format_path(shown_path(self._path))} was read in an earlier change, and has "
@@ -175,16 +190,19 @@ class View(Proxy):
         return (REMOVED,)
 
     def _locate(self) -> Place | None:
-        """Where the container stands, or the one that has taken over its items; None if removed."""
+        """Search for the path of the container, or of its successor. None if it was removed."""
         recorder, parent = self._recorder, self._parent
         target = recorder.successor(self._target)
         if at(recorder.document, self._path) is target:
             return self._path
-        if parent is None or (path := parent._locate()) is None:
+        if parent is None:
+            return None
+        parent_path = parent._locate()
+        if parent_path is None:
             return None
         for key, sibling in pairs_of(recorder.successor(parent._target)):
             if sibling is target:
-                self._path = (*path, key)
+                self._path = (*parent_path, key)
                 return self._path
         return None
 
@@ -196,30 +214,32 @@ class View(Proxy):
             return is_known or at(recorder.document, self._path) is self._target
         return is_known and parent._is_of_this_change()
 
-    def _watched(self, value: T) -> T:
-        """A copy of a part of the container, whose edits the session refuses."""
-        return self._recorder.watched(value, self._path)
+    def _watch_copy(self, value: T) -> T:
+        """Return a copy of a part of the container, and have the session refuse its edits."""
+        return self._recorder.watch_copy(value, self._path)
 
     def _show(self, value: Any, key: PathItem) -> Any:
-        """What a reader gets for one of the container's values."""
+        """The view or value that the program gets for the item under ``key``."""
         if type(value) in _PLAIN:
             return value
         return self._recorder.show(value, (*self._path, key), self)
 
     def _pop(self, key: Any, remove: Callable[[], None]) -> Any:
         """Remove the item with this stored key, and return it without views."""
-        recorder, stored = self._recorder, self._target[key]
+        recorder = self._recorder
+        stored = self._target[key]
         if type(stored) in _PLAIN:
             remove()
             return stored
         successor = recorder.successor(self._target)
-        if successor is not self._target and any(e is stored for _, e in pairs_of(successor)):
+        was_replaced = successor is not self._target
+        if was_replaced and any(item is stored for _, item in pairs_of(successor)):
             raise ChangeRejected(
                 f"{format_path(shown_path(self._path))} was replaced by a container that holds "
                 "this item too; pop it before that assignment"
             )
         remove()
-        return recorder.take_out(stored)
+        return recorder.release_popped(stored)
 
     def __len__(self) -> int:
         return len(self._read())
@@ -228,6 +248,7 @@ class View(Proxy):
         return repr(self._value())
 
     def __eq__(self, other: object) -> bool:
+        # Comparing the lengths first avoids converting a large container.
         if type(other) is type(self._target) and len(other) != len(self):  # type: ignore[arg-type]
             return False
         return bool(self._value() == value_of(other))
@@ -246,8 +267,10 @@ class View(Proxy):
 
     def copy(self) -> Any:
         """In a change, a shallow copy, as of any list or dict. Otherwise a plain deep copy."""
-        kind = type(self._read())
-        return kind(self) if self._recorder.refusal is None else self._plain_copy()
+        container_type = type(self._read())
+        if self._recorder.refusal is None:
+            return container_type(self)
+        return self._plain_copy()
 
     def __copy__(self) -> Any:
         return self.copy()
@@ -265,38 +288,47 @@ class MapView(View):
 
     __slots__ = ()
 
-    def _key(self, key: Any) -> str:
+    def _stored_key(self, key: Any) -> str:
         """The stored form of a key, or of an equal one in this map. Raises `UnsupportedValue`."""
-        types, target = self._recorder.types, self._read()
+        types = self._recorder.types
+        target: dict[str, Any] = self._read()
         stored = key if type(key) is str and key.isascii() else types.store_key(key, self._path)
+        # In a dict, a member of a `StrEnum` or `IntEnum` and its value are the same key. But their
+        # stored forms differ.
         if types.members and stored not in target:
             builtin = as_builtin(key)
-            for equal in (builtin, *types.members.get(builtin, ())):
-                if (other := types.store_key(equal)) in target:
-                    return other
-        if isinstance(key, Enum) and stored not in target:  # its class may have had another name
-            return next((other for other in target if types.load_key(other) is key), stored)
+            for equal_key in (builtin, *types.members.get(builtin, ())):
+                candidate = types.store_key(equal_key)
+                if candidate in target:
+                    return candidate
+        if isinstance(key, Enum) and stored not in target:
+            # The member may have been stored under a former name of its class.
+            for candidate in target:
+                if types.load_key(candidate) is key:
+                    return candidate
         return stored
 
-    def _existing(self, key: Any) -> str | None:
-        """The stored form of a key that this map has."""
+    def _existing_key(self, key: Any) -> str | None:
+        """The stored form of a key, or None if this map does not have it."""
         target = self._read()
         if type(key) is str and key.isascii() and key in target:
             return key
         try:
-            stored = self._key(key)
+            stored = self._stored_key(key)
         except UnsupportedValue:
-            hash(key)  # TypeError, as from a dict
+            hash(key)  # an unhashable key raises TypeError, as it does in a dict
             return None
         return stored if stored in target else None
 
     def __contains__(self, key: object) -> bool:
-        return self._existing(key) is not None
+        return self._existing_key(key) is not None
 
     def __getitem__(self, key: Any) -> Any:
         target = self._read()
+        # The usual case of `_existing_key` is inlined for speed.
         if type(key) is not str or key not in target or not key.isascii():
-            if (stored := self._existing(key)) is None:
+            stored = self._existing_key(key)
+            if stored is None:
                 raise KeyError(key)
             key = stored
         value = self._read()[key]  # another thread may have begun a draft since
@@ -304,17 +336,20 @@ class MapView(View):
 
     def get(self, key: Any, default: Any = None) -> Any:
         """As `dict.get`."""
-        stored = self._existing(key)
+        stored = self._existing_key(key)
         value = self._read().get(stored, MISSING)
-        return default if value is MISSING else self._show(value, stored or "")
+        if value is MISSING:
+            return default
+        return self._show(value, stored or "")
 
     def __iter__(self) -> Iterator[Any]:
-        return self._loaded(self._read())
+        return self._loaded_keys(self._read())
 
     def __reversed__(self) -> Iterator[Any]:
-        return self._loaded(reversed(self._read()))
+        return self._loaded_keys(reversed(self._read()))
 
-    def _loaded(self, keys: Any) -> Iterator[Any]:
+    def _loaded_keys(self, keys: Any) -> Iterator[Any]:
+        """The application's keys for these stored keys."""
         load = self._recorder.types.load_key
         if self._recorder.refusal is not None:  # another caller may change the map meanwhile
             keys = tuple(keys)
@@ -331,80 +366,86 @@ class MapView(View):
     def items(self) -> ItemsView[Any, Any]:
         """As `dict.items`.
 
-        A read-only item of a list, such as a message, gives real lists and dicts: SDKs hand the
-        fields that they do not know to a JSON encoder, which takes no views.
+        For a read-only dict inside a list, such as a message, the values are real lists and dicts.
+        SDKs pass the fields that they do not know to a JSON encoder, which does not accept views.
         """
-        if self._recorder.refusal is not None and type(self._path[-1]) is int:
-            return ItemsView(_read_only_copy(self._plain_copy(), self._watched))
+        is_read_only = self._recorder.refusal is not None
+        if is_read_only and type(self._path[-1]) is int:
+            return ItemsView(_read_only_copy(self._plain_copy(), self._watch_copy))
         return ItemsView(self._entries())
 
     def _entries(self) -> Any:
-        """For a reader a copy of the entries, of which another caller may remove some."""
+        """The mapping to iterate. A reader gets a copy, since another caller may remove entries."""
         if self._recorder.refusal is None:
             return self
         target = self._read().copy()
-        return dict(
-            zip(
-                self._loaded(target),
-                map(self._show, target.values(), target, strict=False),
-                strict=True,
-            )
-        )
+        keys = self._loaded_keys(target)
+        values = map(self._show, target.values(), target, strict=False)
+        return dict(zip(keys, values, strict=True))
 
     def __setitem__(self, key: Any, value: Any) -> None:
-        path, target, recorder = self._place(), self._target, self._recorder
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
+        # The usual case of `_stored_key` is inlined for speed.
         if type(key) is not str or not key.isascii() or recorder.types.members:
-            key = self._key(key)
+            key = self._stored_key(key)
         recorder.put(self, target, (*path, key), target.get(key, MISSING), value)
 
     def __delitem__(self, key: Any) -> None:
-        path, target, recorder = self._place(), self._target, self._recorder
-        if (stored := self._existing(key)) is None:
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
+        stored = self._existing_key(key)
+        if stored is None:
             raise KeyError(key)
         recorder.note_removal(target, stored)
         del target[stored]
         recorder.ops.append((REMOVE, (*path, stored)))
 
     def pop(self, key: Any, default: Any = MISSING) -> Any:
-        """As `dict.pop`; a container comes as a real one."""
-        self._place()
-        if (stored := self._existing(key)) is None:
+        """As `dict.pop`, and a container is returned as a real one, not as a view."""
+        self._writable_path()
+        stored = self._existing_key(key)
+        if stored is None:
             if default is MISSING:
                 raise KeyError(key)
             return default
         return self._pop(stored, partial(self.__delitem__, key))
 
     def popitem(self) -> tuple[Any, Any]:
-        """As `dict.popitem`; a container comes as a real one."""
-        self._place()
+        """As `dict.popitem`, and a container is returned as a real one, not as a view."""
+        self._writable_path()
         for key in reversed(self):
             return key, self.pop(key)
         raise KeyError("popitem(): dictionary is empty")
 
     def setdefault(self, key: Any, default: Any = None) -> Any:
         """As `dict.setdefault`."""
-        self._place()
+        self._writable_path()
         if key not in self:
             self[key] = default
         return self[key]
 
     def update(self, other: Any = (), /, **values: Any) -> None:
-        """As `dict.update`; where one value is unsupported, nothing changes."""
+        """As `dict.update`. If any value is unsupported, nothing changes."""
         given = dict(other, **values)  # first: iterating a generator may change the state
-        path, target, recorder = self._place(), self._target, self._recorder
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
         new = {}
         for name, value in given.items():
-            key = self._key(name)
+            key = self._stored_key(name)
             if not recorder.stands_for(value, target.get(key, MISSING)):
                 new[key] = value
-        for key, (copied, packed) in recorder.take_entries(new, path).items():
-            place, old = (*path, key), target.get(key, MISSING)
-            recorder.put_taken(target, place, old, copied, packed)
-            recorder.keep(Loan(new[key], copied, place, self, packed))
+        # All values are converted before the first one is assigned.
+        for key, (copied, packed) in recorder.store_entries(new, path).items():
+            place = (*path, key)
+            old = target.get(key, MISSING)
+            recorder.put_patched(target, place, old, copied, [(SET, place, Raw(packed))])
+            recorder.lend(Loan(new[key], copied, place, self, packed))
 
     def clear(self) -> None:
         """As `dict.clear`."""
-        path, target, recorder = self._place(), self._target, self._recorder
+        path = self._writable_path()
+        target, recorder = self._target, self._recorder
         if target:
             recorder.undo.append((REFILL, target, target.copy()))
             target.clear()
@@ -424,7 +465,7 @@ class MapView(View):
 MutableMapping.register(MapView)
 
 VIEWS: dict[type, type[View]] = {dict: MapView}
-"""The view for each type of container; list and set register theirs."""
+"""The view class for each type of container. `sequence_views` adds those of lists and sets."""
 
 
 def _refuse(*_: Any, **__: Any) -> NoReturn:
@@ -432,6 +473,8 @@ def _refuse(*_: Any, **__: Any) -> NoReturn:
 
 
 class _ReadOnlyDict(dict[Any, Any]):
+    """A real dict that refuses edits; see `MapView.items`. Its copies are ordinary dicts."""
+
     __setitem__ = __delitem__ = __ior__ = clear = pop = popitem = setdefault = update = _refuse
 
     def copy(self) -> Any:
@@ -442,6 +485,8 @@ class _ReadOnlyDict(dict[Any, Any]):
 
 
 class _ReadOnlyList(list[Any]):
+    """A real list that refuses edits; see `MapView.items`. Its copies are ordinary lists."""
+
     __setitem__ = __delitem__ = __iadd__ = __imul__ = clear = pop = _refuse
     append = extend = insert = remove = reverse = sort = _refuse
 
@@ -452,12 +497,13 @@ class _ReadOnlyList(list[Any]):
         return list, (list(self),)
 
 
-def _read_only_copy(value: Any, watched: Callable[[Any], Any]) -> Any:
+def _read_only_copy(value: Any, watch: Callable[[Any], Any]) -> Any:
+    """Make all dicts and lists in a value read-only, and watch its other mutable parts."""
     if type(value) is dict:
-        return _ReadOnlyDict({key: _read_only_copy(item, watched) for key, item in value.items()})
+        return _ReadOnlyDict({key: _read_only_copy(item, watch) for key, item in value.items()})
     if type(value) is list:
-        return _ReadOnlyList(_read_only_copy(item, watched) for item in value)
-    return value if type(value) in _PLAIN else watched(value)
+        return _ReadOnlyList(_read_only_copy(item, watch) for item in value)
+    return value if type(value) in _PLAIN else watch(value)
 
 
 def is_editable(value: Any, stored: Any) -> bool:
@@ -473,7 +519,7 @@ _NOT_EDITABLE = (Proxy, _ReadOnlyDict, _ReadOnlyList, Enum, str, time, timedelta
 
 
 def value_of(value: Any) -> Any:
-    """What a view shows, for comparisons; any other value unchanged."""
+    """A view's content as the application's values, for comparisons; any other value unchanged."""
     return value._value() if isinstance(value, View) else value
 
 
@@ -483,26 +529,26 @@ def unwrap(value: Any) -> Any:
 
 
 def unwrap_deep(value: Any, level: int = 0) -> Any:
-    """The value with every view in it replaced by what it shows.
+    """The value, with every view in it replaced by the view's content.
 
-    Raises `Refused` where it is nested deeper than any state.
+    Raises `Refused` if the value is nested deeper than a state may be.
     """
     if isinstance(value, View):
         return value._value()
-    kind = type(value)
-    if kind in _PLAIN or kind is set:
+    value_type = type(value)
+    if value_type in _PLAIN or value_type is set:
         return value
     if level > MAX_DEPTH:
         raise Refused(TOO_DEEP)
-    if kind is dict:
+    if value_type is dict:
         return {key: unwrap_deep(item, level + 1) for key, item in value.items()}
-    if kind is list or kind is tuple:
-        return kind(unwrap_deep(item, level + 1) for item in value)
+    if value_type is list or value_type is tuple:
+        return value_type(unwrap_deep(item, level + 1) for item in value)
     return value
 
 
 def is_frozen(stored: Any) -> bool:
-    """Whether a stored value, and all that it holds, cannot change and has no tag."""
+    """Whether a stored value is immutable at every depth, and has no tag to convert."""
     if type(stored) is frozenset:
         return not has_tags(stored)
     if type(stored) is tuple:
