@@ -7,7 +7,7 @@ datetime (naive, with a fixed offset, or with a ZoneInfo), date, UUID, Decimal, 
 frozenset, list, and dict with str keys, in any nesting down to `MAX_DEPTH`. Types are exact: a
 subclass (an IntEnum, a namedtuple, an OrderedDict) would come back as its base, so it is refused.
 
-What MessagePack has no form for is an extension:
+Each type that MessagePack lacks is written as an extension:
 
 ==== ========= ==============================================================================
 code type      payload
@@ -23,18 +23,19 @@ code type      payload
 8    Decimal   text as in the General Decimal Arithmetic specification (``-0``, ``1E+5``, ``sNaN``)
 ==== ========= ==============================================================================
 
-Packing keeps the order of maps. The canonical form differs from the packed one in this alone, that
-maps are sorted by key (code points, which is also the order of the UTF-8 bytes): equal states have
-equal canonical bytes, and ``1``, ``1.0`` and ``True``, or ``0.0`` and ``-0.0``, stay distinct.
+Packing keeps the order of maps. The canonical form is the same, except that maps are sorted by key
+(by code points, which is also the order of the UTF-8 bytes). So equal states have equal canonical
+bytes, while ``1``, ``1.0`` and ``True``, or ``0.0`` and ``-0.0``, stay distinct.
 
-Which bytes are a value depends on the bytes alone. A shortage of memory or stack raises
-`MemoryError` or `RecursionError`; it is never taken for a fault in the data.
+Whether bytes are a valid value depends only on the bytes. A shortage of memory or stack raises
+`MemoryError` or `RecursionError`, and is never reported as corrupt data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -47,9 +48,8 @@ from headwater.state.values.scalars import Refused
 MAX_DEPTH = 100
 """The deepest nesting of containers, including the document; deeper values are refused.
 
-Far from Python's recursion limit, so that what one process can pack, any other can unpack.
+It is far below Python's recursion limit, so any process can unpack what another one has packed.
 """
-
 
 TOO_DEEP = f"nested deeper than {MAX_DEPTH} levels, or cyclic"
 SCALARS = frozenset({type(None), bool, int, float, str, bytes})
@@ -60,8 +60,8 @@ frozenset, list, dict with str keys"
 _Encode = Callable[[Any], bytes]
 _encode: _Encode = msgspec.msgpack.Encoder().encode
 _encode_sorted: _Encode = msgspec.msgpack.Encoder(order="sorted").encode
-# What msgspec raises for a simple value that needs the slow path: a large int, a lone surrogate.
-_TOO_SIMPLE = (OverflowError, UnicodeEncodeError)
+_NEEDS_SLOW_PATH = (OverflowError, UnicodeEncodeError)
+"""msgspec's errors for an integer beyond 64 bits, and for text with a lone surrogate."""
 
 
 def pack(value: Any, path: Sequence[PathItem] = ()) -> bytes:
@@ -74,21 +74,21 @@ def pack(value: Any, path: Sequence[PathItem] = ()) -> bytes:
 
 
 def canonical(value: Any, path: Sequence[PathItem] = ()) -> bytes:
-    """The value as MessagePack, maps sorted by key: equal for equal values, and only for them.
+    """The value as MessagePack, maps sorted by key. Equal bytes mean equal values, and vice versa.
 
-    ``path`` and errors as for `pack`.
+    ``path`` and the errors are as for `pack`.
     """
     return _pack(value, path, _encode_sorted)
 
 
 def unpack(data: bytes) -> Any:
-    """The value that `pack` or `canonical` made ``data`` from.
+    """The inverse of `pack` and `canonical`.
 
-    Raises `UndecodableRecord` for any other bytes; whatever it returns can be packed again.
+    Raises `UndecodableRecord` for any other bytes. A returned value can always be packed again.
     """
     value = decode(data)
     try:
-        _check(value, 0)
+        _check_decoded(value, 0)
     except Refused as error:
         raise UndecodableRecord(f"a value of an unsupported type or shape: {error}") from None
     return value
@@ -99,22 +99,24 @@ def copy_value(value: Any, path: Sequence[PathItem] = ()) -> Any:
 
     Raises `UnsupportedValue`, naming the path, for an unsupported value.
     """
-    kind = type(value)
-    if kind is str:
-        if value.isascii():  # without a lone surrogate, for which others are packed
+    value_type = type(value)
+    if value_type is str:
+        if value.isascii():  # other text may have a lone surrogate, which only packing detects
             return value
-    elif kind in SCALARS:
+    elif value_type in SCALARS:
         return value
-    return copy_and_pack(value, path)[0]
+    copied, _ = copy_and_pack(value, path)
+    return copied
 
 
 def copy_stored(value: Any) -> Any:
-    """:func:`copy_value` for a part of a document, which needs no check. It shares the texts."""
+    """:func:`copy_value` for a part of a document, which needs no check. Strings are shared."""
     if type(value) is dict:
         copied: Any = value.copy()
         items: Any = value.items()
     elif type(value) is list:
-        copied, items = value.copy(), enumerate(value)
+        copied = value.copy()
+        items = enumerate(value)
     else:
         return copy_value(value)
     for key, item in items:
@@ -128,72 +130,75 @@ def copy_and_pack(value: Any, path: Sequence[PathItem] = ()) -> tuple[Any, bytes
 
     Raises `UnsupportedValue`, naming the path, for an unsupported value.
     """
-    kind = type(value)
+    value_type = type(value)
     try:
-        if kind in SCALARS:
+        if value_type in SCALARS:
             return value, _encode(value)
-        if _is_flat(value, kind) and len(path) < MAX_DEPTH:
+        if _is_flat(value, value_type) and len(path) < MAX_DEPTH:
             copied = value.copy()
             return copied, _encode(copied)
-    except _TOO_SIMPLE:
+    except _NEEDS_SLOW_PATH:
         pass
     packed = pack(value, path)
     try:
         return decode(packed), packed
     except UndecodableRecord:
-        # Python keeps datetimes apart in a set if one of them is in an hour that a clock change
-        # skips or repeats; by their offsets they may be the same moment.
+        # In Python, datetimes of different zones are unequal if one is in an hour that a clock
+        # change skips or repeats. Decoded with fixed offsets, they may be the same set element.
         reason = "a set holds the same moment twice, in different time zones"
         raise UnsupportedValue(f"{format_path(path)} cannot be stored: {reason}", path) from None
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal in every value and every type; NaN is the same as a NaN of the same bits.
+    """Whether two values are equal, including all their types. NaNs are equal if their bits are.
 
     Raises `UnsupportedValue` for an unsupported value.
     """
-    kind = type(one)
-    if kind is not type(other):
+    value_type = type(one)
+    if value_type is not type(other):
         return False
     if one is other:
         return True
-    if kind is float or kind not in SCALARS:
+    if value_type is float or value_type not in SCALARS:
         return canonical(one) == canonical(other)
     return bool(one == other)
 
 
 def heaviest(value: Any) -> tuple[PathItem, ...]:
-    """The path of the part that makes up most of a supported value: the one to name as too large.
+    """The path of the part that an error should name if a supported value is too large.
 
-    Goes down as long as one part holds more than half of what holds it.
+    The path descends for as long as one item has more than half of its container's bytes.
     """
     path: tuple[PathItem, ...] = ()
     size = len(pack(value))
     while type(value) in (dict, list) and value:
         parts = value.items() if type(value) is dict else enumerate(value)
-        part_size, key = max(((len(pack(part)), key) for key, part in parts), key=lambda p: p[0])
+        sizes = ((key, len(pack(part))) for key, part in parts)
+        key, part_size = max(sizes, key=itemgetter(1))
         if part_size * 2 <= size:
             break
-        path, value, size = (*path, key), value[key], part_size
+        path = (*path, key)
+        value = value[key]
+        size = part_size
     return path
 
 
 def decode(data: bytes | memoryview) -> Any:
-    """Like `unpack`, without the check for maps with keys other than text and for depth.
+    """Like `unpack`, but it checks neither the depth nor that the keys of maps are text.
 
-    For bytes whose values are checked later, or that this process has packed. Raises
+    Use it if the values are checked later, or if this process has packed them. Raises
     `UndecodableRecord`.
     """
     try:
         return _decode(data)
     except MemoryError, RecursionError:
-        # Bytes that claim a huge size or depth cause these too, on some machines.
+        # On some machines, corrupt bytes that declare a huge size or depth cause these too.
         if _is_well_formed(data):
             raise
         reason = "cut short, or nested too deeply"
         raise UndecodableRecord(f"not the packed form of a value: {reason}") from None
     except Exception as error:
-        # Rubbish can make any of the parsers behind the hook raise nearly anything.
+        # Corrupt bytes can make the extensions' parsers raise almost any exception.
         raise UndecodableRecord(f"not the packed form of a value: {error}") from error
 
 
@@ -208,17 +213,18 @@ def decode_shallow(data: bytes) -> Any:
 
 
 def _pack(value: Any, path: Sequence[PathItem], encode: _Encode) -> bytes:
+    """Try the fast ways first. Only if msgspec fails is every integer and text inspected."""
     level = len(path)
     try:
         if _is_simple(value, level):
             return encode(value)
-        return encode(_prepare(value, level, encode, False))
-    except _TOO_SIMPLE:
+        return encode(_prepare(value, level, encode, strict=False))
+    except _NEEDS_SLOW_PATH:
         pass
     except Refused as error:
         raise _unsupported(error, path) from None
     try:
-        return encode(_prepare(value, level, encode, True))
+        return encode(_prepare(value, level, encode, strict=True))
     except Refused as error:
         raise _unsupported(error, path) from None
 
@@ -228,78 +234,81 @@ def _unsupported(error: Refused, path: Sequence[PathItem]) -> UnsupportedValue:
     return UnsupportedValue(f"{format_path(where)} cannot be stored: {error.reason}", where)
 
 
-def _is_flat(value: Any, kind: type) -> bool:
-    """Whether it is a map with keys of text, or a list, that holds nothing but scalars."""
-    if kind is dict:
+def _is_flat(value: Any, value_type: type) -> bool:
+    """Whether the value is a list, or a dict with text keys, that holds only scalars."""
+    if value_type is dict:
         items = value.values()
         return _STR_ONLY.issuperset(map(type, value)) and SCALARS.issuperset(map(type, items))
-    return kind is list and SCALARS.issuperset(map(type, value))
+    return value_type is list and SCALARS.issuperset(map(type, value))
 
 
 def _is_simple(value: Any, level: int) -> bool:
-    """Whether msgspec's own encoding is right for it: nothing but scalars, lists and dicts."""
-    kind = type(value)
-    if kind is dict:
+    """Whether the value has only scalars, lists and dicts, so that msgspec can encode it as is."""
+    value_type = type(value)
+    if value_type is dict:
         if not _STR_ONLY.issuperset(map(type, value)):
             return False
         items = value.values()
-    elif kind is list:
+    elif value_type is list:
         items = value
     else:
-        return kind in SCALARS
+        return value_type in SCALARS
     if level >= MAX_DEPTH:
         return False
     if SCALARS.issuperset(map(type, items)):
         return True
     level += 1
     for item in items:
-        kind = type(item)
-        if kind is dict or kind is list:
+        item_type = type(item)
+        if item_type is dict or item_type is list:
+            # An empty container saves the call, unless it is too deep.
             if (item or level >= MAX_DEPTH) and not _is_simple(item, level):
                 return False
-        elif kind not in SCALARS:
+        elif item_type not in SCALARS:
             return False
     return True
 
 
-def _check(value: Any, level: int) -> None:
+def _check_decoded(value: Any, level: int) -> None:
     """Raise `Refused` if a decoded value is nested too deeply, or has a key that is not a str."""
-    kind = type(value)
-    if kind in SCALARS or kind in scalars.PACKERS:
+    value_type = type(value)
+    if value_type in SCALARS or value_type in scalars.PACKERS:
         return
     if level >= MAX_DEPTH:
         raise Refused(TOO_DEEP)
     items = value
-    if kind is dict:
+    if value_type is dict:
         if not _STR_ONLY.issuperset(map(type, value)):
             raise Refused("a map with a key that is not a str")
         items = value.values()
     if not SCALARS.issuperset(map(type, items)):
         for item in items:
-            _check(item, level + 1)
+            _check_decoded(item, level + 1)
 
 
 def _prepare(value: Any, level: int, encode: _Encode, strict: bool) -> Any:
-    """The value with extensions in place of what msgspec would encode otherwise, or not at all.
+    """The value, with an extension for each part that msgspec would encode differently or refuse.
 
-    Not ``strict``, it leaves flat containers to msgspec, which raises `_TOO_SIMPLE` where an
-    integer or a text in them needs a closer look.
+    Without ``strict``, scalars are not inspected. msgspec then raises `_NEEDS_SLOW_PATH` for a
+    large integer or a lone surrogate.
     """
-    kind = type(value)
-    if kind in SCALARS:
-        if strict and kind is int and not -(2**63) <= value < 2**64:
+    value_type = type(value)
+    if value_type in SCALARS:
+        if not strict:
+            return value
+        if value_type is int and not -(2**63) <= value < 2**64:
             return scalars.pack_big_int(value)
-        return scalars.check_text(value) if strict and kind is str else value
-    packer = scalars.PACKERS.get(kind)
+        return scalars.check_text(value) if value_type is str else value
+    packer = scalars.PACKERS.get(value_type)
     if packer is not None:
         return packer(value)
-    container = _CONTAINERS.get(kind)
-    if container is None:
-        name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+    prepare = _PREPARERS.get(value_type)
+    if prepare is None:
+        name = f"{value_type.__module__}.{value_type.__qualname__}".removeprefix("builtins.")
         raise Refused(f"type {name} is not one of {_SUPPORTED}")
     if level >= MAX_DEPTH:
         raise Refused(TOO_DEEP)
-    return container(value, level + 1, encode, strict)
+    return prepare(value, level + 1, encode, strict)
 
 
 def _prepare_dict(value: dict[Any, Any], level: int, encode: _Encode, strict: bool) -> Any:
@@ -342,7 +351,7 @@ def _prepare_set(value: Any, level: int, encode: _Encode, strict: bool) -> Any:
     return Ext(code, _encode([msgspec.Raw(element) for element in elements]))
 
 
-_CONTAINERS: dict[type, Callable[[Any, int, _Encode, bool], Any]] = {
+_PREPARERS: dict[type, Callable[[Any, int, _Encode, bool], Any]] = {
     dict: _prepare_dict,
     list: _prepare_list,
     tuple: _prepare_tuple,
@@ -358,9 +367,9 @@ def _unpack_tuple(data: memoryview, decode: Callable[[memoryview], Any]) -> tupl
     return tuple(items)
 
 
-def _unpack_set(data: memoryview, kind: type[Any]) -> Any:
+def _unpack_set(data: memoryview, set_type: type[Any]) -> Any:
     items = _unpack_tuple(data, _decode_element)
-    value = kind(items)
+    value = set_type(items)
     if len(value) != len(items):
         raise ValueError("a set with the same element twice")
     return value
@@ -380,6 +389,7 @@ def _unpack_extension(code: int, data: memoryview) -> Any:
 
 
 def _unpack_in_set(code: int, data: memoryview) -> Any:
+    """`_unpack_extension` inside a set, which must not depend on the installed time zones."""
     if code == scalars.TUPLE:
         return _unpack_tuple(data, _decode_element)
     if code == scalars.DATETIME:
@@ -392,105 +402,157 @@ _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_element = msgspec.msgpack.Decoder(ext_hook=_unpack_in_set).decode
 
 
+# The rest of this module walks packed bytes without decoding them. msgspec recurses, so its limit
+# depends on the interpreter's stack, but all readers must agree on whether a record is too deep.
+
+_MAX_PACKED_DEPTH = 2 * MAX_DEPTH + 56
+"""A tuple takes two levels, the extension and its array. A patch puts two more around a value. The
+rest is a margin.
+"""
+_MAX_SCANNED_BYTES = 2048
+"""Below this length, `_may_be_deep` counts opening bytes instead of splitting the items."""
+_USUAL_LEVELS = 32
+"""`_may_be_deep` splits at most this many levels, and leaves the rest to the exact check."""
+
+_OPENING_BYTES = {
+    *range(0x81, 0xA0),  # fixmap, fixarray
+    *range(0xC7, 0xCA),  # ext 8, 16, 32
+    *range(0xD4, 0xD9),  # fixext
+    *range(0xDC, 0xE0),  # array 16, 32; map 16, 32
+}
+"""The first bytes of the MessagePack items that can contain other items."""
+_OTHER_BYTES = bytes(set(range(256)) - _OPENING_BYTES)
+_ARRAY_32 = b"\xdd"
+_NESTING_EXTENSIONS = frozenset({scalars.TUPLE, scalars.SET, scalars.FROZENSET, scalars.DATETIME})
+"""The extensions whose payload is itself MessagePack."""
+_LENGTH_BYTES = {
+    0xC4: 1, 0xC5: 2, 0xC6: 4,  # bin
+    0xC7: 1, 0xC8: 2, 0xC9: 4,  # ext
+    0xD9: 1, 0xDA: 2, 0xDB: 4,  # str
+    0xDC: 2, 0xDD: 4,  # array
+    0xDE: 2, 0xDF: 4,  # map
+}  # fmt: skip
+"""By an item's first byte, the size of its length field."""
+_CONTENT_BYTES = {
+    0xCA: 4, 0xCB: 8,  # float
+    0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8,  # uint
+    0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8,  # int
+    0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16,  # fixext
+}  # fmt: skip
+"""By an item's first byte, the size of its content, if that is fixed."""
+
+
 def shallow(data: bytes) -> bytes:
-    """The bytes, for a decoder whose verdict must not depend on the interpreter's stack. Raises
-    ``msgspec.DecodeError`` if they are nested deeper than any value or patch may be.
+    """Return the bytes, or raise ``msgspec.DecodeError`` if they are nested deeper than any value
+    or patch may be. Call it before a decoder whose result must not depend on the stack's size.
     """
-    if len(data) >= _DEEPEST and _may_be_deep(data) and not _is_well_formed(data):
+    # From the cheapest test to the exact one. Every level takes at least one byte.
+    if len(data) >= _MAX_PACKED_DEPTH and _may_be_deep(data) and not _is_well_formed(data):
         raise msgspec.DecodeError("cut short, or nested too deeply")
     return data
 
 
 def _may_be_deep(data: bytes) -> bool:
-    """Saves visiting each item: every level takes a byte, so only long items can be deep."""
-    if len(data) < _SCANNED_BYTES:
-        return len(bytes(data).translate(None, _NEVER_OPENS)) >= _DEEPEST
-    long, short = [memoryview(data)], _DEEPEST - _USUAL_LEVELS - 1
+    """Rules out most data quickly, so that `_is_well_formed` need not visit each item."""
+    if len(data) < _MAX_SCANNED_BYTES:
+        opening_bytes = bytes(data).translate(None, _OTHER_BYTES)
+        return len(opening_bytes) >= _MAX_PACKED_DEPTH
+    # Every level takes a byte, so only long items can be deep. Follow those, level by level.
+    short_bytes = _MAX_PACKED_DEPTH - _USUAL_LEVELS - 1
+    long_items = [memoryview(data)]
     with suppress(msgspec.DecodeError, RecursionError):
         for _ in range(_USUAL_LEVELS):
-            long = [memoryview(n) for each in long for n in _items_of(each) if len(n) > short]
-            if not long:
+            long_items = [
+                memoryview(item)
+                for container in long_items
+                for item in _items_of(container)
+                if len(item) > short_bytes
+            ]
+            if not long_items:
                 return False
     return True
 
 
 def _items_of(data: memoryview) -> list[msgspec.Raw]:
-    at, count = _next_item(data, 0)
-    return _split(b"\xdd" + min(count, len(data)).to_bytes(4) + data[at:]) if count else []
+    """The packed items directly inside a packed array, map or nesting extension."""
+    offset, count = _next_item(data, 0)
+    if not count:
+        return []
+    # With an array's header, msgspec splits the items of any container. Corrupt bytes may declare
+    # more items than could fit.
+    header = _ARRAY_32 + min(count, len(data)).to_bytes(4)
+    return _split(header + data[offset:])
 
 
 def split_array(data: bytes | memoryview) -> list[bytes]:
     """The items of a packed array, however deep they are. Raises ``msgspec.DecodeError``."""
     with suppress(RecursionError):
         return [bytes(raw) for raw in _split(data)]
-    (at, count), items, missing = _next_item(data, 0), list[bytes](), 0
-    while len(items) < count and at < len(data):
-        start, missing = at, 1
-        while missing and at < len(data):
-            at, held = _next_item(data, at, ())
-            missing += held - 1
-        items.append(bytes(data[start:at]))
-    if missing or len(items) < count or at != len(data):
+
+    # Too deep for msgspec, so find the end of each item without recursion.
+    offset, count = _next_item(data, 0)
+    items: list[bytes] = []
+    unread = 0  # the parts of the current item, at any depth, that are still to be skipped
+    while len(items) < count and offset < len(data):
+        start = offset
+        unread = 1
+        while unread and offset < len(data):
+            offset, contained = _next_item(data, offset, nesting=())
+            unread += contained - 1
+        items.append(bytes(data[start:offset]))
+    is_whole = unread == 0 and len(items) == count and offset == len(data)
+    if not is_whole:
         raise msgspec.DecodeError("not one whole array")
     return items
 
 
 def _is_well_formed(data: bytes | memoryview) -> bool:
-    """Whether ``data`` holds as many bytes as it claims, and is nested about as values may be.
+    """Whether ``data`` is one item that has the size it declares, within `_MAX_PACKED_DEPTH`.
 
-    Needs neither stack nor memory, whatever the bytes claim.
+    It uses no recursion, and its memory does not depend on the declared sizes.
     """
-    at, size = 0, len(data)
-    missing = [1]  # items that each open container still lacks
-    while missing:
-        if missing[-1] == 0:
-            missing.pop()
+    offset = 0
+    size = len(data)
+    unread = [1]  # for each open container, the number of items that are still to come
+    while unread:
+        if unread[-1] == 0:
+            unread.pop()
             continue
-        if at >= size or len(missing) > _DEEPEST:
+        if offset >= size or len(unread) > _MAX_PACKED_DEPTH:
             return False
-        missing[-1] -= 1
-        at, items = _next_item(data, at)
-        if items:
-            missing.append(items)
-    return at == size
-
-
-# A tuple has two levels, the extension and its array. A patch puts two more around a value.
-# The rest is a margin.
-_DEEPEST = 2 * MAX_DEPTH + 56
-_SCANNED_BYTES, _USUAL_LEVELS = 2048, 32
-_OPENS = {*range(0x81, 0xA0), *range(0xC7, 0xCA), *range(0xD4, 0xD9), *range(0xDC, 0xE0)}
-_NEVER_OPENS = bytes(set(range(256)) - _OPENS)
-_NESTING = frozenset({scalars.TUPLE, scalars.SET, scalars.FROZENSET, scalars.DATETIME})
-# By an item's first byte: the bytes of its length, or of its content where that has a fixed size.
-_LENGTH_BYTES = {
-    0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4,
-    0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4, 0xDE: 2, 0xDF: 4,
-}  # fmt: skip
-_CONTENT_BYTES = {
-    0xCA: 4, 0xCB: 8, 0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8,
-    0xD4: 1, 0xD5: 2, 0xD6: 4, 0xD7: 8, 0xD8: 16,
-}  # fmt: skip
+        unread[-1] -= 1
+        offset, contained = _next_item(data, offset)
+        if contained:
+            unread.append(contained)
+    return offset == size
 
 
 def _next_item(
-    data: bytes | memoryview, at: int, nesting: Container[int] = _NESTING
+    data: bytes | memoryview, offset: int, nesting: Container[int] = _NESTING_EXTENSIONS
 ) -> tuple[int, int]:
-    """Where the item after the one at ``at`` begins, or its first; and how many it holds."""
-    first, at = data[at], at + 1
-    if first < 0x80 or first >= 0xE0:
-        return at, 0
-    if first < 0xA0:
-        return at, (first & 15) * (2 if first < 0x90 else 1)
-    if first < 0xC0:
-        return at + (first & 31), 0
-    length = _LENGTH_BYTES.get(first, 0)
-    count = int.from_bytes(data[at : at + length], "big") or _CONTENT_BYTES.get(first, 0)
-    at += length
-    if first >= 0xDC:
-        return at, count * (2 if first >= 0xDE else 1)
-    if 0xC7 <= first <= 0xC9 or 0xD4 <= first <= 0xD8:
-        if count and data[at : at + 1] and data[at] in nesting:
-            return at + 1, 1
-        at += 1
-    return at + count, 0
+    """Step over the scalar at ``offset``, or into the container there.
+
+    Returns the offset of the next item, and the number of items that the container holds directly.
+    A map's keys count as items. An extension holds one item if its code is in ``nesting``.
+    """
+    first = data[offset]
+    offset += 1
+    if first < 0x80 or first >= 0xE0:  # fixint
+        return offset, 0
+    if first < 0xA0:  # fixmap, then fixarray
+        count = first & 0x0F
+        return offset, 2 * count if first < 0x90 else count
+    if first < 0xC0:  # fixstr
+        return offset + (first & 0x1F), 0
+
+    length_bytes = _LENGTH_BYTES.get(first, 0)
+    declared = int.from_bytes(data[offset : offset + length_bytes], "big")
+    length = declared or _CONTENT_BYTES.get(first, 0)
+    offset += length_bytes
+    if first >= 0xDC:  # array, then map
+        return offset, 2 * length if first >= 0xDE else length
+    if 0xC7 <= first <= 0xC9 or 0xD4 <= first <= 0xD8:  # ext, fixext: a code precedes the payload
+        if length and offset < len(data) and data[offset] in nesting:
+            return offset + 1, 1
+        offset += 1
+    return offset + length, 0

@@ -44,20 +44,31 @@ from headwater.state.values.repeats import check_repeats
 from headwater.state.values.scalars import RecordedZone, Refused
 from headwater.state.values.size_limit import Oversized, ValueMeasure, note_place
 from headwater.state.values.sizes import FIXED_SIZE, flat_size, measure_text, room_after
-from headwater.state.values.unknown_fields import OUTDATED, Origins, note_read, with_hidden_fields
+from headwater.state.values.unknown_fields import (
+    OUTDATED,
+    ObjectForm,
+    Origins,
+    note_read,
+    with_hidden_fields,
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
-_KEYS = (str, int, Enum, UUID, StoredObject)
+_KEY_TYPES = (str, int, Enum, UUID, StoredObject)
 _MALFORMED = (ValueError, TypeError, AttributeError, OverflowError, UndecodableRecord)
+"""The errors from loading a tagged tuple or key whose parts are not what the tag requires."""
 MOST_BYTES = 96 << 20
 """More than any state or change may have."""
-_UNMEASURED_ITEMS, _UNMEASURED_CONTAINERS = 20_000, 200_000
-"""So many are converted, or only looked at, before a value is measured: ordinary ones never are."""
+# Measuring a value is a separate pass. These bounds are so high that ordinary values skip it.
+_UNMEASURED_ITEMS = 20_000
+"""The most items that `_ValueWriter` converts before the value is measured."""
+_UNMEASURED_CONTAINERS = 200_000
+"""About the most containers that `room_after` visits before it gives up."""
+_SHORT_LIST = 16
 
 
 class Proxy:
-    """The base of objects that stand for a part of a document, as views do."""
+    """The base class of objects that represent a part of a document, such as views."""
 
     __slots__ = ()
 
@@ -90,37 +101,45 @@ class Types:
             raise ConfigError("types must be a list of classes, as in types=[Plan]")
         self._set_limit(max_bytes, "a value")
         self.members: dict[Any, tuple[Enum, ...]] = {}
-        """The members of named enums that equal a builtin, by that builtin."""
+        """The members of the named str and int enums, by the builtin value that they equal."""
         self._classes: dict[str, type] = {}
-        self._takes_any = self._takes_subclasses = self._is_strict = False
-        for each in [named] if isinstance(named, Mapping) else named:
-            self._name(each)
+        """By their stored names. A renamed class also has an entry under each former name."""
+        self._accepts_any = False
+        self._accepts_subclasses = False
+        self._is_strict = False
+        items = [named] if isinstance(named, Mapping) else named
+        for item in items:
+            self._add_named(item)
 
     @classmethod
     def any(cls) -> Types:
-        """Types that name the class of each object that they store. For one thread."""
+        """Types that accept the class of every object that they store. They are not thread-safe."""
         types = cls()
-        types._takes_any = True
+        types._accepts_any = True
         return types
 
     def limited(self, max_bytes: int, what: str = "a value") -> Types:
-        """These types with another limit for values, which its error calls ``what``."""
+        """A copy with another size limit. Its `TooLarge` errors call the value ``what``."""
         types = copy(self)
         types._set_limit(max_bytes, what)
         return types
 
     def strict(self) -> Types:
-        """These types, whose `load` raises `CodeMismatch` in place of a `StoredObject`."""
-        return _strict(self)
+        """A copy whose `load` raises `CodeMismatch` instead of returning a `StoredObject`."""
+        return _strict_copy(self)
 
     def _set_limit(self, max_bytes: int, what: str) -> None:
-        self.max_bytes, self._what = max_bytes, what
-        self._room = min(max_bytes, MOST_BYTES) // 4  # characters that certainly fit
-        self._toll = self._room // _UNMEASURED_CONTAINERS
+        self.max_bytes = max_bytes
+        self._limit_subject = what
+        self._safe_size = min(max_bytes, MOST_BYTES) // 4
+        """The number of characters that certainly fit: one has at most 4 bytes in UTF-8."""
+        self._container_cost = self._safe_size // _UNMEASURED_CONTAINERS
 
     def including(self, annotation: Any, *, subclasses: bool = False) -> Types:
-        """These types and those in ``annotation``; `ConfigError` if its values cannot be stored.
-        With ``subclasses``, a class also names those of its subclasses that are loaded.
+        """A copy that also names the classes in ``annotation``.
+
+        With ``subclasses``, naming a class also names its loaded subclasses. Raises `ConfigError`
+        if values of the annotation cannot be stored.
         """
         try:
             return _cached_including(self, annotation, subclasses)
@@ -130,18 +149,21 @@ class Types:
     def _including(self, annotation: Any, subclasses: bool) -> Types:
         _check_annotation(annotation)
         types = copy(self)
-        types._takes_subclasses = subclasses
-        types._classes, types.members = dict(self._classes), dict(self.members)
+        types._accepts_subclasses = subclasses
+        types._classes = dict(self._classes)
+        types.members = dict(self.members)
         for cls in classes_in(annotation):
             types._add(cls)
         return types
 
-    def _name(self, item: Any) -> None:
+    def _add_named(self, item: Any) -> None:
+        """Add one item of the constructor's ``named``."""
         if isinstance(item, Mapping):
             for former, cls in item.items():
-                if ":" not in str(former) or not (isinstance(cls, type) and family_of(cls)):
+                is_valid = ":" in str(former) and isinstance(cls, type) and family_of(cls)
+                if not is_valid:
                     raise ConfigError('types: give a former name as {"module:Class": NewClass}')
-                self._name(cls)
+                self._add_named(cls)
                 self._classes[former] = cls
             return
         _check_annotation(item)
@@ -161,62 +183,80 @@ class Types:
 
     def accepts(self, cls: type) -> bool:
         """Whether objects of this class are stored with their class."""
-        if self._takes_any:
+        if self._accepts_any:
             self._add(cls)
         name = name_of(cls)
+        # Naming a generic model, `Box`, also names `Box[int]`.
         if name in self._classes or name.partition("[")[0] in self._classes:
             return True
-        return self._takes_subclasses and any(name_of(e) in self._classes for e in cls.__mro__)
+        if not self._accepts_subclasses:
+            return False
+        return any(name_of(base) in self._classes for base in cls.__mro__)
 
     def _add_subclass(self, name: str) -> None:
-        """Of classes with one name, such as those of a function, the newest counts."""
-        short = name.partition("[")[0].partition(":")[2]
+        """Add the loaded subclass of a named class that has this stored name.
+
+        If several have that name, as classes defined in a function do, the newest one wins.
+        """
+        qualname = name.partition("[")[0].partition(":")[2]
         loaded = chain.from_iterable(map(subclasses_of, list(self._classes.values())))
-        for subclass in [each for each in loaded if each.__qualname__ == short]:
+        matches = [subclass for subclass in loaded if subclass.__qualname__ == qualname]
+        for subclass in matches:
             for cls in classes_in(subclass):
                 self._add(cls)
 
     def class_for(self, name: str) -> type | None:
         """The named class whose objects are stored under this name."""
-        found = self._classes.get(name) or self._classes.get(name.partition("[")[0])
-        if found is not None:
-            return found
-        # A script's classes are in `__main__`, and in a top-level module where it is imported.
-        module, _, short = name.partition(":")
+        named = self._classes.get(name) or self._classes.get(name.partition("[")[0])
+        if named is not None:
+            return named
+        # A script's classes are in `__main__` when it runs, and in a top-level module when it is
+        # imported. Objects that were stored in one way must be readable in the other.
+        module, _, qualname = name.partition(":")
         if module != "__main__":
-            return self._classes.get(f"__main__:{short}") if module == _script() else None
-        alike = {cls for cls in list(self._classes.values()) if cls.__qualname__ == short}
-        alike = {cls for cls in alike if "." not in cls.__module__}
-        return alike.pop() if len(alike) == 1 else None
+            if module != _script_module():
+                return None
+            return self._classes.get(f"__main__:{qualname}")
+        same_name = {cls for cls in list(self._classes.values()) if cls.__qualname__ == qualname}
+        top_level = {cls for cls in same_name if "." not in cls.__module__}
+        return top_level.pop() if len(top_level) == 1 else None
 
     def store(
         self, value: Any, path: Sequence[PathItem] = (), origins: Origins | None = None
     ) -> tuple[Any, bytes]:
         """The stored form of a value, which shares nothing mutable with it, and its bytes.
 
-        Raises `UnsupportedValue`, and `TooLarge` before anything large is copied; both name the
-        place, given that the value stands at ``path``. Objects that were read go into ``origins``.
+        Raises `UnsupportedValue`, or `TooLarge` before anything large is copied. Both errors name
+        the place, given that the value is at ``path``. Objects that were read from a state are
+        added to ``origins``; see `headwater.state.values.unknown_fields`.
         """
-        kind = type(value)
+        # The fast path, inlined for speed: builtins that need no conversion, and certainly fit.
+        value_type = type(value)
         try:
-            if kind is dict or kind is list:
-                if 0 <= flat_size(value) <= self._room and len(path) < MAX_DEPTH:
+            if value_type is dict or value_type is list:
+                if 0 <= flat_size(value) <= self._safe_size and len(path) < MAX_DEPTH:
                     copied = value.copy()
                     return copied, _encode(copied)
-                if room_after(value, self._room, len(path), self._toll) >= 0:
+                if room_after(value, self._safe_size, len(path), self._container_cost) >= 0:
                     packed = _encode(value)
                     return _decode(packed), packed
-            elif kind in FIXED_SIZE or (kind in SCALARS and len(value) <= self._room):
+            elif value_type in FIXED_SIZE or (
+                value_type in SCALARS and len(value) <= self._safe_size  # text or bytes
+            ):
                 return value, _encode(value)
         except OverflowError, UnicodeEncodeError:  # a large int, a lone surrogate
             pass
+
+        # Convert the value, unless it turns out to have many items.
         self._check_repeats(value)
         try:
             return self._write(_ValueWriter(self, _UNMEASURED_ITEMS, origins), value, path)
         except _ManyItems:
             pass
+
+        # Check its size without copying it, and only then convert all of it.
         self._convert(self.new_measure().add, value, path)
-        if kind in (dict, list) and room_after(value, sys.maxsize, len(path)) >= 0:
+        if value_type in (dict, list) and room_after(value, sys.maxsize, len(path)) >= 0:
             with suppress(OverflowError, UnicodeEncodeError):
                 packed = _encode(value)
                 return _decode(packed), packed
@@ -226,35 +266,43 @@ class Types:
         """Raise `TooLarge` as `store` does, and `UnsupportedValue` for nesting that is too deep.
         It copies nothing, and does not look into objects of classes that are not named.
         """
-        if type(value) not in (dict, list) or room_after(value, self._room, 0, self._toll) < 0:
-            self._check_repeats(value)
-            self._convert(self.new_measure().add, value, path)
+        is_container = type(value) in (dict, list)
+        if is_container and room_after(value, self._safe_size, 0, self._container_cost) >= 0:
+            return
+        self._check_repeats(value)
+        self._convert(self.new_measure().add, value, path)
 
     def _check_repeats(self, value: Any) -> None:
-        """Without a limit, a value may have any size that it has in memory already."""
+        """Without a size limit, only the growth from repeated parts is bounded."""
         if self.max_bytes == sys.maxsize:
-            check_repeats(value, lambda each: self._opened(each)[1])
+            check_repeats(value, lambda part: self._open(part)[1])
 
     def new_measure(self) -> ValueMeasure:
-        """What measures one value against the limit."""
-        return ValueMeasure(self.max_bytes, self._opened)
+        """A counter that measures one value against the limit."""
+        return ValueMeasure(self.max_bytes, self._open)
 
-    def _opened(self, value: Any) -> tuple[int, Any]:
+    def _open(self, value: Any) -> tuple[int, Any]:
+        """The `Opener` of these types: the bytes of an object's tag, and its content."""
         if isinstance(value, Proxy):
             return 0, value._stored()
         cls = value.__class__
         if cls is StoredObject:
             return len(tags.OBJECT) + len(value.type_name), value.fields
-        if (family := family_of(cls)) is not None and self.accepts(cls):
-            with suppress(Refused):  # the writer decides
+        family = family_of(cls)
+        if family is not None and self.accepts(cls):
+            with suppress(Refused):  # `_ValueWriter` reports it
                 return len(tags.OBJECT) + len(name_of(cls)), family.fields(value)
-        return 0, str(value) if cls is Decimal else value
+        if cls is Decimal:
+            return 0, str(value)
+        return 0, value
 
     def _write(
         self, writer: _ValueWriter, value: Any, path: Sequence[PathItem]
     ) -> tuple[Any, bytes]:
         stored = self._convert(writer.write, value, path)
-        return copy_and_pack(stored, path) if writer.needs_copy else (stored, pack(stored, path))
+        if writer.needs_copy:
+            return copy_and_pack(stored, path)
+        return stored, pack(stored, path)
 
     def store_key(self, key: Any, path: Sequence[PathItem] = ()) -> str:
         """The stored form of a key of the map at ``path``. Raises as `store`."""
@@ -262,11 +310,12 @@ class Types:
         return stored
 
     def _convert(self, write: Callable[..., Any], value: Any, path: Sequence[PathItem]) -> Any:
+        """Call ``write``, and turn its internal errors into public ones that name the place."""
         try:
             return write(value, len(path))
         except Oversized as error:
             where = shown_path((*path, *reversed(error.path)))
-            what = f"{self._what}, as far as it was measured,"
+            what = f"{self._limit_subject}, as far as it was measured,"
             raise TooLarge(what, error.size_bytes, self.max_bytes, where) from None
         except Refused as error:
             where = shown_path((*path, *reversed(error.path)))
@@ -278,25 +327,26 @@ class Types:
 
         An object that cannot be rebuilt is a `StoredObject`; a malformed tag is left as it is.
         """
-        kind = type(stored)
-        if kind not in tags.CONTAINERS:
+        stored_type = type(stored)
+        if stored_type not in tags.CONTAINERS:
             return stored
-        if kind is dict:
+        if stored_type is dict:
+            # ASCII keys and scalars need no loading. Both tests are inlined for speed.
             return {
                 key if type(key) is not str or key.isascii() else self.load_key(key): (
                     item if type(item) in SCALARS else self.load(item)
                 )
                 for key, item in stored.items()
             }
-        if kind is tuple and tags.is_tagged(stored):
+        if stored_type is tuple and tags.is_tagged(stored):
             with suppress(*_MALFORMED):
                 return self._load_tagged(*stored)
         if SCALARS.issuperset(map(type, stored)):
-            return kind(stored)
+            return stored_type(stored)
         try:
-            return kind(map(self.load, stored))
+            return stored_type(map(self.load, stored))
         except TypeError:  # the class of a set's elements is no longer hashable
-            return kind(map(NO_TYPES.load, stored))
+            return stored_type(map(NO_TYPES.load, stored))
 
     def load_key(self, key: str) -> Any:
         """The key that has this stored form."""
@@ -305,7 +355,7 @@ class Types:
                 return int(key.removeprefix(tags.INT_KEY))
             if key.startswith(tags.PACKED_KEY):
                 loaded = self.load(unpack(bytes.fromhex(key.removeprefix(tags.PACKED_KEY))))
-                hash(loaded)
+                hash(loaded)  # its class may no longer be hashable
                 return loaded
         except _MALFORMED:
             pass
@@ -313,10 +363,10 @@ class Types:
 
     def _load_tagged(self, tag: str, *parts: Any) -> Any:
         if tag == tags.OBJECT:
-            found = self._load_object(*parts)
-            if self._is_strict and type(found) is StoredObject:
-                raise CodeMismatch(found.problem or f"the class {found.type_name} is not named")
-            return found
+            value = self._load_object(*parts)
+            if self._is_strict and type(value) is StoredObject:
+                raise CodeMismatch(value.problem or f"the class {value.type_name} is not named")
+            return value
         if tag == tags.LITERAL:
             return tuple(map(self.load, parts))
         if tag == tags.TIMEDELTA:
@@ -329,12 +379,17 @@ class Types:
         raise ValueError("unknown tag")
 
     def _load_object(self, name: str, flat: Any, unset: Any, as_json: Any) -> Any:
-        if (cls := self.class_for(name)) is None and self._takes_subclasses:
-            self._add_subclass(name)  # before its fields, whose classes it names
+        """Rebuild an object from its stored parts. ``flat`` alternates names and values."""
+        cls = self.class_for(name)
+        if cls is None and self._accepts_subclasses:
+            self._add_subclass(name)  # before loading the fields, since this names their classes
             cls = self.class_for(name)
         fields = self.load(dict(zip(flat[::2], flat[1::2], strict=True)))
         stored = StoredObject(name, fields, tuple(unset), tuple(as_json))
-        if cls is None or (family := family_of(cls)) is None:
+        if cls is None:
+            return stored
+        family = family_of(cls)
+        if family is None:
             return stored
         try:
             value = family.build(cls, stored)
@@ -344,18 +399,21 @@ class Types:
             problem = f"the stored {name} does not fit its class ({error}); migrate the state"
             return replace(stored, problem=problem)
         if cls in OUTDATED or not fields.keys() <= objects.declared_fields(cls):
-            _note_read(value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value))
+            _note_unknown_fields(
+                value, (tags.OBJECT, name, flat, unset, as_json), family.fields(value)
+            )
         return value
 
 
-def _note_read(value: Any, stored: tuple[Any, ...], held: Collection[str]) -> None:
-    """Keep the stored fields that an object's class does not declare. ``held`` names the fields
-    that the object has as attributes.
+def _note_unknown_fields(value: Any, stored: ObjectForm, attributes: Collection[str]) -> None:
+    """Remember the stored fields that an object's class does not declare, so that storing the
+    object again keeps them. ``attributes`` names the fields that the object itself holds.
     """
     cls: type = type(value)
-    declared, flat, as_json = objects.declared_fields(cls), stored[2], stored[4]
+    _, _, flat, _, as_json = stored
+    declared = objects.declared_fields(cls)
     unknown = [name for name in flat[::2] if name not in declared]
-    hidden = [name for name in unknown if name in as_json or name not in held]
+    hidden = [name for name in unknown if name in as_json or name not in attributes]
     if not objects.takes_extra_fields(cls):
         OUTDATED.add(cls)
     if hidden or cls in OUTDATED:
@@ -366,16 +424,18 @@ NO_TYPES = Types()
 _cached_including = lru_cache(256)(Types._including)
 
 
-def _script() -> str:
-    """The name that the running script has where it is imported."""
+def _script_module() -> str:
+    """The module name that the running script has when it is imported."""
     main = sys.modules["__main__"]
     if (spec := getattr(main, "__spec__", None)) is not None:
         return str(spec.name)
-    file: str = getattr(main, "__file__", "")
-    return file.replace("\\", "/").rpartition("/")[2].removesuffix(".py")
+    path: str = getattr(main, "__file__", "")
+    file_name = path.replace("\\", "/").rpartition("/")[2]
+    return file_name.removesuffix(".py")
 
 
 def _check_annotation(annotation: Any) -> None:
+    """Raise `ConfigError` unless it is a storable class or a construct of `typing`."""
     if isinstance(annotation, type):
         if annotation in (Any, object) or family_of(annotation):
             return
@@ -402,8 +462,10 @@ def shown_path(path: Iterable[PathItem]) -> tuple[PathItem, ...]:
 def _shown_key(stored: str) -> PathItem:
     key = NO_TYPES.load_key(stored)
     if type(key) is StoredObject:
-        key = key.fields.get("value")
-    return key if type(key) is int else str(key).encode(errors="backslashreplace").decode()
+        key = key.fields.get("value")  # an enum member
+    if type(key) is int:
+        return key
+    return str(key).encode(errors="backslashreplace").decode()  # escapes lone surrogates
 
 
 class _ManyItems(Exception):
@@ -411,11 +473,12 @@ class _ManyItems(Exception):
 
 
 class _ValueWriter:
-    """Makes the stored form of one value, and counts at most the bytes that it will have.
-    Raises `_ManyItems` before it converts more than ``most_items``.
+    """Converts one value to its stored form, and counts its bytes on the way.
+
+    Raises `_ManyItems` before it converts more than ``most_items`` items.
     """
 
-    __slots__ = ("_items_left", "_origins", "_size_bytes", "_types", "_verbatim", "needs_copy")
+    __slots__ = ("_is_verbatim", "_items_left", "_origins", "_size_bytes", "_types", "needs_copy")
 
     def __init__(
         self, types: Types, most_items: int = sys.maxsize, origins: Origins | None = None
@@ -424,23 +487,30 @@ class _ValueWriter:
         self._origins = origins
         self._items_left = most_items
         self._size_bytes = 0
-        self._verbatim = False
+        """A lower bound of the packed size so far, so a value that fits is never refused."""
+        self._is_verbatim = False
         """Whether the current part is in its stored form already."""
         self.needs_copy = False
-        """Whether the result shares a list, or decoding may give it other time zones."""
+        """Whether the caller must copy the result: it shares a list with the value, or decoding
+        may give it other time zones."""
 
     def write(self, value: Any, level: int) -> Any:
         """The stored form of a value that stands ``level`` containers deep. Raises `Refused`."""
-        kind = type(value)
-        if kind is str and value.isascii():
+        value_type = type(value)
+        if value_type is str and value.isascii():
             self._size_bytes += len(value) + 1
-        elif kind in FIXED_SIZE:
-            self._size_bytes += 9 if kind is float else 1 + (value or 0).bit_length() // 8
+        elif value_type in FIXED_SIZE:
+            if value_type is float:
+                self._size_bytes += 9
+            elif value is None:
+                self._size_bytes += 1
+            else:
+                self._size_bytes += 1 + value.bit_length() // 8
         elif level > MAX_DEPTH:
             raise Refused(TOO_DEEP)
         else:
             self._size_bytes += 1
-            value = _WRITERS.get(kind, _ValueWriter._other)(self, value, level)
+            value = _WRITERS.get(value_type, _ValueWriter._other)(self, value, level)
         if self._size_bytes > self._types.max_bytes:
             raise Oversized(self._size_bytes)
         return value
@@ -451,17 +521,20 @@ class _ValueWriter:
             self._size_bytes += len(key)
             return key
         builtin = as_builtin(key)
-        if type(builtin) is bool or not (isinstance(builtin, _KEYS) or type(builtin) is date):
+        # A bool is also an int, and a datetime also a date. Neither may be a key.
+        is_key_type = isinstance(builtin, _KEY_TYPES) or type(builtin) is date
+        if type(builtin) is bool or not is_key_type:
             name = type(key).__name__
             raise Refused(f"a map with a key of type {name}, not str, int, UUID, date or an enum")
         stored = self.write(key, level)
-        if type(stored) is str and (self._verbatim or not tags.is_tag(stored)):
+        if type(stored) is str and (self._is_verbatim or not tags.is_tag(stored)):
             return stored
         if type(stored) is int and stored.bit_length() <= 64:
             return f"{tags.INT_KEY}{stored}"
         return tags.PACKED_KEY + pack(stored).hex()
 
     def _item(self, key: PathItem, value: Any, level: int) -> Any:
+        """`write` for an item of a container. It adds the item's key to the path of an error."""
         before = self._size_bytes
         try:
             return self.write(value, level + 1)
@@ -469,13 +542,13 @@ class _ValueWriter:
             note_place(error, key, before)
             raise
 
-    def _count(self, items: int) -> None:
+    def _count_items(self, items: int) -> None:
         self._items_left -= items
         if self._items_left < 0:
             raise _ManyItems
 
     def _dict(self, value: dict[Any, Any], level: int) -> dict[str, Any]:
-        self._count(len(value))
+        self._count_items(len(value))
         stored = {}
         for key, item in value.items():
             name = self.key(key, level)
@@ -483,32 +556,38 @@ class _ValueWriter:
         return stored
 
     def _list(self, value: Any, level: int) -> list[Any]:
-        if len(value) > 16:
-            self._count(len(value) // 16)
-            if size := _size_of_numbers(value):
+        if len(value) > _SHORT_LIST:
+            # A long list of numbers is checked in C, so its items count only as a fraction.
+            self._count_items(len(value) // _SHORT_LIST)
+            size = _size_of_numbers(value)
+            if size:
                 self._size_bytes += size
                 self.needs_copy = True
                 return value  # type: ignore[no-any-return]
-        self._count(len(value))
+        self._count_items(len(value))
         return [self._item(index, item, level) for index, item in enumerate(value)]
 
     def _tuple(self, value: tuple[Any, ...], level: int) -> tuple[Any, ...]:
         stored = tuple(self._list(value, level))
-        return (tags.LITERAL, *stored) if tags.is_tagged(stored) and not self._verbatim else stored
+        if tags.is_tagged(stored) and not self._is_verbatim:
+            return (tags.LITERAL, *stored)  # the application's tuple only looks like a tagged one
+        return stored
 
     def _set(self, value: Any, level: int) -> Any:
         self.needs_copy = True
-        self._count(len(value))
+        self._count_items(len(value))
         elements = [self.write(element, level + 1) for element in value]
-        with suppress(TypeError):
-            if len(stored := type(value)(elements)) == len(value):
+        with suppress(TypeError):  # a stored form that holds a list or dict is not hashable
+            stored = type(value)(elements)
+            if len(stored) == len(value):
                 return stored
         raise Refused("a set of objects that have equal fields, or mutable ones; use a list")
 
     def _text(self, value: str, level: int) -> Any:
-        size, surrogates = measure_text(value)
+        size, has_surrogates = measure_text(value)
         self._size_bytes += size
-        if surrogates and self._size_bytes <= self._types.max_bytes:
+        # Text over the limit is not copied, since `write` is about to refuse it.
+        if has_surrogates and self._size_bytes <= self._types.max_bytes:
             return tags.SURROGATES, value.encode(errors="surrogatepass")
         return value
 
@@ -517,12 +596,14 @@ class _ValueWriter:
         return value
 
     def _datetime(self, value: datetime, level: int) -> datetime:
-        self._size_bytes += 26
-        self.needs_copy |= type(value.tzinfo) is RecordedZone
+        self._size_bytes += 26  # the length of its ISO text
+        if type(value.tzinfo) is RecordedZone:
+            self.needs_copy = True
         return in_known_zone(value)
 
     def _time(self, value: time, level: int) -> tuple[Any, ...]:
-        return tags.TIME, self._datetime(datetime.combine(tags.DAY, in_known_zone(value)), level)
+        on_fixed_day = datetime.combine(tags.DAY, in_known_zone(value))
+        return tags.TIME, self._datetime(on_fixed_day, level)
 
     def _timedelta(self, value: timedelta, level: int) -> tuple[Any, ...]:
         self._size_bytes += len(tags.TIMEDELTA)
@@ -533,7 +614,8 @@ class _ValueWriter:
         return value
 
     def _other(self, value: Any, level: int) -> Any:
-        self._size_bytes -= 1  # counted again with what stands for it
+        """Write a view, an object of a named class, or a value that has a builtin equivalent."""
+        self._size_bytes -= 1  # `write` has counted a byte, which the replacement includes
         if isinstance(value, Proxy):
             return self._proxy(value, level)
         cls = value.__class__
@@ -545,7 +627,7 @@ class _ValueWriter:
                 stored = self._object(StoredObject(name_of(cls), family.fields(value)), level)
             return with_hidden_fields(value, stored, self._origins)
         if isinstance(value, str | bytes) and len(value) > self._types.max_bytes:
-            raise Oversized(len(value))
+            raise Oversized(len(value))  # before `as_builtin` copies it
         builtin = as_builtin(value)
         if type(builtin) is not type(value):
             return self.write(builtin, level)
@@ -556,20 +638,23 @@ class _ValueWriter:
         raise Refused(f"type {name} is not supported; {advice}")
 
     def _proxy(self, value: Proxy, level: int) -> Any:
-        before, self._verbatim = self._verbatim, True
+        was_verbatim = self._is_verbatim
+        self._is_verbatim = True
         try:
             return self.write(value._stored(), level)
         finally:
-            self._verbatim = before
+            self._is_verbatim = was_verbatim
 
     def _object(self, value: StoredObject, level: int) -> tuple[Any, ...]:
         fields = self._dict(value.fields, level + 1)
         return self._tagged(value.type_name, fields, value.unset, value.as_json)
 
     def _model(self, model: Any, level: int) -> tuple[Any, ...]:
+        """Write a Pydantic model. A field of an unsupported type falls back to its JSON form."""
         fields: dict[str, Any] = {}
         as_json = []
-        self._count(len(given := objects.MODELS.fields(model)))
+        given = objects.MODELS.fields(model)
+        self._count_items(len(given))
         for name, item in given.items():
             key = self.key(name, level)
             try:
@@ -577,8 +662,10 @@ class _ValueWriter:
             except Refused as error:
                 if type(error) is Oversized or error.reason == TOO_DEEP:
                     raise
+                # Measure the field first, because Pydantic's serializer has no limit.
                 self._types.new_measure().add({key: item}, level)
-                if (text := objects.field_as_json(model, name)) is None:
+                text = objects.field_as_json(model, name)
+                if text is None:
                     raise
                 fields[key] = self._item(key, text, level)
                 as_json.append(name)
@@ -588,15 +675,16 @@ class _ValueWriter:
         self, name: str, fields: dict[str, Any], unset: Sequence[str], as_json: Sequence[str]
     ) -> tuple[Any, ...]:
         self._size_bytes += len(tags.OBJECT) + len(name)
-        return tags.OBJECT, name, tuple(chain(*fields.items())), tuple(unset), tuple(as_json)
+        flat = tuple(chain(*fields.items()))
+        return tags.OBJECT, name, flat, tuple(unset), tuple(as_json)
 
 
 def _size_of_numbers(items: Sequence[Any]) -> int:
-    """At most the packed size of a list of floats, or of ints; 0 for any other list."""
-    kinds = set(map(type, items))
-    if kinds == {int}:
+    """A lower bound of the packed size of a list of only floats or only ints; otherwise 0."""
+    item_types = set(map(type, items))
+    if item_types == {int}:
         return max(len(items), sum(map(int.bit_length, items)) // 8)
-    return 9 * len(items) if kinds == {float} else 0
+    return 9 * len(items) if item_types == {float} else 0
 
 
 _WRITERS: dict[type, Callable[[_ValueWriter, Any, int], Any]] = {
@@ -618,8 +706,8 @@ _WRITERS: dict[type, Callable[[_ValueWriter, Any, int], Any]] = {
 
 
 @lru_cache(1024)
-def _strict(given: Types) -> Types:
-    """Each call of a rerun asks for it."""
+def _strict_copy(given: Types) -> Types:
+    """`Types.strict`. It is cached, because a rerun of a function needs it for each call."""
     types = copy(given)
     types._is_strict = True
     return types

@@ -18,8 +18,8 @@ def as_builtin(value: Any) -> Any:
 
     Raises `Refused` if the builtin would lose precision.
     """
-    kind = type(value)
-    if kind in _BASES or kind is bool:
+    value_type = type(value)
+    if value_type in _BASES or value_type is bool:
         return value
     for base, convert in _BASES.items():
         if isinstance(value, base):
@@ -28,9 +28,14 @@ def as_builtin(value: Any) -> Any:
     if numpy is None or not isinstance(value, numpy.generic):
         return value
     item = value.item()
-    if value.dtype.kind in "Mm" and not isinstance(item, date | timedelta):
-        return _exact(value, value.astype(f"{value.dtype.kind}8[us]")).item()
-    return _exact(value, float(value)) if isinstance(item, numpy.floating) else item
+    is_temporal = value.dtype.kind in "Mm"  # datetime64 or timedelta64
+    if is_temporal and not isinstance(item, date | timedelta):
+        # `item()` returns an int for a unit that Python lacks, such as nanoseconds.
+        in_microseconds = value.astype(f"{value.dtype.kind}8[us]")
+        return _exact(value, in_microseconds).item()
+    if isinstance(item, numpy.floating):  # a long double, which `item()` does not convert
+        return _exact(value, float(value))
+    return item
 
 
 def in_known_zone[Clock: (datetime, time)](value: Clock) -> Clock:
@@ -47,10 +52,12 @@ def in_known_zone[Clock: (datetime, time)](value: Clock) -> Clock:
         name = value.tzname()
     except NotImplementedError:
         name = None
-    return value.replace(tzinfo=timezone(offset, str(name)) if name else timezone(offset))
+    fixed_zone = timezone(offset, str(name)) if name else timezone(offset)
+    return value.replace(tzinfo=fixed_zone)
 
 
 def _exact(value: Any, builtin: Any) -> Any:
+    """Return ``builtin``, or raise `Refused` if converting ``value`` to it has lost precision."""
     if value != builtin:
         raise Refused(f"no builtin type holds this {type(value).__name__} exactly; round it")
     return builtin
@@ -61,7 +68,8 @@ def _time(value: Any) -> time:
     return time(*parts, value.tzinfo, fold=value.fold)
 
 
-# By the base's own methods: `str()` of an enum member may be its name.
+# The conversions use the base class's own methods, because a subclass may override them: `str()` of
+# an enum member may be its name. `datetime` precedes `date`, since it is a subclass of `date`.
 _BASES: dict[type, Callable[[Any], Any]] = {
     str: str.__str__,
     int: int.__int__,

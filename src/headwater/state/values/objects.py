@@ -13,6 +13,7 @@ from contextlib import suppress
 from copy import deepcopy
 from enum import Enum
 from functools import cached_property, lru_cache
+from itertools import chain
 from typing import Any, Literal, NamedTuple, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -63,18 +64,21 @@ class StoredObject:
 
 def name_of(cls: type) -> str:
     """The name under which a class's objects are stored: ``module:Class``."""
+    # In a child of `multiprocessing`, the script's module is called `__mp_main__`.
     module = "__main__" if cls.__module__ == "__mp_main__" else stored_module(cls)
     return f"{module}:{cls.__qualname__}"
 
 
 def not_named(type_name: str) -> str:
-    """The message for a class that the application did not name, with the line to add."""
-    short = type_name.partition(":")[2].partition("[")[0].rpartition("<locals>.")[2]
-    if short == "FailedChild" and type_name.startswith("headwater."):
+    """The error message for a class that the application did not name. It shows the line to add."""
+    qualname = type_name.partition(":")[2].partition("[")[0]
+    class_name = qualname.rpartition("<locals>.")[2]
+    if class_name == "FailedChild" and type_name.startswith("headwater."):
         return "ctx.gather() has returned a Failed for this child; store its `reason` instead"
     return (
         f"type {type_name.replace(':', '.')} is not named; add it: "
-        f"headwater.connect(types=[{short}]), or `types = [{short}]` in a HostedAgent or function"
+        f"headwater.connect(types=[{class_name}]), "
+        f"or `types = [{class_name}]` in a HostedAgent or function"
     )
 
 
@@ -96,7 +100,7 @@ def family_of(cls: type) -> ClassFamily | None:
         return _DATACLASSES
     if issubclass(cls, tuple) and hasattr(cls, "_field_defaults"):
         return _NAMED_TUPLES
-    # An application that has models has imported Pydantic.
+    # Pydantic is optional, and an application that has models has imported it already.
     pydantic = sys.modules.get("pydantic")
     is_model = pydantic is not None and issubclass(cls, pydantic.BaseModel)
     return MODELS if is_model and hasattr(cls, "model_construct") else None
@@ -104,51 +108,57 @@ def family_of(cls: type) -> ClassFamily | None:
 
 def classes_in(annotation: Any) -> list[type]:
     """The storable classes in an annotation, and in the annotations of their fields."""
-    seen: dict[int, Any] = {}
+    seen: dict[int, Any] = {}  # by id, because not every annotation is hashable
     waiting = [annotation]
     while waiting:
-        each = waiting.pop()
-        if id(each) not in seen:
-            seen[id(each)] = each
-            waiting += _mentioned(each)
-    return [each for each in seen.values() if isinstance(each, type) and family_of(each)]
+        part = waiting.pop()
+        if id(part) not in seen:
+            seen[id(part)] = part
+            waiting += _mentioned(part)
+    return [part for part in seen.values() if isinstance(part, type) and family_of(part)]
 
 
 def subclasses_of(cls: Any) -> Iterator[Any]:
     """A class, and all its subclasses that are loaded."""
     yield cls
-    for each in cls.__subclasses__():
-        yield from subclasses_of(each)
+    for subclass in cls.__subclasses__():
+        yield from subclasses_of(subclass)
 
 
 def _mentioned(annotation: Any) -> Iterable[Any]:
+    """The annotations that are directly inside an annotation, or in the fields of a class."""
     origin = get_origin(annotation)
     if origin is Literal:
         return map(type, get_args(annotation))
-    if hasattr(annotation, "__metadata__"):
+    if hasattr(annotation, "__metadata__"):  # Annotated[T, ...]
         return get_args(annotation)[:1]
     if origin is not None:
         return origin, *get_args(annotation)
     if not isinstance(annotation, type):  # an alias, a NewType or a type variable
-        return [getattr(annotation, name, None) for name in _STANDS_FOR]
+        return [getattr(annotation, name, None) for name in _UNDERLYING_TYPE_ATTRIBUTES]
     family = family_of(annotation)
     if family is MODELS:
         return _model_annotations(annotation)
-    return _annotations(annotation) if family or issubclass(annotation, dict) else ()
+    if family or issubclass(annotation, dict):  # a TypedDict is a subclass of dict
+        return _annotations(annotation)
+    return ()
 
 
-_STANDS_FOR = ("__value__", "__supertype__", "__bound__")
+_UNDERLYING_TYPE_ATTRIBUTES = ("__value__", "__supertype__", "__bound__")
 
 
 def _annotations(cls: type) -> Iterator[Any]:
-    """One by one, since some may name what is imported for type checkers alone."""
+    """The resolved annotations of a class and its bases.
+
+    Each is resolved by itself, because some may use names that are imported only for type checkers.
+    """
     for base in cls.__mro__:
         with suppress(NameError):
             for name, hint in getattr(base, "__annotations__", {}).items():
-                one = type("One", (), {"__annotations__": {name: hint}})
-                module = getattr(sys.modules.get(base.__module__), "__dict__", {})
+                holder = type("One", (), {"__annotations__": {name: hint}})
+                module_names = getattr(sys.modules.get(base.__module__), "__dict__", {})
                 with suppress(NameError, AttributeError, TypeError):
-                    yield get_type_hints(one, dict(vars(base)), module)[name]
+                    yield get_type_hints(holder, dict(vars(base)), module_names)[name]
 
 
 def _model_annotations(cls: Any) -> list[Any]:
@@ -170,7 +180,9 @@ def declared_fields(cls: Any) -> frozenset[str]:
         return frozenset(field.name for field in dataclasses.fields(cls))
     if family is _STRUCTS:
         return frozenset(cls.__struct_fields__)
-    return frozenset(cls._fields if family is _NAMED_TUPLES else ["value"])
+    if family is _NAMED_TUPLES:
+        return frozenset(cls._fields)
+    return frozenset(["value"])  # an enum
 
 
 def takes_extra_fields(cls: Any) -> bool:
@@ -178,31 +190,31 @@ def takes_extra_fields(cls: Any) -> bool:
     return family_of(cls) is MODELS and cls.model_config.get("extra") == "allow"
 
 
-def _attributes(value: Any, private: str) -> Fields:
-    """The instance's attributes, without cached properties and names that begin with ``private``.
+def _attributes(value: Any, private_prefix: str) -> Fields:
+    """The attributes of an instance, except cached properties and names with ``private_prefix``.
 
-    These include fields that another version of the class stored, which so survive a rewrite.
+    They include the fields that another version of the class has stored, so a rewrite keeps those.
     """
     cached = _cached_properties(value.__class__)
     return {
         name: item
         for name, item in getattr(value, "__dict__", {}).items()
-        if name not in cached and not name.startswith(private)
+        if name not in cached and not name.startswith(private_prefix)
     }
 
 
 @lru_cache(4096)
 def _cached_properties(cls: type) -> frozenset[str]:
-    members = (pair for base in cls.__mro__ for pair in vars(base).items())
+    members = chain.from_iterable(vars(base).items() for base in cls.__mro__)
     return frozenset(name for name, member in members if isinstance(member, cached_property))
 
 
 def _undeclared(cls: type, fields: Fields) -> Fields:
-    """Stored fields that may become attributes: none that would hide a member of the class."""
+    """The stored fields that may become attributes, because they hide no member of the class."""
     return {name: item for name, item in fields.items() if not hasattr(cls, name)}
 
 
-def _missing(name: str) -> ValueError:
+def _missing_field_error(name: str) -> ValueError:
     return ValueError(f"field {name!r} is not stored and has no default")
 
 
@@ -215,7 +227,8 @@ def _dataclass_fields(value: Any) -> Fields:
 
 
 def _build_dataclass(cls: Any, stored: StoredObject) -> Any:
-    value, fields = cls.__new__(cls), dict(stored.fields)
+    value = cls.__new__(cls)  # neither `__init__` nor `__post_init__` runs
+    fields = dict(stored.fields)
     for field in dataclasses.fields(cls):
         if field.name in fields:
             object.__setattr__(value, field.name, fields.pop(field.name))
@@ -224,7 +237,7 @@ def _build_dataclass(cls: Any, stored: StoredObject) -> Any:
         elif field.default_factory is not dataclasses.MISSING:
             object.__setattr__(value, field.name, field.default_factory())
         elif field.init:
-            raise _missing(field.name)
+            raise _missing_field_error(field.name)
     getattr(value, "__dict__", {}).update(_undeclared(cls, fields))
     return value
 
@@ -238,7 +251,8 @@ def _build_struct(cls: Any, stored: StoredObject) -> Any:
     fields = {name: item for name, item in stored.fields.items() if name in cls.__struct_fields__}
     if not hasattr(cls, "__post_init__"):
         return cls(**fields)
-    value = cls(**deepcopy(fields))  # the hook cannot be skipped; its changes are undone
+    # `__post_init__` cannot be skipped. So it runs on copies, and its changes are overwritten.
+    value = cls(**deepcopy(fields))
     for name, item in fields.items():
         msgspec.structs.force_setattr(value, name, item)
     return value
@@ -248,7 +262,7 @@ def _build_named_tuple(cls: Any, stored: StoredObject) -> Any:
     fields = cls._field_defaults | stored.fields
     for name in cls._fields:
         if name not in fields:
-            raise _missing(name)
+            raise _missing_field_error(name)
     return cls._make(fields[name] for name in cls._fields)
 
 
@@ -263,24 +277,31 @@ def unset_fields(model: Any) -> tuple[str, ...]:
 
 
 def _build_model(cls: Any, stored: StoredObject) -> Any:
+    """Set the attributes that Pydantic's constructor would set, without validating anything."""
     declared = _declared_values(cls, stored)
-    others = {name: item for name, item in stored.fields.items() if name not in declared}
-    extra = others if takes_extra_fields(cls) else None
-    given = (stored.fields.keys() - stored.unset) & {*declared, *(extra or ())}
+    undeclared = {name: item for name, item in stored.fields.items() if name not in declared}
+    extra = undeclared if takes_extra_fields(cls) else None
+    held = {*declared, *(extra or ())}
+    fields_set = (stored.fields.keys() - stored.unset) & held
+
     value = cls.__new__(cls)
-    object.__setattr__(value, "__pydantic_fields_set__", set(given))
+    object.__setattr__(value, "__pydantic_fields_set__", set(fields_set))
     if not cls.__pydantic_root_model__:
         object.__setattr__(value, "__pydantic_extra__", extra)
         object.__setattr__(value, "__pydantic_private__", None)
-    if cls.__pydantic_post_init__:  # it sets private attributes; its changes to fields are undone
+    if cls.__pydantic_post_init__:
+        # The hook must run, because it sets the private attributes. It gets copies of the fields,
+        # and its changes to them are overwritten.
         object.__setattr__(value, "__dict__", deepcopy(declared))
         value.model_post_init(None)
-        object.__setattr__(value, "__pydantic_fields_set__", given)
-    vars(value).update(declared, **({} if extra else _undeclared(cls, others)))
+        object.__setattr__(value, "__pydantic_fields_set__", fields_set)
+    unknown = {} if extra else _undeclared(cls, undeclared)
+    vars(value).update(declared, **unknown)
     return value
 
 
 def _declared_values(cls: Any, stored: StoredObject) -> Fields:
+    """The values of a model's declared fields. A field that was not stored gets its default."""
     values: Fields = {}
     for name, field in cls.model_fields.items():
         if name in stored.as_json:
@@ -297,16 +318,19 @@ def _declared_values(cls: Any, stored: StoredObject) -> Fields:
 
 
 def _placeholder(cls: Any, name: str) -> Any:
-    """The value of a missing required field: SDKs' models have one, None."""
+    """The value for a missing required field. The SDKs' models supply None, and others raise."""
     with suppress(KeyError, AttributeError):
         return vars(cls.model_construct())[name]
-    raise _missing(name)
+    raise _missing_field_error(name)
 
 
 def field_as_json(model: Any, name: str) -> str | None:
-    """A model's field of a type such as HttpUrl or Path; None unless it can be read back equal."""
+    """The JSON text of a model's field, for a type such as HttpUrl or Path. None if reading that
+    text back would not give an equal value.
+    """
     with suppress(Exception):  # serializers and validators are the application's code
-        adapter, value = _adapter(model.__class__, name), getattr(model, name)
+        adapter = _adapter(model.__class__, name)
+        value = getattr(model, name)
         text: str = adapter.dump_json(value, warnings=False).decode()
         if adapter.validate_json(text) == value:
             return text

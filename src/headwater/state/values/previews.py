@@ -11,22 +11,25 @@ from headwater.state.values.objects import StoredObject
 from headwater.state.values.tags import CONTAINERS, is_tagged
 
 CUT = "…"
-LINE_LENGTH, KEY_LENGTH = 72, 100
+"""Marks the end of a text that was shortened."""
+LINE_LENGTH = 72
+"""A container that fits in this many characters is shown on one line."""
+KEY_LENGTH = 100
 
 
 def opened(value: Any) -> Any:
-    """A value whose outermost part is not in its stored form; of an object, its fields."""
+    """Like `loaded`, but an object is replaced by the dict of its fields."""
     value = loaded(value)
     return value.fields if isinstance(value, StoredObject) else value
 
 
 def loaded(value: Any) -> Any:
-    """Like `opened`, but an object stays one."""
+    """The value of a tagged stored form, such as an object or a time; any other value unchanged."""
     return NO_TYPES.load(value) if type(value) is tuple and is_tagged(value) else value
 
 
 def clipped(text: str, limit: int) -> str:
-    """The beginning of a text."""
+    """The first ``limit`` characters of a text, followed by `CUT` if there are more."""
     return text if len(text) <= limit else text[:limit] + CUT
 
 
@@ -41,29 +44,38 @@ def preview(value: Any, limit: int = 2000, indent: str | None = "") -> str:
 
 
 def _pieces(value: Any, limit: int, indent: str | None) -> Iterator[str]:
+    """The text of a value in pieces, so that the caller can stop before all of it is formatted."""
     value = opened(value)
     if type(value) not in CONTAINERS:
         yield _scalar(value, limit)
         return
-    if indent is not None and len(line := preview(value, LINE_LENGTH, None)) <= LINE_LENGTH:
-        yield line
-        return
-    inner, is_map = None if indent is None else indent + "  ", type(value) is dict
-    yield "{" if is_map else "["
-    for number, item in enumerate(value):
-        if inner is None:
-            yield ", " if number else ""
-        else:
-            yield f",\n{inner}" if number else f"\n{inner}"
+
+    if indent is None:
+        inner_indent = None
+        before_first, between, after_last = "", ", ", ""
+    else:
+        line = preview(value, LINE_LENGTH, None)
+        if len(line) <= LINE_LENGTH:
+            yield line
+            return
+        inner_indent = indent + "  "
+        before_first, between, after_last = f"\n{inner_indent}", f",\n{inner_indent}", f"\n{indent}"
+
+    is_map = type(value) is dict
+    opening, closing = ("{", "}") if is_map else ("[", "]")
+    yield opening
+    for index, item in enumerate(value):
+        yield before_first if index == 0 else between
         if is_map:
             yield f"{key_preview(item)}: "
-        yield from _pieces(value[item] if is_map else item, limit, inner)
-    yield ("" if indent is None else f"\n{indent}") + ("}" if is_map else "]")
+            item = value[item]
+        yield from _pieces(item, limit, inner_indent)
+    yield after_last + closing
 
 
 def _scalar(value: Any, limit: int) -> str:
     if isinstance(value, str | bytes):
-        value = value[: limit + 1]
+        value = value[: limit + 1]  # one more, so that `preview` still sees that it is too long
     if isinstance(value, int) and value.bit_length() > 4096:
         return f"an integer of {value.bit_length():,} bits"
     if isinstance(value, str | int | float | None):

@@ -27,7 +27,7 @@ _DECIMAL_TEXT = Context(capitals=1).to_sci_string
 
 
 class Refused(Exception):
-    """An unsupported value; ``path`` grows from the inside out while it unwinds."""
+    """A value is unsupported. Each enclosing container appends its key, so ``path`` is reversed."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -38,9 +38,9 @@ class Refused(Exception):
 class RecordedZone(tzinfo):
     """An IANA zone at the offset that it had when the datetime was written.
 
-    Stands in for a ``ZoneInfo`` where this machine's tz database lacks the zone or gives another
-    offset, and always inside sets, whose elements must be equal or different on every machine.
-    It packs to the same bytes as the ``ZoneInfo`` did.
+    It replaces a ``ZoneInfo`` if this machine's tz database lacks the zone, or gives another
+    offset. Inside a set it always does, because every machine must agree on which elements are
+    equal. It packs to the same bytes as the ``ZoneInfo`` did.
     """
 
     def __init__(self, key: str, offset: timedelta) -> None:
@@ -66,19 +66,19 @@ class RecordedZone(tzinfo):
         return self.offset
 
     def dst(self, when: datetime | None, /) -> None:
-        """None: not recorded."""
+        """Always None, because daylight saving time is not recorded."""
 
     def tzname(self, when: datetime | None, /) -> str:
         """The zone's key."""
         return self.key
 
     def fromutc(self, when: datetime, /) -> datetime:
-        """As `tzinfo.fromutc`, which needs a ``dst()``."""
+        """The local time for a UTC time. The inherited method would fail without ``dst()``."""
         return when + self.offset
 
 
 def check_text(text: str) -> str:
-    """The text itself, or `Refused` where it has no UTF-8 form."""
+    """Return the text, or raise `Refused` if it has no UTF-8 form."""
     if not text.isascii():
         try:
             text.encode()
@@ -88,18 +88,19 @@ def check_text(text: str) -> str:
 
 
 def _pack_zone(value: datetime, zone: tzinfo) -> Any:
-    kind = type(zone)
-    if kind is timezone:
+    zone_type = type(zone)
+    if zone_type is timezone:
+        # Only this tells whether the zone was given a name; `tzname` would make one up.
         offset, *name = zone.__getinitargs__()  # type: ignore[attr-defined]
         microseconds = offset // _MICROSECOND
         return [microseconds, check_text(name[0])] if name else microseconds
-    if kind is ZoneInfo or kind is RecordedZone:
+    if zone_type is ZoneInfo or zone_type is RecordedZone:
         key: str | None = zone.key  # type: ignore[attr-defined]
         if key is None:
             raise Refused("a datetime whose ZoneInfo has no key")
         return [check_text(key), (value.utcoffset() or _ZERO) // _MICROSECOND]
-    name_of = f"{kind.__module__}.{kind.__qualname__}"
-    raise Refused(f"a datetime with a time zone of type {name_of}, not timezone or ZoneInfo")
+    type_name = f"{zone_type.__module__}.{zone_type.__qualname__}"
+    raise Refused(f"a datetime with a time zone of type {type_name}, not timezone or ZoneInfo")
 
 
 def _pack_datetime(value: datetime) -> Ext:
@@ -109,10 +110,11 @@ def _pack_datetime(value: datetime) -> Ext:
 
 
 def unpack_element_datetime(data: bytes) -> datetime:
-    """A datetime inside a set: its zone is a `RecordedZone`, whatever is installed."""
+    """Unpack a datetime for a set. An IANA zone stays a `RecordedZone`, even if it is installed."""
     text, fold, zone = _decode(data)
     value = datetime.fromisoformat(text)
-    # `fromisoformat` takes more forms with each release of Python; a change must not.
+    # `fromisoformat` accepts more forms with each release of Python. But all readers must agree on
+    # whether a change is valid, so only the form that `_pack_datetime` writes is accepted.
     if value.isoformat(timespec="microseconds") != text or value.tzinfo is not None:
         raise ValueError("not the text of a datetime")
     return value.replace(tzinfo=_unpack_zone(zone), fold=fold)
@@ -124,11 +126,12 @@ def _unpack_zone(zone: Any) -> tzinfo | None:
     if type(zone) is int:
         return timezone(timedelta(microseconds=zone))
     first, second = zone
-    if type(first) is int and type(second) is str:
+    if type(first) is int and type(second) is str:  # [offset, name]
         return timezone(timedelta(microseconds=first), second)
-    if type(first) is str and type(second) is int:
-        # By way of `timezone`, which refuses an offset of a day or more.
-        return RecordedZone(first, timezone(timedelta(microseconds=second)).utcoffset(None))
+    if type(first) is str and type(second) is int:  # [key, offset]
+        # `timezone` validates the offset: it refuses a day or more.
+        offset = timezone(timedelta(microseconds=second)).utcoffset(None)
+        return RecordedZone(first, offset)
     raise ValueError("not a time zone")
 
 
@@ -169,7 +172,8 @@ def _unpack_decimal(data: bytes) -> Decimal:
 
 def pack_big_int(value: int) -> Ext:
     """An integer outside 64 bits as minimal two's complement."""
-    size = (value if value >= 0 else ~value).bit_length() // 8 + 1
+    magnitude = value if value >= 0 else ~value
+    size = magnitude.bit_length() // 8 + 1  # with room for the sign bit
     return Ext(BIG_INT, value.to_bytes(size, "big", signed=True))
 
 

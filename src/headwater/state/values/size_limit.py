@@ -22,18 +22,26 @@ _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _LEAST_BYTES = {
     type(None): 1, bool: 1, float: 9, datetime: 27, time: 27, timedelta: 4, date: 11, UUID: 11,
 }  # fmt: skip
+"""A lower bound of the packed size of each type that needs no measuring."""
 _INT_BYTES = (1,) * 8 + (2,) + (3,) * 8 + (5,) * 16 + (9,) * 32
-"""By the bits of a positive integer."""
-_BATCH, _FEW = 8192, 16
-_MOST_SMALL_PARTS, _SMALL_BYTES = 1 << 14, 4096
+"""The packed size of a positive integer, indexed by its bit length."""
+_FEW = 16
+"""A list or set with more items is measured in batches of `_BATCH` items."""
+_BATCH = 8192
+_SMALL_BYTES = 4096
+_MOST_SMALL_PARTS = 1 << 14
+"""Once this many sizes are remembered, those of up to `_SMALL_BYTES` are not, to bound memory."""
 _BEING_MEASURED = -1
+"""The size of a part whose measurement is in progress. Meeting that part again is a cycle."""
 
 Opener = Callable[[Any], tuple[int, Any]]
-"""For an object: the bytes of its tag, and the builtin that is stored for it, else the object."""
+"""Returns the size of an object's tag, and the builtin that holds the object's content. For any
+other value, it returns 0 and the value.
+"""
 
 
 class Oversized(Refused):
-    """A value over the limit, of which ``size_bytes`` were counted."""
+    """A value is over the limit. ``size_bytes`` is the size that was counted until then."""
 
     def __init__(self, size_bytes: int) -> None:
         super().__init__("too large")
@@ -41,7 +49,11 @@ class Oversized(Refused):
 
 
 def note_place(error: Refused, key: Any, bytes_before: int) -> None:
-    """Add a key to an error's path. That of `Oversized` names the part with most of the bytes."""
+    """Add an item's key to the path of an error. ``bytes_before`` were counted before that item.
+
+    The path of `Oversized` should name the part with most of the bytes. So it is cleared if the
+    item has at most half of them.
+    """
     if type(error) is Oversized and bytes_before * 2 >= error.size_bytes:
         error.path.clear()
     else:
@@ -49,55 +61,64 @@ def note_place(error: Refused, key: Any, bytes_before: int) -> None:
 
 
 class ValueMeasure:
-    """Counts at most the packed bytes of one value. What cannot be stored counts as one byte."""
+    """Counts a lower bound of the packed size of a value. An unsupported part counts as a byte."""
 
-    def __init__(self, max_bytes: int, opened: Opener) -> None:
+    def __init__(self, max_bytes: int, opener: Opener) -> None:
         self.size_bytes = 0
-        self._max_bytes, self._opened = max_bytes, opened
-        self._known: dict[int, tuple[int, Any]] = {}
-        """Sizes by identity, with the parts, so that no other object gets the same identity."""
+        self._max_bytes = max_bytes
+        self._open = opener
+        self._sizes: dict[int, tuple[int, Any]] = {}
+        """By the id of a part: its size, and the part itself, which keeps that id in use."""
 
     def add(self, value: Any, level: int) -> None:
         """Count a value that stands ``level`` containers deep. Raises `Refused`."""
-        kind = type(value)
-        if kind is str and value.isascii():
+        value_type = type(value)
+        if value_type is str and value.isascii():
             self.size_bytes += len(value) + 1
-        elif kind is int:
+        elif value_type is int:
             self.size_bytes += _int_bytes(value.bit_length())
-        elif kind in _LEAST_BYTES:
-            self.size_bytes += _LEAST_BYTES[kind]
-        elif (known := self._known.get(id(value))) is None:
+        elif value_type in _LEAST_BYTES:
+            self.size_bytes += _LEAST_BYTES[value_type]
+        elif id(value) not in self._sizes:
             self._add_new(value, level)
-        elif known[0] == _BEING_MEASURED:
-            raise Refused(TOO_DEEP)
         else:
-            self.size_bytes += known[0]
+            known_bytes, _ = self._sizes[id(value)]
+            if known_bytes == _BEING_MEASURED:
+                raise Refused(TOO_DEEP)
+            self.size_bytes += known_bytes
         if self.size_bytes > self._max_bytes:
             raise Oversized(self.size_bytes)
 
     def _add_new(self, value: Any, level: int) -> None:
-        before, known, content = self.size_bytes, self._known, value
-        known[id(value)] = _BEING_MEASURED, value
+        """Count a part whose size is not known yet, and remember that size."""
+        before = self.size_bytes
+        sizes = self._sizes
+        sizes[id(value)] = _BEING_MEASURED, value
+        content = value
         if type(value) not in _CONTAINERS:
-            tag_bytes, content = self._opened(value)
+            tag_bytes, content = self._open(value)
             self.size_bytes += tag_bytes
         if isinstance(content, _CONTAINERS):
             self._add_container(content, level + 1)
         elif isinstance(content, str) and len(content) <= self._max_bytes:
-            self.size_bytes += measure_text(content)[0] + 1
+            text_bytes, _ = measure_text(content)
+            self.size_bytes += text_bytes + 1
+        elif isinstance(content, str | bytes):  # such text is too long whatever its encoding
+            self.size_bytes += len(content) + 1
         else:
-            self.size_bytes += len(content) + 1 if isinstance(content, str | bytes) else 1
+            self.size_bytes += 1
         size_bytes = self.size_bytes - before
-        if size_bytes > _SMALL_BYTES or len(known) < _MOST_SMALL_PARTS:
-            known[id(value)] = size_bytes, value
+        if size_bytes > _SMALL_BYTES or len(sizes) < _MOST_SMALL_PARTS:
+            sizes[id(value)] = size_bytes, value
         else:
-            del known[id(value)]
+            del sizes[id(value)]
 
     def _add_container(self, value: Any, level: int) -> None:
         if level > MAX_DEPTH:
             raise Refused(TOO_DEEP)
         self.size_bytes += 1
-        if (count := len(value)) + self.size_bytes > self._max_bytes:
+        count = len(value)
+        if count + self.size_bytes > self._max_bytes:  # each item takes at least a byte
             raise Oversized(count + self.size_bytes)
         if isinstance(value, dict):
             for key in value:
@@ -122,17 +143,23 @@ class ValueMeasure:
                 raise
 
     def _add_batch(self, items: Sequence[Any], start: int, level: int) -> None:
-        """Millions of items need loops that run in C."""
-        kind, count = type(items[0]), len(items)
+        """Count the items from the index ``start`` on. There may be millions, so the loops run in
+        C.
+        """
+        first_type = type(items[0])
+        count = len(items)
         if all(map(is_, items, repeat(items[0]))):
             self._add_repeated(start, items[0], count, level)
-        elif kind is float and countOf(map(type, items), float) == count:
+        elif first_type is float and countOf(map(type, items), float) == count:
             self.size_bytes += 9 * count
-        elif kind is int and countOf(map(type, items), int) == count:
+        elif first_type is int and countOf(map(type, items), int) == count:
             lengths = Counter(map(int.bit_length, items))
             self.size_bytes += sum(_int_bytes(bits) * times for bits, times in lengths.items())
         else:
-            identities, index = list(map(id, items)), 0
+            # Measure each distinct item once. A `Counter` lists them in the order of their first
+            # occurrences, so the search for the next one continues from the last.
+            identities = list(map(id, items))
+            index = 0
             for identity, times in Counter(identities).items():
                 index = identities.index(identity, index)
                 self._add_repeated(start + index, items[index], times, level)

@@ -28,7 +28,7 @@ from typing import Any
 from headwater.state.values.codec import SCALARS
 
 MARK = "\ufdd0headwater3:"
-"""Begins with a code point that Unicode reserves for internal use; so no ASCII text is a tag."""
+"""Unicode reserves its first code point for internal use. So no ASCII text is a tag."""
 MARK_BYTES = MARK.encode()
 
 OBJECT = MARK + "object"
@@ -40,6 +40,7 @@ INT_KEY = MARK + "int:"
 PACKED_KEY = MARK + "key:"
 
 DAY = date(2000, 1, 1)
+"""The date with which a time is stored."""
 CONTAINERS = frozenset({dict, list, tuple, set, frozenset})
 
 
@@ -55,13 +56,15 @@ def is_tag(value: Any) -> bool:
 
 def has_tags(stored: Any) -> bool:
     """Whether any part of a stored value or document needs format 3."""
-    kind = type(stored)
-    if kind not in CONTAINERS:
+    stored_type = type(stored)
+    if stored_type not in CONTAINERS:
         return False
-    if kind is dict:
+    if stored_type is dict:
         if any(map(is_tag, stored)):
             return True
         stored = stored.values()
-    elif kind is tuple and is_tagged(stored):
+    elif stored_type is tuple and is_tagged(stored):
         return True
-    return not SCALARS.issuperset(map(type, stored)) and any(map(has_tags, stored))
+    if SCALARS.issuperset(map(type, stored)):  # saves a call for each item
+        return False
+    return any(map(has_tags, stored))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection
+from itertools import chain
 from typing import Any, NamedTuple
 
 from headwater.state.values.codec import pack
@@ -17,13 +18,13 @@ from headwater.state.values.tags import OBJECT
 ObjectForm = tuple[Any, ...]
 """The stored form of an object; see `headwater.state.values.tags`."""
 Origins = dict[bytes, bytes]
-"""For each object that was read and then stored, the packed form that it was read from, by the
-packed form that it was stored in."""
+"""For each object that was read and then stored again, maps its new packed form to its old one."""
 
 OUTDATED: set[type] = set()
-"""The classes that lack a field of some object that this process has read."""
+"""The classes for which this process has read an object with an unknown field."""
 
 _FIRST_PRUNING = 1024
+"""The number of entries at which `_ReadObjects` first looks for unused ones."""
 
 
 class _ReadObject(NamedTuple):
@@ -32,11 +33,12 @@ class _ReadObject(NamedTuple):
     value: object
     origin: ObjectForm
     hidden: Collection[str]
-    """The names of the unknown fields that it cannot hold as attributes, or that have flags."""
+    """The unknown fields that must be restored from ``origin`` when it is stored: it cannot hold
+    them as attributes, or they are flagged as JSON."""
 
 
 class _ReadObjects:
-    """Objects by their ids, because many classes allow neither attributes nor weak references."""
+    """The objects that were read, by id: many classes allow no attributes or weak references."""
 
     def __init__(self) -> None:
         self.by_id: dict[int, _ReadObject] = {}
@@ -46,6 +48,7 @@ class _ReadObjects:
         self.by_id[id(read.value)] = read
         if len(self.by_id) < self._prune_at:
             return
+        # Forget the objects that the program has dropped.
         for key, entry in self.by_id.copy().items():
             if sys.getrefcount(entry.value) <= 2:  # the entry, and the argument of this call
                 self.by_id.pop(key, None)
@@ -69,7 +72,8 @@ def with_hidden_fields(value: object, stored: ObjectForm, origins: Origins | Non
     """The stored form of an object, with the unknown fields that it was read with. If the object
     was read, it is added to ``origins``.
     """
-    if (read := _read.by_id.get(id(value))) is None:
+    read = _read.by_id.get(id(value))
+    if read is None:
         return stored
     whole = _merged(read.origin, stored, read.hidden)
     if origins is not None:
@@ -79,16 +83,23 @@ def with_hidden_fields(value: object, stored: ObjectForm, origins: Origins | Non
 
 def _merged(old: ObjectForm, new: ObjectForm, names: Collection[str]) -> ObjectForm:
     """The object ``new``, with the named fields of ``old`` that it lacks, and their flags."""
-    fields = _fields(new)
-    for name, item in _fields(old).items():
+    _, _, old_flat, old_unset, old_as_json = old
+    _, class_name, new_flat, new_unset, new_as_json = new
+    fields = _as_dict(new_flat)
+    for name, item in _as_dict(old_flat).items():
         if name in names:
             fields.setdefault(name, item)
-    unset, as_json = (
-        (*own, *(name for name in flagged if name in names and name not in own))
-        for own, flagged in zip(new[3:], old[3:], strict=True)
-    )
-    return OBJECT, new[1], tuple(part for pair in fields.items() for part in pair), unset, as_json
+
+    def merged_flags(own: Collection[str], former: Collection[str]) -> tuple[str, ...]:
+        inherited = [name for name in former if name in names and name not in own]
+        return (*own, *inherited)
+
+    flat = tuple(chain.from_iterable(fields.items()))
+    unset = merged_flags(new_unset, old_unset)
+    as_json = merged_flags(new_as_json, old_as_json)
+    return OBJECT, class_name, flat, unset, as_json
 
 
-def _fields(stored: ObjectForm) -> dict[str, Any]:
-    return dict(zip(stored[2][::2], stored[2][1::2], strict=True))
+def _as_dict(flat: tuple[Any, ...]) -> dict[str, Any]:
+    """The fields of a tuple that alternates names and values."""
+    return dict(zip(flat[::2], flat[1::2], strict=True))
