@@ -16,9 +16,10 @@ from headwater.state.values.conversion import NO_TYPES, Types, shown_path
 class Changes:
     """What a patch changes.
 
-    Places are named down to two levels, ``status``, ``data.plan`` or ``messages[3]``, each once, by
-    what happened to it last. Messages that were added to ``messages`` are in ``new_messages``, and
-    that field is among the changed ones too. ``change_count`` is the number of operations.
+    Places are named down to two levels, such as ``status``, ``data.plan`` or ``messages[3]``. Each
+    is listed once, as changed or as removed, according to its last operation. Messages that were
+    added to ``messages`` are in ``new_messages``, and that field is among the changed ones too.
+    ``change_count`` is the number of operations.
     """
 
     changed_fields: tuple[str, ...] = ()
@@ -34,24 +35,26 @@ class Changes:
 
     @property
     def description(self) -> str:
-        """One line for people."""
+        """A summary in one line."""
         if self.is_empty:
             return "no changes"
         parts = []
         if self.changed_fields:
-            parts.append(f"changed {_some(self.changed_fields)}")
+            parts.append(f"changed {_first_names(self.changed_fields)}")
         if self.removed_fields:
-            parts.append(f"removed {_some(self.removed_fields)}")
+            parts.append(f"removed {_first_names(self.removed_fields)}")
         if count := len(self.new_messages):
-            parts.append(f"{count} new message{'s' if count > 1 else ''}")
+            noun = "message" if count == 1 else "messages"
+            parts.append(f"{count} new {noun}")
         return "; ".join(parts) or "no applicable changes"
 
 
 def describe(ops: Sequence[Op], types: Types = NO_TYPES) -> Changes:
-    """What decoded operations change.
+    """Summarise decoded operations.
 
-    Operations that no document could take are counted, and otherwise left out.
+    A malformed operation counts in ``change_count``, and is otherwise ignored.
     """
+    # These dicts serve as ordered sets.
     changed: dict[str, None] = {}
     removed: dict[str, None] = {}
     metadata: dict[str, None] = {}
@@ -60,12 +63,18 @@ def describe(ops: Sequence[Op], types: Types = NO_TYPES) -> Changes:
         place = _place(op)
         if place is None:
             continue
-        name, taken_out = format_path(place), op[0] == REMOVE and len(place) == len(op[1])
-        (changed if taken_out else removed).pop(name, None)
-        (removed if taken_out else changed)[name] = None
+        code, path = op[:2]
+        name = format_path(place)
+        # Removing something deeper only changes the place that is named.
+        if code == REMOVE and len(place) == len(path):
+            changed.pop(name, None)
+            removed[name] = None
+        else:
+            removed.pop(name, None)
+            changed[name] = None
         if place[0] == "metadata" and len(place) > 1:
             metadata[str(place[1])] = None
-        if list(op[1]) == ["messages"]:
+        if list(path) == ["messages"]:
             messages += _added(op)
     return Changes(
         changed_fields=tuple(changed),
@@ -78,38 +87,51 @@ def describe(ops: Sequence[Op], types: Types = NO_TYPES) -> Changes:
 
 def heaviest_change(ops: Sequence[Op]) -> tuple[PathItem, ...]:
     """The path of the largest value in a valid patch, to name it if the patch is too large."""
-    sized = [(len(pack(op[-1])), op) for op in ops if len(op) > 2]
-    if not sized:
+    with_values = [op for op in ops if len(op) > 2]
+    if not with_values:
         return ()
-    _, op = max(sized, key=lambda pair: pair[0])
-    inside = heaviest(op[-1])
-    if op[0] == SPLICE and inside:
-        first, *rest = inside
-        inside = (op[2] + first, *rest)
-    return shown_path((*op[1], *inside))
+    largest = max(with_values, key=lambda op: len(pack(op[-1])))
+    code, path, *operands = largest
+    inner_path = heaviest(operands[-1])
+    if code == SPLICE and inner_path:
+        # Turn the position among the new values into an index of the state's list.
+        start = operands[0]
+        offset, *rest = inner_path
+        inner_path = (start + offset, *rest)
+    return shown_path((*path, *inner_path))
 
 
 def _place(op: Any) -> tuple[PathItem, ...] | None:
-    if type(op) is not tuple or len(op) < 2 or type(op[0]) is not int or not SET <= op[0] <= TEXT:
+    """The first two steps of an operation's path; None if the operation is malformed."""
+    if type(op) is not tuple or len(op) < 2:
         return None
-    path = op[1]
+    code, path = op[:2]
+    if type(code) is not int or not SET <= code <= TEXT:
+        return None
     if type(path) not in (list, tuple) or not path or type(path[0]) is not str:
         return None
-    second = path[1] if len(path) > 1 else ""
-    if type(second) is str or (type(second) is int and 0 <= second < 2**63):
-        return shown_path(path[:2])
-    return None
+    if len(path) > 1:
+        step = path[1]
+        is_index = type(step) is int and 0 <= step < 2**63
+        if type(step) is not str and not is_index:
+            return None
+    return shown_path(path[:2])
 
 
 def _added(op: Op) -> list[Any]:
-    """What an operation on ``messages`` itself adds at its end."""
-    if op[0] == APPEND and len(op) == 3:
-        return [op[2]]
-    if op[0] == SPLICE and len(op) == 5 and type(op[4]) is list:
-        return list(op[4]) if type(op[3]) is int and op[3] == 0 else []
+    """The items that an operation on the list ``messages`` adds without replacing any."""
+    code, _, *operands = op
+    if code == APPEND and len(operands) == 1:
+        return operands
+    if code == SPLICE and len(operands) == 3:
+        _, count, values = operands
+        removes_nothing = type(count) is int and count == 0
+        if removes_nothing and type(values) is list:
+            return list(values)
     return []
 
 
-def _some(names: tuple[str, ...], limit: int = 5) -> str:
-    more = len(names) - limit
-    return ", ".join(names[:limit]) + (f" and {more} more" if more > 0 else "")
+def _first_names(names: tuple[str, ...], limit: int = 5) -> str:
+    listed = ", ".join(names[:limit])
+    omitted = len(names) - limit
+    return f"{listed} and {omitted} more" if omitted > 0 else listed

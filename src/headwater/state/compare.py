@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from headwater.errors import PathItem, format_path
 from headwater.state.change_summary import Changes, describe
@@ -58,86 +58,103 @@ class Difference:
 
     @property
     def description(self) -> str:
-        """One line for people."""
+        """A summary in one line."""
         return self.changes.description
 
 
 def compare(
     old: Document, new: Document, *, before: int = 0, after: int = 0, types: Types = NO_TYPES
 ) -> Difference:
-    """What is different in ``new``, values copied."""
+    """The differences from ``old`` to ``new``. The values in the result are copies."""
     ops = diff(old, new, ordered=False)
-    # Changes in a list are listed from its end to its start.
+    # Sorted, because `diff` goes through a list from its end to its start.
     places = sorted((_loaded(place, types) for place in _places(old, ops)), key=_order)
     return Difference(
         before=before, after=after, places=tuple(places), changes=describe(ops, types)
     )
 
 
+class _Shift(NamedTuple):
+    """A splice at the index ``start`` of the old list moves the items after it by ``distance``."""
+
+    start: int
+    distance: int
+
+
 def _loaded(place: Place, types: Types) -> Place:
+    """The place with the application's keys and values instead of their stored forms."""
     old, new = types.load(place.old), types.load(place.new)
     return replace(place, path=shown_path(place.path), old=old, new=new)
 
 
 def _order(place: Place) -> tuple[Any, ...]:
-    # A list's positions in their order, and what was removed before what was added.
+    """Sort by field, then by path. At the same path, an addition comes last."""
+    # The leading number keeps indexes from being compared with keys.
     steps = [(0, step, "") if type(step) is int else (1, 0, step) for step in place.path]
     return FIELDS.index(str(place.path[0])), steps, place.kind == "added"
 
 
 def _places(old: Document, ops: Sequence[Op]) -> Iterator[Place]:
-    shifts: dict[tuple[PathItem, ...], list[tuple[int, int]]] = {}
+    """The differences that the operations of `diff` stand for, with values in stored form."""
+    # The operations use the old list's indexes, but an addition is reported with its new index.
+    shifts: dict[tuple[PathItem, ...], list[_Shift]] = {}
+    for code, path, *operands in ops:
+        if code == SPLICE:
+            index, count, values = operands
+            shifts.setdefault(tuple(path), []).append(_Shift(index, len(values) - count))
+
     for op in ops:
-        if op[0] == SPLICE:
-            shifts.setdefault(tuple(op[1]), []).append((op[2], len(op[4]) - op[3]))
-    for op in ops:
-        code, path = op[0], tuple(op[1])
+        code, path, *operands = op
+        path = tuple(path)
         if code == SPLICE:
             yield from _spliced(old, op, shifts[path])
-        elif code == APPEND:
-            moved = sum(by for _, by in shifts.get(path, ()))
-            index = len(_at(old, path)) + moved
-            yield Place(path=(*path, index), kind="added", new=op[2])
         elif code == REMOVE:
             yield Place(path=path, kind="removed", old=_at(old, path))
+        elif code == APPEND:
+            (value,) = operands
+            moved = sum(shift.distance for shift in shifts.get(path, ()))
+            index = len(_at(old, path)) + moved
+            yield Place(path=(*path, index), kind="added", new=value)
         else:
-            yield from _set(old, path, op, is_text=code != SET)
+            (value,) = operands
+            yield from _assigned(old, path, value, is_text=code != SET)
 
 
-def _spliced(old: Document, op: Op, shifts: Sequence[tuple[int, int]]) -> Iterator[Place]:
-    _, path, index, count, values = op
-    path = tuple(path)
+def _spliced(old: Document, op: Op, shifts: Sequence[_Shift]) -> Iterator[Place]:
+    """Old and new items are paired as changes. The surplus ones are removals or additions."""
+    _, path, start, count, values = op
     items = _at(old, path)
-    moved = sum(by for start, by in shifts if start < index)
-    alike = min(count, len(values))
-    for i in range(index, index + count):
-        old = items[i]
-        if i < index + alike:
-            new = values[i - index]
-            yield Place(path=(*path, i), kind="changed", old=old, new=new)
+    paired = min(count, len(values))
+    for offset in range(count):
+        index = start + offset
+        if offset < paired:
+            yield Place(path=(*path, index), kind="changed", old=items[index], new=values[offset])
         else:
-            yield Place(path=(*path, i), kind="removed", old=old)
-    for i, value in enumerate(values[alike:], index + moved + alike):
-        yield Place(path=(*path, i), kind="added", new=value)
+            yield Place(path=(*path, index), kind="removed", old=items[index])
+    moved = sum(shift.distance for shift in shifts if shift.start < start)
+    for index, value in enumerate(values[paired:], start + moved + paired):
+        yield Place(path=(*path, index), kind="added", new=value)
 
 
-def _set(old: Document, path: tuple[PathItem, ...], op: Op, *, is_text: bool) -> Iterator[Place]:
-    new = op[2]
+def _assigned(
+    old: Document, path: tuple[PathItem, ...], value: Any, *, is_text: bool
+) -> Iterator[Place]:
+    """The differences of a SET of ``value``, or of a TEXT that appends it."""
     try:
-        was = _at(old, path)
+        former = _at(old, path)
     except KeyError:
-        yield Place(path=path, kind="added", new=new)
+        yield Place(path=path, kind="added", new=value)
         return
     if is_text:
-        yield Place(path=path, kind="changed", old=was, new=was + new, grown=new)
-    elif type(was) is dict and type(new) is dict:
-        # No key is in both, or it would be a patch of its own.
-        for key, value in was.items():
-            yield Place(path=(*path, key), kind="removed", old=value)
-        for key, value in new.items():
-            yield Place(path=(*path, key), kind="added", new=value)
+        yield Place(path=path, kind="changed", old=former, new=former + value, grown=value)
+    elif type(former) is dict and type(value) is dict:
+        # `diff` replaces a whole dict only if the two have no key in common.
+        for key, item in former.items():
+            yield Place(path=(*path, key), kind="removed", old=item)
+        for key, item in value.items():
+            yield Place(path=(*path, key), kind="added", new=item)
     else:
-        yield Place(path=path, kind="changed", old=was, new=new)
+        yield Place(path=path, kind="changed", old=former, new=value)
 
 
 def _at(document: Any, path: Sequence[PathItem]) -> Any:

@@ -1,8 +1,8 @@
 """The patch that turns one document into another, for callers who only have whole states.
 
-Lists are aligned by the elements that occur once in each (patience diff), so that what was added,
-dropped at the front or edited in place is found without comparing every element with every other:
-O(n log n). The patch is correct whatever the alignment, and merely larger where it is poor.
+Two lists are aligned by the elements that occur exactly once in each (patience diff). This finds
+additions, removals at the front and edits in place in O(n log n), without comparing all pairs of
+elements. The patch is correct with any alignment. A poor one only makes it larger.
 """
 
 from __future__ import annotations
@@ -18,17 +18,18 @@ from headwater.state.patch import APPEND, REMOVE, SET, SPLICE, TEXT, TEXT_FROM, 
 from headwater.state.values.codec import canonical, pack, same
 
 Place = tuple[Any, ...]
-Pair = tuple[int, int]
+Match = tuple[int, int]
+"""The indexes of one element in the old list and in the new list."""
 Form = Callable[..., bytes]
-"""Values count as equal if they are in this form: `pack` or `canonical`."""
+"""`pack` or `canonical`. Two values count as equal if this gives the same bytes for both."""
 
 
 def diff(base: Document, current: Document, *, ordered: bool = True) -> list[Op]:
     """Operations that turn ``base`` into ``current``.
 
-    Exact in every value and type and, if ``ordered``, in the order of keys. The operations hold
-    values of ``current`` itself: encode them before changing it. Raises `UnsupportedValue`, naming
-    the place, if ``current`` contains an unsupported value.
+    The result is exact in every value and type and, if ``ordered``, in the order of keys. The
+    operations refer to the values of ``current``, so encode them before you change it. Raises
+    `UnsupportedValue`, naming the place, if ``current`` contains an unsupported value.
     """
     ops: list[Op] = []
     form = pack if ordered else canonical
@@ -48,21 +49,25 @@ def diff_values(path: Place, old: Any, new: Any) -> list[Op]:
 
 
 def _diff(ops: list[Op], form: Form, path: Place, old: Any, new: Any) -> None:
-    kind = type(old)
-    if kind is not type(new):
+    value_type = type(old)
+    if value_type is not type(new):
         ops.append((SET, path, new))
-    elif kind is dict:
+    elif value_type is dict:
         _diff_dict(ops, form, path, old, new)
-    elif kind is list:
+    elif value_type is list:
         _diff_list(ops, form, path, old, new)
-    elif kind is str and _grows(old, new):
+    elif value_type is str and _extends(old, new):
         if len(new) > len(old):
             ops.append((TEXT, path, new[len(old) :]))
-    elif form(old) != form(new) if kind is tuple else not same(old, new):
+    elif value_type is tuple:  # `same` would ignore the order of the keys of a dict inside it
+        if form(old) != form(new):
+            ops.append((SET, path, new))
+    elif not same(old, new):
         ops.append((SET, path, new))
 
 
-def _grows(old: str, new: str) -> bool:
+def _extends(old: str, new: str) -> bool:
+    """Whether ``new`` starts with ``old``, and ``old`` is long enough for a TEXT operation."""
     return len(old) >= TEXT_FROM and new.startswith(old)
 
 
@@ -70,7 +75,7 @@ def _diff_dict(
     ops: list[Op], form: Form, path: Place, old: dict[str, Any], new: dict[str, Any]
 ) -> None:
     kept = keys_in_place(old, new) if form is pack else old.keys() & new.keys()
-    if not kept:
+    if not kept:  # one SET replaces the whole dict
         if old or new:
             ops.append((SET, path, new))
         return
@@ -83,56 +88,72 @@ def _diff_dict(
 
 
 def _diff_list(ops: list[Op], form: Form, path: Place, old: list[Any], new: list[Any]) -> None:
-    """Operations on a list, from its end to its start, so that indexes stay as they are in ``old``.
-
-    ``runs`` are the matching index pairs, plus one before the start and one after the end.
+    """Add the operations for a list. They go from its end to its start, so that each can use the
+    indexes of ``old``.
     """
-    old_keys, new_keys = list(map(form, old)), list(map(form, new))
-    head, tail = _ends(old_keys, new_keys)
-    old_end, new_end = len(old) - tail, len(new) - tail
-    pairs = _anchors(old_keys[head:old_end], new_keys[head:new_end])
-    runs = [(-1, -1), *pairs, (old_end - head, new_end - head)]
-    for (i, j), (i_next, j_next) in reversed(list(pairwise(runs))):
-        start, stop = head + i + 1, head + i_next
-        new_start, new_stop = head + j + 1, head + j_next
-        more, less = _ends(old_keys[start:stop], new_keys[new_start:new_stop])
-        gap = old[start + more : stop - less]
-        _diff_gap(
-            ops, form, path, start + more, gap, new[new_start + more : new_stop - less], len(old)
-        )
+    old_keys = list(map(form, old))
+    new_keys = list(map(form, new))
+    head, tail = _equal_ends(old_keys, new_keys)
+    old_end = len(old) - tail
+    new_end = len(new) - tail
+
+    # The anchors divide the middle into gaps. Their indexes are relative to `head`, and there is
+    # an artificial one just outside each end.
+    anchors = _anchors(old_keys[head:old_end], new_keys[head:new_end])
+    bounds = [(-1, -1), *anchors, (old_end - head, new_end - head)]
+    for (old_left, new_left), (old_right, new_right) in reversed(list(pairwise(bounds))):
+        old_start, old_stop = head + old_left + 1, head + old_right
+        new_start, new_stop = head + new_left + 1, head + new_right
+        # Elements that occur several times are no anchors, but may still match next to one.
+        leading, trailing = _equal_ends(old_keys[old_start:old_stop], new_keys[new_start:new_stop])
+        old_gap = old[old_start + leading : old_stop - trailing]
+        new_gap = new[new_start + leading : new_stop - trailing]
+        _diff_gap(ops, form, path, old_gap, new_gap, start=old_start + leading, old_size=len(old))
 
 
 def _diff_gap(
-    ops: list[Op], form: Form, path: Place, start: int, old: list[Any], new: list[Any], size: int
+    ops: list[Op],
+    form: Form,
+    path: Place,
+    old: list[Any],
+    new: list[Any],
+    *,
+    start: int,
+    old_size: int,
 ) -> None:
-    """Operations on a stretch of a list in which no element is the same in both.
+    """Add the operations for a stretch of a list that could not be aligned.
 
-    Its first elements are compared with one another as long as they are alike; the rest is
-    replaced. ``size`` is the length of the whole old list.
+    The leading elements are patched in pairs for as long as they look like edits, and the rest is
+    replaced. The stretch begins at ``start`` in the old list, whose length is ``old_size``.
     """
-    alike = 0
-    while alike < min(len(old), len(new)) and _alike(old[alike], new[alike]):
-        alike += 1
-    index, count, values = start + alike, len(old) - alike, new[alike:]
-    if count == 0 and len(values) == 1 and index == size:
-        ops.append((APPEND, path, values[0]))
-    elif count or values:
-        ops.append((SPLICE, path, index, count, values))
-    for i in range(alike):
-        _diff(ops, form, (*path, start + i), old[i], new[i])
+    edited = 0
+    while edited < min(len(old), len(new)) and _looks_edited(old[edited], new[edited]):
+        edited += 1
+    index = start + edited
+    removed_count = len(old) - edited
+    inserted = new[edited:]
+    adds_at_end = removed_count == 0 and index == old_size
+    if adds_at_end and len(inserted) == 1:
+        ops.append((APPEND, path, inserted[0]))
+    elif removed_count or inserted:
+        ops.append((SPLICE, path, index, removed_count, inserted))
+    for offset in range(edited):
+        _diff(ops, form, (*path, start + offset), old[offset], new[offset])
 
 
-def _alike(old: Any, new: Any) -> bool:
-    """Whether ``new`` looks like an edited ``old``, and so deserves its own patch."""
+def _looks_edited(old: Any, new: Any) -> bool:
+    """Whether ``new`` looks like an edited ``old``, so that patching it beats replacing it."""
     if type(old) is not type(new):
         return False
     if type(old) is dict:
         return any(key in new and same(value, new[key]) for key, value in old.items())
-    return type(old) is list or (type(old) is str and _grows(old, new))
+    if type(old) is str:
+        return _extends(old, new)
+    return type(old) is list
 
 
-def _ends(old: list[bytes], new: list[bytes]) -> Pair:
-    """How many are equal at the start, and how many of the others at the end."""
+def _equal_ends(old: list[bytes], new: list[bytes]) -> tuple[int, int]:
+    """The number of equal elements at the start, and of the remaining ones at the end."""
     limit = min(len(old), len(new))
     head = 0
     while head < limit and old[head] == new[head]:
@@ -144,35 +165,49 @@ def _ends(old: list[bytes], new: list[bytes]) -> Pair:
     return head, tail
 
 
-def _anchors(old: list[bytes], new: list[bytes]) -> list[Pair]:
-    """Index pairs of elements unique in both lists: their longest increasing subsequence."""
+def _anchors(old: list[bytes], new: list[bytes]) -> list[Match]:
+    """The longest sequence of elements that are unique in each list, and in the same order."""
     if not old or not new:
         return []
-    where_old, where_new = _once(old), _once(new)
-    pairs = [(i, where_new[key]) for key, i in where_old.items() if key in where_new]
-    # Longest increasing subsequence: the pile tops rise, and each pair points to its predecessor.
-    tops: list[int] = []
-    top_pairs: list[int] = []
-    before: list[int] = []
-    for n, (_, j) in enumerate(pairs):
-        pile = bisect_left(tops, j)
-        before.append(top_pairs[pile - 1] if pile else -1)
-        tops[pile : pile + 1] = [j]
-        top_pairs[pile : pile + 1] = [n]
-    row = []
-    n = top_pairs[-1] if top_pairs else -1
-    while n >= 0:
-        row.append(pairs[n])
-        n = before[n]
-    return row[::-1]
+    old_indexes = _unique_indexes(old)
+    new_indexes = _unique_indexes(new)
+    matches = [
+        (old_index, new_indexes[key])
+        for key, old_index in old_indexes.items()
+        if key in new_indexes
+    ]
+    return _longest_increasing(matches)
 
 
-def _once(keys: list[bytes]) -> dict[bytes, int]:
-    """The place of each element that occurs once, in their order."""
-    places: dict[bytes, int] = {}
-    twice = set()
-    for i, key in enumerate(keys):
-        if key in places:
-            twice.add(key)
-        places[key] = i
-    return {key: i for key, i in places.items() if key not in twice}
+def _longest_increasing(matches: list[Match]) -> list[Match]:
+    """The longest subsequence whose new indexes increase, found by patience sorting."""
+    top_indexes: list[int] = []  # the new index at the top of each pile; always sorted
+    top_matches: list[int] = []  # the position in `matches` of the top of each pile
+    predecessors: list[int] = []  # for each match, the top of the pile before its own, or -1
+    for position, (_, new_index) in enumerate(matches):
+        pile = bisect_left(top_indexes, new_index)
+        predecessors.append(top_matches[pile - 1] if pile else -1)
+        if pile == len(top_indexes):
+            top_indexes.append(new_index)
+            top_matches.append(position)
+        else:
+            top_indexes[pile] = new_index
+            top_matches[pile] = position
+
+    backwards = []
+    position = top_matches[-1] if top_matches else -1
+    while position >= 0:
+        backwards.append(matches[position])
+        position = predecessors[position]
+    return backwards[::-1]
+
+
+def _unique_indexes(keys: list[bytes]) -> dict[bytes, int]:
+    """The index of each element that occurs exactly once, in the order of the list."""
+    indexes: dict[bytes, int] = {}
+    repeated = set()
+    for index, key in enumerate(keys):
+        if key in indexes:
+            repeated.add(key)
+        indexes[key] = index
+    return {key: index for key, index in indexes.items() if key not in repeated}

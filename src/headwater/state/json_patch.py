@@ -7,6 +7,7 @@ even if it has keys that are not text, so that paths lead into it: the key 1 is 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from headwater.errors import PathItem
@@ -18,8 +19,8 @@ from headwater.state.values.tags import MARK
 
 
 def json_patch(ops: Iterable[Op]) -> list[dict[str, Any]]:
-    """The operations of a patch that has applied."""
-    return [each for op in ops for each in _converted(op)]
+    """The JSON Patch for the operations of a patch, which must have applied successfully."""
+    return list(chain.from_iterable(map(_converted, ops)))
 
 
 def replacing(document: Document) -> list[dict[str, Any]]:
@@ -28,19 +29,24 @@ def replacing(document: Document) -> list[dict[str, Any]]:
 
 
 def _converted(op: Op) -> Iterator[dict[str, Any]]:
-    code, path = op[0], "".join(map(_segment, op[1]))
+    code, path, *operands = op
+    pointer = "".join(map(_segment, path))
     if code == SET:
-        yield _operation("replace" if isinstance(op[1][-1], int) else "add", path, op[2])
+        # At a list's index, "add" would insert. Under a key, it both adds and replaces.
+        name = "replace" if isinstance(path[-1], int) else "add"
+        yield _operation(name, pointer, operands[0])
     elif code == REMOVE:
-        yield {"op": "remove", "path": path}
+        yield {"op": "remove", "path": pointer}
     elif code == APPEND:
-        yield _operation("add", f"{path}/-", op[2])
+        yield _operation("add", f"{pointer}/-", operands[0])
     elif code == SPLICE:
-        index, count, values = op[2:]
-        yield from ({"op": "remove", "path": f"{path}/{index}"} for _ in range(count))
-        yield from (_operation("add", f"{path}/{n}", v) for n, v in enumerate(values, index))
+        start, count, values = operands
+        for _ in range(count):  # each removal moves the next item to the same index
+            yield {"op": "remove", "path": f"{pointer}/{start}"}
+        for index, value in enumerate(values, start):
+            yield _operation("add", f"{pointer}/{index}", value)
     else:
-        yield _operation("text", path, op[2])
+        yield _operation("text", pointer, operands[0])
 
 
 def _operation(name: str, path: str, value: Any) -> dict[str, Any]:
@@ -48,17 +54,21 @@ def _operation(name: str, path: str, value: Any) -> dict[str, Any]:
 
 
 def json_value(stored: Any) -> Any:
-    """A stored value as a patch has it."""
+    """The JSON for a stored value, in the form that these patches use."""
     if type(stored) is dict:
-        return {_key(key): json_value(each) for key, each in stored.items()}
+        return {_key(key): json_value(item) for key, item in stored.items()}
     if type(stored) is list:
-        return [json_value(each) for each in stored]
+        return [json_value(item) for item in stored]
     return to_tagged(NO_TYPES.load(stored))
 
 
 def _key(stored: str) -> str:
-    return f"${stored.removeprefix(MARK)}" if stored.startswith(("$", MARK)) else stored
+    """The JSON key for a stored key. A tag becomes ``$``, and a leading ``$`` is doubled."""
+    if stored.startswith(("$", MARK)):
+        return f"${stored.removeprefix(MARK)}"
+    return stored
 
 
 def _segment(item: PathItem) -> str:
+    """One step of a JSON Pointer (RFC 6901), with its escapes."""
     return "/" + _key(str(item)).replace("~", "~0").replace("/", "~1")

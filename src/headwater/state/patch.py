@@ -4,10 +4,10 @@ An operation is a tuple; a path is a list of map keys (str) and list indexes (in
 the first of which names a field:
 
 ========================================== =====================================================
-``(SET, path, value)``                     put a value under a map's key, or in a list's place
-``(REMOVE, path)``                         take a key out of a map, or a place out of a list
+``(SET, path, value)``                     set a map's key, or replace a list's item
+``(REMOVE, path)``                         remove a map's key, or a list's item
 ``(APPEND, path, value)``                  add a value at the end of the list at ``path``
-``(SPLICE, path, index, count, values)``   replace ``count`` places of the list at ``path``
+``(SPLICE, path, index, count, values)``   replace ``count`` items of the list at ``path``
 ``(TEXT, path, text)``                     add to the end of the text at ``path``
 ========================================== =====================================================
 
@@ -48,7 +48,9 @@ Path = Sequence[PathItem]
 
 _encode = msgspec.msgpack.Encoder().encode
 MISSING = object()
+"""Stands for the value of a key that a map does not have."""
 _ARRAYS = (list, tuple)
+"""The types of an operation or a path: drafts make tuples, and MessagePack decodes to lists."""
 
 
 class PatchError(ChangeRejected):
@@ -60,15 +62,19 @@ def encode_patch(ops: Sequence[Op]) -> bytes:
 
     Raises `UnsupportedValue`, naming the path, for an unsupported value.
     """
-    packed = map(packed_op, ops)
-    return _encode([(code, msgspec.Raw(pack(list(path))), *rest) for code, path, *rest in packed])
+    encodable = []
+    for op in ops:
+        code, path, *operands = packed_op(op)
+        encodable.append((code, msgspec.Raw(pack(list(path))), *operands))
+    return _encode(encodable)
 
 
 def keys_in_place(old: dict[str, Any], new: dict[str, Any]) -> set[str]:
-    """The keys that can stay where they are while ``old`` becomes ``new``, order included.
+    """The keys that a patch can leave in place when it turns ``old`` into ``new``, order included.
 
-    SET adds a key at the end, so all others have to be removed and set again.
+    SET adds a key at the end, so all other keys have to be removed and set again.
     """
+    # `in` consumes the iterator, so this takes keys for as long as they follow the old order.
     remaining = iter(old)
     return set(takewhile(lambda key: key in remaining, new))
 
@@ -79,18 +85,19 @@ def whole_patch(document: Document) -> bytes:
 
 
 def packed_op(op: Op) -> tuple[Any, ...]:
-    """An operation whose value is packed. Raises as `encode_patch`."""
-    code, path, *rest = op
-    if rest:
+    """The operation with its value, which is its last part, packed. Raises like `encode_patch`."""
+    code, path, *operands = op
+    if operands:
         try:
-            rest[-1] = msgspec.Raw(pack(rest[-1], path))
+            operands[-1] = msgspec.Raw(pack(operands[-1], path))
         except UnsupportedValue:
             if code == SPLICE:
-                # Named by where it would stand, not by its place among the new values.
-                for i, value in enumerate(rest[-1], start=rest[0]):
-                    pack(value, (*path, i))
+                # Find the value again, so that the error names its index in the state's list.
+                start, _, values = operands
+                for index, value in enumerate(values, start):
+                    pack(value, (*path, index))
             raise
-    return code, path, *rest
+    return code, path, *operands
 
 
 def decode_patch(data: bytes) -> list[Op]:
@@ -105,19 +112,20 @@ def decode_patch(data: bytes) -> list[Op]:
 
 
 def apply_patch(document: Document, ops: Sequence[Op], own: set[int] | None = None) -> None:
-    """Apply all operations, in place and in order, or none.
+    """Apply all operations in place and in order, or none of them.
 
-    Total and deterministic: whatever `decode_patch` returned either applies or raises `PatchError`
-    and leaves the document's values as they were. So does any other exception, which only the
-    process itself can cause: `MemoryError`, `RecursionError`, one from a signal. Values are copied
-    into the document, so the same operations can be applied to another one.
+    The result is deterministic: anything that `decode_patch` returns either applies or raises
+    `PatchError`. Other exceptions come only from the process itself: `MemoryError`,
+    `RecursionError`, or a signal's. After any exception, the document has its old values. Values
+    are copied into the document, so the same operations can be applied to another one.
 
-    With ``own``, the document shares its containers with readers, except those with these ids.
-    A shared one is replaced by a shallow copy before it changes, whose id is added.
+    With ``own``, the document shares its containers with readers, except the containers with these
+    ids. A shared container is replaced by a shallow copy before it changes, and the copy's id is
+    added to ``own``.
     """
     if type(ops) not in _ARRAYS:
         raise PatchError("a patch is a list of operations")
-    if not document:
+    if not document:  # `_restore` has cleared it
         raise InvalidState("a change to this state could not be undone; recover it again", "fields")
     undo: Undo = []
     try:
@@ -134,12 +142,17 @@ def apply_patch(document: Document, ops: Sequence[Op], own: set[int] | None = No
 
 
 def _unshare(document: Document, op: Any, own: set[int]) -> None:
-    """Copy the shared containers on the path of an operation. That changes no value, so it needs
-    no undoing. A stale id is harmless: whatever reuses it is newer than all that is shared.
+    """Copy the shared containers on the path of an operation.
+
+    This changes no value, so it needs no undo entry. A stale id in ``own`` is harmless: a container
+    that reuses the id is newer than every shared one.
     """
     node: Any = document
-    with suppress(LookupError, TypeError):  # applying it says what is wrong
-        for key in op[1] if op[0] in (APPEND, SPLICE) else op[1][:-1]:
+    with suppress(LookupError, TypeError):  # an invalid operation is reported when it is applied
+        code, path = op[0], op[1]
+        # APPEND and SPLICE change the container at their path, and the others change its parent.
+        container_path = path if code in (APPEND, SPLICE) else path[:-1]
+        for key in container_path:
             child = node[key]
             if type(child) is not dict and type(child) is not list:
                 return
@@ -150,6 +163,7 @@ def _unshare(document: Document, op: Any, own: set[int]) -> None:
 
 
 def _restore(document: Document, undo: Undo) -> None:
+    """Roll back. If that fails too, empty the document, so that it cannot be used any further."""
     try:
         roll_back(undo)
     except BaseException:
@@ -158,16 +172,23 @@ def _restore(document: Document, undo: Undo) -> None:
 
 
 def _put_scalar(document: Document, op: Any, undo: Undo) -> bool:
-    """Apply an operation that puts a scalar into a field's map: the most frequent one, in less than
-    half of the time. False, and nothing has changed, for any other operation.
+    """The fast path for the most frequent operation, which sets a scalar in a field's map.
+
+    With all checks inlined, it takes less than half the time of `_apply`. For any other operation,
+    it changes nothing and returns False.
     """
     if type(op) not in _ARRAYS or len(op) != 3:
         return False
     code, path, value = op
-    if type(code) is not int or code != SET or type(path) not in _ARRAYS or len(path) != 2:
+    if type(code) is not int or code != SET:
         return False
-    kind = type(value)
-    if not value.isascii() if kind is str else kind not in SCALARS:  # see `copy_value`
+    if type(path) not in _ARRAYS or len(path) != 2:
+        return False
+    value_type = type(value)
+    if value_type is str:
+        if not value.isascii():  # it may have a lone surrogate, which `copy_value` refuses
+            return False
+    elif value_type not in SCALARS:
         return False
     name, key = path
     container = document.get(name) if type(name) is str else None
@@ -184,9 +205,9 @@ def _apply(document: Document, op: Op, undo: Undo) -> None:
     code, path = op[0], op[1]
     if type(code) is not int or not 0 <= code < len(_APPLIERS):
         raise PatchError(f"no such operation: {_brief(code)}")
-    applier, size = _APPLIERS[code]
-    if len(op) != size:
-        raise PatchError(f"operation {code} has {len(op)} parts, not {size}")
+    applier, length = _APPLIERS[code]
+    if len(op) != length:
+        raise PatchError(f"operation {code} has {len(op)} parts, not {length}")
     if type(path) not in _ARRAYS or not path:
         raise PatchError(f"not a path: {_brief(path)}")
     applier(document, path, op, undo)
@@ -258,31 +279,35 @@ _APPLIERS: list[tuple[Callable[[Document, Path, Op, Undo], None], int]] = [
     (_splice, 5),
     (_text, 3),
 ]
+"""Indexed by an operation's code: the function that applies it, and the length of its tuple."""
 
 
 def _resolve(document: Document, path: Path) -> Any:
+    """The value at a path. Raises `PatchError` if there is none."""
     node: Any = document
-    for item in path:
-        kind = type(node)
-        if kind is dict and type(item) is str:
-            node = node.get(item, MISSING)
+    for step in path:
+        node_type = type(node)
+        if node_type is dict and type(step) is str:
+            node = node.get(step, MISSING)
             if node is not MISSING:
                 continue
-        elif kind is list and type(item) is int and 0 <= item < len(node):
-            node = node[item]
+        elif node_type is list and type(step) is int and 0 <= step < len(node):
+            node = node[step]
             continue
         raise PatchError(f"nothing exists at {_brief_path(path)}")
     return node
 
 
 def _parent(document: Document, path: Path) -> tuple[Any, Any]:
-    """The container at the end of the path, and the key or index in it."""
+    """The container that holds the path's last step, and that key or index."""
     key = path[-1]
     container = _resolve(document, path[:-1]) if len(path) > 1 else document
-    kind = type(container)
-    if kind is dict and type(key) is str and (container is not document or key in FIELD_TYPES):
-        return container, key
-    if kind is list and type(key) is int and 0 <= key < len(container):
+    container_type = type(container)
+    if container_type is dict and type(key) is str:
+        # Any map takes new keys, except the document itself.
+        if container is not document or key in FIELD_TYPES:
+            return container, key
+    elif container_type is list and type(key) is int and 0 <= key < len(container):
         return container, key
     raise PatchError(f"no such key or index: {_brief_path(path)}")
 
@@ -307,38 +332,42 @@ def _brief(value: Any) -> str:
     return f"<{type(value).__name__}>"
 
 
-# Undoing, shared with drafts. An entry is noted before the change that it undoes, and says what was
-# there: undoing what has not happened, or has been undone already, does nothing. So an exception
-# may come between any two steps.
+# The undo log, which drafts use too. An entry is added before the edit that it undoes, and holds
+# the old content. Undoing an edit that has not happened, or was undone already, does nothing. So an
+# exception may come between any two steps.
 #
-# (UNSET, map or list, key, old)                    the value under a key, or `MISSING`
-# (UNSPLICE, list, index, count, old, old size)     ``old`` in place of ``count`` new items
-# (REFILL, map or set, old)                         all that it held
-# (REINSERT, map, key, old, keys)                   a removed value; ``keys`` were the first ones
+# (UNSET, map or list, key, old)                 put ``old`` under the key; remove it for `MISSING`
+# (UNSPLICE, list, index, count, old, old size)  replace ``count`` new items by the ``old`` items
+# (REFILL, map or set, old)                      replace the whole content by ``old``
+# (REINSERT, map, key, old, keys)                put a removed key back; move ``keys`` to the front
 Undo = list[tuple[Any, ...]]
 UNSET, UNSPLICE, REFILL, REINSERT = range(4)
 
 
 def roll_back(undo: Undo) -> None:
-    """Apply the undo entries, newest first, and remove them."""
+    """Apply the undo entries, newest first. Each is removed only after it has been applied."""
     while undo:
-        kind, container, *rest = undo[-1]
-        if kind == UNSPLICE:
-            index, count, old, size = rest
-            if len(container) != size or count == len(old):
-                container[index : index + count] = old
-        elif kind == UNSET:
-            key, old = rest
+        code, container, *operands = undo[-1]
+        if code == UNSPLICE:
+            index, count, old_items, old_size = operands
+            # A splice that changes the length is in effect only while the length differs. Undoing
+            # one that keeps the length can safely be repeated.
+            if len(container) != old_size or count == len(old_items):
+                container[index : index + count] = old_items
+        elif code == UNSET:
+            key, old = operands
             if old is MISSING:
                 container.pop(key, None)
             else:
                 container[key] = old
-        elif kind == REINSERT:
-            key, old, first = rest
+        elif code == REINSERT:
+            key, old, first_keys = operands
             container[key] = old
-            undo[-1] = (REFILL, container, dict.fromkeys(first) | container)
+            # Reordering empties the map. The entry becomes a REFILL first, so that an exception
+            # cannot lose the content.
+            undo[-1] = (REFILL, container, dict.fromkeys(first_keys) | container)
             continue
-        else:
+        else:  # REFILL
             container.clear()
-            container.update(rest[0])
+            container.update(operands[0])
         undo.pop()
