@@ -1,4 +1,4 @@
-"""The states in which the adapters keep conversations: their ids, and what a copy has to change.
+"""The states in which the adapters keep conversations: their ids, and how to copy them.
 
 A conversation belongs to an agent if the agent writes it under its own id. The adapter then
 attaches it. Any other conversation may be shared, and belongs to no agent.
@@ -25,13 +25,16 @@ SESSION_PREFIX = "openai-agents/"
 RECORD_PREFIX = "pydantic-ai/"
 CONVERSATION_PREFIXES = THREAD_PREFIX, SESSION_PREFIX, RECORD_PREFIX
 FORK_COPY = "copied_for_fork"
-"""In ``data`` of a conversation that was copied with its agent: its id and version at that time."""
+"""The key in ``data`` of a conversation that was copied with its agent. It holds the conversation's
+id and version at that time.
+"""
 SESSION_WRITES = "durable_writes"
-"""In ``data`` of an OpenAI Agents SDK session: the token and the result of its last durable writes.
+"""The key in ``data`` of an OpenAI Agents SDK session that holds the token and the result of each
+of its last durable writes.
 """
 SESSION_WRITES_KEPT = 100
 TOKEN_EFFECT = "/token"
-"""In the name of the effect that draws the token of a durable write."""
+"""A part of the name of the effect that generates the token of a durable write."""
 SDK_RESULT = "openai-agents.json"
 """The only key in the result of an effect of that SDK's adapter. Its value is JSON text."""
 
@@ -47,8 +50,8 @@ def scope_label(scope: str) -> dict[str, str]:
 
 
 def self_name(agent_id: str, document: Document) -> tuple[str, str] | None:
-    """The prefix and the name by which a thread or a Pydantic AI conversation refers to itself.
-    None for any other state, which a plain copy leaves whole.
+    """The id's prefix, and the name that a LangGraph thread or a Pydantic AI conversation stores
+    for itself. None for any other state, which can be copied without renaming.
     """
     data = document["data"]
     if LAYOUT_KEY in data and "thread_id" in data:
@@ -64,7 +67,7 @@ def renamed(prefix: str, document: Document, name: str) -> Document:
     copy: Document = copy_value(document)
     data = copy["data"]
     data.pop(FORK_COPY, None)
-    if prefix == THREAD_PREFIX:
+    if prefix == THREAD_PREFIX:  # `headwater.ext.graph_threads.store` describes these keys
         data.pop("host", None)
         data.pop("fence", None)
         data.update(thread_id=name, loose=[])
@@ -74,52 +77,68 @@ def renamed(prefix: str, document: Document, name: str) -> Document:
 
 
 def attach_copies(document: Document, attached: Mapping[str, bool]) -> None:
-    """Attach the copies of conversations or pages in a whole state that is about to be written."""
+    """Attach copied conversations or pages to a document that is about to be written whole."""
     if attached:
         entries = document["tool_contexts"].setdefault(RUNTIME, {})
         entries.setdefault(ATTACHED, {}).update(attached)
 
 
 def session_effects(session_id: str) -> str:
-    """What the names of a durable session's effects contain; ``session_id`` is its state's id."""
-    return f"session/{hashlib.sha256(json.dumps(session_id).encode()).hexdigest()[:16]}/"
+    """The text in the name of each effect of a durable session, given the id of its state."""
+    digest = hashlib.sha256(json.dumps(session_id).encode()).hexdigest()
+    return f"session/{digest[:16]}/"
 
 
 def may_be_ahead(session: Document, fork: Document, source_id: str) -> bool:
     """Whether ``session`` may have a write from after the point that the fork's durable run has
     reached in the session ``source_id``. The fork would store that write again.
     """
-    begun = [each.result for each in _session_calls(fork, source_id) if TOKEN_EFFECT in each.name]
-    tokens = _write_tokens(session)
-    if not (begun and tokens) or tokens[-1] in begun:
+    fork_calls = _session_calls(fork, source_id)
+    fork_tokens = [call.result for call in fork_calls if TOKEN_EFFECT in call.name]
+    session_tokens = _write_tokens(session)
+    if not fork_tokens or not session_tokens:
         return False
-    may_have_forgotten = len(tokens) >= SESSION_WRITES_KEPT
-    return may_have_forgotten or any(each in begun for each in tokens)
+    if session_tokens[-1] in fork_tokens:  # the fork has begun the session's last write
+        return False
+    # The last write is a later one if an earlier write is the fork's. The session may no longer
+    # have the token of that earlier write.
+    may_have_dropped_tokens = len(session_tokens) >= SESSION_WRITES_KEPT
+    return may_have_dropped_tokens or any(token in fork_tokens for token in session_tokens)
 
 
 def inherit_session_effects(fork: Document, source_id: str, copy_id: str, copy: Document) -> None:
-    """Let a fork replay its origin's calls to the session ``source_id`` as calls to its own copy,
-    up to the token of the last write that the copy has. The token keeps that write from being
-    stored twice, and all later calls are made anew.
+    """Let a fork replay its origin's calls to the session ``source_id`` as calls to its own copy.
+
+    The fork inherits the calls up to the token of the last write that the copy has. The token keeps
+    that write from being stored twice. All later calls are made again.
     """
     entries = LedgerEntries(fork["tool_contexts"])
-    old, new = session_effects(source_id), session_effects(copy_id)
-    tokens, calls = _write_tokens(copy), _session_calls(fork, source_id)
+    source_part = session_effects(source_id)
+    copy_part = session_effects(copy_id)
+    tokens = _write_tokens(copy)
+    calls = _session_calls(fork, source_id)
     while calls and calls[-1].result not in tokens:
         calls.pop()
     for call in calls:
-        own = replace(call, key=call.key.replace(old, new), name=call.name.replace(old, new))
-        entries.put(own, entries.call_of(call)._replace(inputs=None))  # the name is an input
+        inherited = replace(
+            call,
+            key=call.key.replace(source_part, copy_part),
+            name=call.name.replace(source_part, copy_part),
+        )
+        # The recorded inputs are dropped, because they include the old name.
+        entries.put(inherited, entries.call_of(call)._replace(inputs=None))
 
 
 def _write_tokens(session: Document) -> list[dict[str, str]]:
     """The tokens of a session's last durable writes, oldest first, as their effects' results."""
-    return [{SDK_RESULT: json.dumps(each)} for each in session["data"].get(SESSION_WRITES, ())]
+    return [{SDK_RESULT: json.dumps(token)} for token in session["data"].get(SESSION_WRITES, ())]
 
 
 def _session_calls(document: Document, session_id: str) -> list[RecordedEffect]:
-    prefix, entries = session_effects(session_id), LedgerEntries(document["tool_contexts"])
-    return [each for each in entries.keyless() if each.finished and prefix in each.name]
+    """An agent's finished effects on one session."""
+    name_part = session_effects(session_id)
+    entries = LedgerEntries(document["tool_contexts"])
+    return [effect for effect in entries.keyless() if effect.finished and name_part in effect.name]
 
 
 def conversation_labels(document: Document) -> dict[str, str]:
@@ -133,24 +152,32 @@ def conversation_labels(document: Document) -> dict[str, str]:
 
 def page_ids(document: Document) -> list[str]:
     """The states that hold a thread's older history, oldest first; none for any other state."""
-    return [summary[0] for summary in _page_summaries(document)]
+    return [page_id for page_id, *_ in _page_summaries(document)]
 
 
 def replace_pages(thread: Document, new_ids: Mapping[str, str]) -> None:
-    """Make a thread name the copies of its pages."""
+    """Change a thread so that it refers to the copies of its pages."""
     summaries = [[new_ids[page_id], *rest] for page_id, *rest in _page_summaries(thread)]
     thread["data"]["pages"] = msgpack.encode(summaries)
 
 
 def while_pages_are_copied(thread: Document) -> Document:
-    """An empty thread that lists the pages of ``thread`` as loose, so a deletion reaches them."""
-    empty = {"blocks": [], "pages": msgpack.encode([]), "carried": 0, "loose": page_ids(thread)}
-    other_edition = {"edition": thread["data"]["edition"] + "-empty"}
-    copy: Document = copy_value(thread | {"data": thread["data"] | empty | other_edition})
+    """The thread to store while its pages are being copied. It is empty, and lists those pages as
+    loose, so that a deletion reaches them.
+    """
+    emptied = {
+        "blocks": [],
+        "pages": msgpack.encode([]),
+        "carried": 0,
+        "loose": page_ids(thread),
+        "edition": thread["data"]["edition"] + "-empty",  # replacing blocks needs a new edition
+    }
+    copy: Document = copy_value(thread | {"data": thread["data"] | emptied})
     return copy
 
 
 def _page_summaries(document: Document) -> list[list[Any]]:
+    """The summary of each page of a thread, which begins with the page's id."""
     data = document["data"]
     if LAYOUT_KEY not in data or "pages" not in data:
         return []

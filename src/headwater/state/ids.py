@@ -9,14 +9,15 @@ from headwater.errors import AgentExists, ConfigError, describe
 
 MAX_AGENT_ID_BYTES = 512
 _LONGEST_NAME_BYTES = 400
+"""`prefixed_id` hashes a longer text, which leaves room for the prefix."""
 _HASHED = "sha256:"
 
 SCHEDULE_KIND = "headwater.schedule"
 
 _OWN_PREFIXES = ("headwater.inbox:", f"{SCHEDULE_KIND}:", "headwater.cancellation:")
-"""Limits and the progress of sources have that of inboxes."""
+"""The prefixes of Headwater's own states. Limits and the progress of sources use the first too."""
 _ADAPTER_PREFIXES = ("langgraph/", "langgraph-page/", "openai-agents/", "pydantic-ai/")
-"""A program may start an agent with such an id, but a source's record may not."""
+"""The prefixes of conversations. A program may start such an agent, but a source may not."""
 
 IdLike = str | UUID
 """The id of an agent, a session or a request; a UUID stands for its text."""
@@ -29,7 +30,8 @@ def as_id(value: object, name: str) -> str:
     if not isinstance(value, str):
         raise ConfigError(f"{name} must be a string or a UUID, not {describe(value)}")
     try:
-        return value.encode().decode()  # also the value of an enum, where str() gives its name
+        # The round trip also turns an enum member into its value, where `str()` may give its name.
+        return value.encode().decode()
     except UnicodeEncodeError as error:
         raise ConfigError(f"{name} {value!r} is not valid Unicode: {error}") from error
 
@@ -53,26 +55,34 @@ def check_agent_id(agent_id: IdLike) -> str:
 
 
 class _ReservedId(ConfigError, AgentExists):
-    """Also an `AgentExists`, which a source makes a dead letter, and a parent gets as a report."""
+    """An id has a reserved prefix.
+
+    It is also an `AgentExists`, so a source turns the record into a dead letter, and a parent gets
+    a report.
+    """
 
 
 def check_not_own(agent_id: IdLike) -> str:
-    """:func:`check_agent_id` for a new agent, or the receiver of a message."""
-    return _without_prefix(check_agent_id(agent_id), _OWN_PREFIXES)
+    """:func:`check_agent_id` for a new agent or the receiver of a message. It also refuses the ids
+    of Headwater's own states.
+    """
+    return _refuse_prefixes(check_agent_id(agent_id), _OWN_PREFIXES)
 
 
 def check_id_of_record(agent_id: str) -> None:
-    """Before a source's record starts an agent: refuse the ids of the adapters' states."""
-    _without_prefix(agent_id, _ADAPTER_PREFIXES)
+    """Refuse the id of an adapter's state for an agent that a source's record starts."""
+    _refuse_prefixes(agent_id, _ADAPTER_PREFIXES)
 
 
 def check_first_start(agent_id: str, kind: str) -> None:
-    """:func:`check_not_own`, except for a schedule."""
-    if not (kind == SCHEDULE_KIND and is_built_in(agent_id)):
-        _without_prefix(agent_id, _OWN_PREFIXES)
+    """Refuse the id of one of Headwater's own states for a new agent, unless it is a schedule."""
+    is_schedule = kind == SCHEDULE_KIND and is_built_in(agent_id)
+    if not is_schedule:
+        _refuse_prefixes(agent_id, _OWN_PREFIXES)
 
 
-def _without_prefix(agent_id: str, prefixes: tuple[str, ...]) -> str:
+def _refuse_prefixes(agent_id: str, prefixes: tuple[str, ...]) -> str:
+    """Return the id, or raise if it starts with one of the prefixes."""
     if agent_id.startswith(prefixes):
         prefix = next(filter(agent_id.startswith, prefixes))
         raise _ReservedId(
@@ -88,9 +98,11 @@ def is_built_in(name: str) -> bool:
 
 
 def prefixed_id(prefix: str, text: str) -> str:
-    """``prefix`` and ``text``, or its hash if an id cannot contain that text."""
+    """``prefix`` followed by ``text``, or by the text's hash if an id cannot contain that text."""
     encoded = text.encode(errors="surrogatepass")
-    valid = "\0" not in text and encoded.decode(errors="replace") == text
-    if valid and len(encoded) <= _LONGEST_NAME_BYTES and not text.startswith(_HASHED):
+    has_surrogates = encoded.decode(errors="replace") != text
+    is_valid = "\0" not in text and not has_surrogates and len(encoded) <= _LONGEST_NAME_BYTES
+    # A text that looks like a hash is hashed too, or it could collide with another text's id.
+    if is_valid and not text.startswith(_HASHED):
         return prefix + text
     return prefix + _HASHED + sha256(encoded).hexdigest()

@@ -37,6 +37,8 @@ FIELD_TYPES: dict[str, tuple[type, ...] | None] = {
 FIELDS = tuple(FIELD_TYPES)
 
 _HASH_TAG = b"headwater.state.v2\0"
+_ARRAY_OF_TWO = b"\x92"
+"""The MessagePack header of an array with two items."""
 
 
 def new_document() -> Document:
@@ -57,25 +59,28 @@ def new_document() -> Document:
 
 
 def wrong_type(name: str, value: Any) -> str | None:
-    """What is wrong with the type of a field's value, or None where nothing is."""
+    """The error message if a field's value has the wrong type, else None."""
     types = FIELD_TYPES[name]
     if types is None or type(value) in types:
         return None
-    wanted = " or ".join("None" if kind is type(None) else kind.__name__ for kind in types)
+    wanted = " or ".join("None" if cls is type(None) else cls.__name__ for cls in types)
     return f"{name} must be {wanted}, not {type(value).__name__}"
 
 
 def field_value(name: str, value: Any) -> Any:
-    """``value`` as the builtin that a field holds; `UnsupportedValue` if it has another type."""
+    """``value`` as the builtin that a field holds. Raises `UnsupportedValue` for a wrong type."""
     types = FIELD_TYPES[name]
     if types is None:
         return value
     try:
         if type(value) not in types:
             value = as_builtin(value)
-            if reason := wrong_type(name, value._stored() if isinstance(value, Proxy) else value):
+            content = value._stored() if isinstance(value, Proxy) else value
+            if reason := wrong_type(name, content):
                 raise UnsupportedValue(reason, (name,))
-        return check_text(value) if type(value) is str and not value.isascii() else value
+        if type(value) is str and not value.isascii():
+            check_text(value)
+        return value
     except Refused as error:
         raise UnsupportedValue(f"{name} cannot be stored: {error.reason}", (name,)) from None
 
@@ -112,9 +117,10 @@ class AgentState:
     metadata: dict[str, Any] = field(default_factory=dict)
 
     def to_document(self, types: Types | None = None) -> Document:
-        """A document with deep copies of the fields; `UnsupportedValue` names what cannot be.
+        """A document with deep copies of the fields.
 
-        Without ``types``, objects need not be of a named class.
+        Raises `UnsupportedValue`, naming the place, for a value that cannot be stored. Without
+        ``types``, objects need not be of a named class.
         """
         fields = {name: field_value(name, getattr(self, name)) for name in FIELDS}
         document: Document = (types or Types.any()).store(fields)[0]
@@ -126,12 +132,14 @@ class AgentState:
     ) -> AgentState:
         """The state that a document holds, as a deep copy."""
         fields, packed = copy_and_pack(document)
-        return cls(agent_id, **(types.load(fields) if MARK_BYTES in packed else fields))
+        if MARK_BYTES in packed:  # without a tag, the stored forms are the values
+            fields = types.load(fields)
+        return cls(agent_id, **fields)
 
     def __eq__(self, other: object) -> bool:
         if type(other) is not AgentState:
             return NotImplemented
-        mine, theirs = ([state.agent_id, *_values(state)] for state in (self, other))
+        mine, theirs = _id_and_fields(self), _id_and_fields(other)
         try:
             store = Types.any().store
             return canonical(store(mine)[0]) == canonical(store(theirs)[0])
@@ -142,14 +150,14 @@ class AgentState:
 
 
 def document_of(state: AgentState, types: Types) -> Document:
-    """The document of an application's state; a subclass's ``to_document`` may take no types."""
+    """The document of an application's state. An overridden ``to_document`` is given no types."""
     if type(state).to_document is AgentState.to_document:
         return state.to_document(types)
     return state.to_document()
 
 
-def _values(state: AgentState) -> list[Any]:
-    return [getattr(state, name) for name in FIELDS]
+def _id_and_fields(state: AgentState) -> list[Any]:
+    return [getattr(state, name) for name in ("agent_id", *FIELDS)]
 
 
 def state_hash(agent_id: str, document: Document) -> bytes:
@@ -157,30 +165,39 @@ def state_hash(agent_id: str, document: Document) -> bytes:
 
     Raises `UnsupportedValue` for a document with an unsupported value.
     """
-    # Put together by hand: inside a list the document would stand one level deeper than it may.
-    digest = hashlib.sha256(_HASH_TAG + b"\x92" + pack(agent_id))
+    # The array is assembled by hand. Packing a real list would put the document one level deeper,
+    # which could exceed the depth limit.
+    digest = hashlib.sha256(_HASH_TAG + _ARRAY_OF_TWO + pack(agent_id))
     digest.update(canonical(document))
     return digest.digest()
 
 
 def validate(document: Document, agent_id: str, *, packed: bool = False) -> None:
-    """Check that a document is one that may be published; not its values if the caller has it
-    ``packed``, which fails for unsupported ones.
+    """Check that a document may be published.
 
-    Raises `InvalidState`, whose ``check`` is one of `check_structure` or of `broken_rule`.
+    ``packed`` means that the caller has packed it, which has already checked its values. Raises
+    `InvalidState`, whose ``check`` is one of those of `check_structure` or `broken_rule`.
     """
-    (_check_fields if packed else check_structure)(document, agent_id)
-    if (broken := broken_rule(document)) is not None:
-        raise invalid_state(agent_id, *broken)
+    if packed:
+        _check_fields(document, agent_id)
+    else:
+        check_structure(document, agent_id)
+    broken = broken_rule(document)
+    if broken is not None:
+        rule, reason = broken
+        raise invalid_state(agent_id, rule, reason)
 
 
 def broken_rule(document: Document) -> tuple[str, str] | None:
-    """The first rule that a state breaks ("session_id", "status", "step" or "max_steps"), and what
-    is wrong; None for a valid one. Fast, because it checks every change.
+    """The first rule that a state breaks, and the reason; None for a valid state.
+
+    The rules are "session_id", "status", "step" and "max_steps". This runs for every change, so it
+    must stay fast.
     """
-    if not (document["session_id"] and document["status"]):
-        name = "status" if document["session_id"] else "session_id"
-        return name, f"{name} is required, but empty"
+    if not document["session_id"]:
+        return "session_id", "session_id is required, but empty"
+    if not document["status"]:
+        return "status", "status is required, but empty"
     step, limit = document["step"], document["max_steps"]
     if step < 0:
         return "step", "step is below 0"

@@ -40,29 +40,33 @@ class RequestDigests(NamedTuple):
     typed: bytes = b""
 
     def matches(self, other: RequestDigests) -> bool:
-        """Whether both are of one request. Classes count if both have any, so that ``Approve(7)``
-        is no repetition of ``Reject(7)``.
+        """Whether both are digests of the same request. If both requests have objects, their
+        classes count, so ``Approve(7)`` does not repeat ``Reject(7)``.
         """
         if self.typed and other.typed:
             return not _split(self.typed).isdisjoint(_split(other.typed))
         return not _split(self.plain).isdisjoint(_split(other.plain))
 
     def union(self, other: RequestDigests) -> RequestDigests:
-        """Digests that match what either matches."""
-        plain, typed = (_split(own) | _split(its) for own, its in zip(self, other, strict=True))
+        """Digests that match every request that one of the two matches."""
+        plain = _split(self.plain) | _split(other.plain)
+        typed = _split(self.typed) | _split(other.typed)
         return RequestDigests(b"".join(sorted(plain)), b"".join(sorted(typed)))
 
 
 class ParsedJson(Stored):
-    """The stored form of the ``value`` that a validation has made of the JSON ``given``. The same
-    JSON is the same request, even if a validator or a default makes another value each time.
+    """The stored form of ``value``, which a validation has made from the JSON ``given``.
+
+    The same JSON is the same request, even if a validator or a default makes another value each
+    time.
     """
 
     __slots__ = ("given", "value")
 
     def __init__(self, stored: Any, value: Any, given: Any) -> None:
         super().__init__(stored)
-        self.value, self.given = value, given
+        self.value = value
+        self.given = given
 
 
 class _JsonForm(NamedTuple):
@@ -71,67 +75,75 @@ class _JsonForm(NamedTuple):
     names_classes: bool = False
     omits_defaults: bool = False
     is_by_value: bool = False
-    """Decimals become numbers, and times lose their zone: as ``==`` compares them."""
+    """Whether values that ``==`` finds equal are written alike: a Decimal as a number, and an aware
+    datetime without its zone."""
     dump_options: Mapping[str, bool] | None = None
-    """If set, models and structs write themselves, and a model does so with these options."""
+    """If set, models and structs use their own serializers, and a model gets these options."""
 
 
 _WHOLE = _JsonForm()
-_LEAST = _JsonForm(omits_defaults=True, is_by_value=True)
+_MINIMAL = _JsonForm(omits_defaults=True, is_by_value=True)
 _OTHER_PLAIN_FORMS = (
-    _LEAST,
+    _MINIMAL,
     _JsonForm(dump_options={}),
     _JsonForm(dump_options={"by_alias": True}),
     _JsonForm(omits_defaults=True, dump_options={"by_alias": True, "exclude_unset": True}),
 )
-_TYPED_FORMS = _WHOLE._replace(names_classes=True), _LEAST._replace(names_classes=True)
+_TYPED_FORMS = _WHOLE._replace(names_classes=True), _MINIMAL._replace(names_classes=True)
 
 
 def request_digests(value: Any, types: Types, topic: str = "") -> RequestDigests:
     """The digests of a task, or of a message with its topic. ``types`` must be able to store it."""
-    given = []
+    raw_forms = []  # the JSON from which the value was parsed, if there is any
     if isinstance(value, ParsedJson):
-        value, given = value.value, [_JsonWriter(_WHOLE, types).write(value.given)]
-    whole = _JsonWriter(_WHOLE, types)
-    plain, typed = [whole.write(value), *given], []
-    if not whole.is_json:
-        plain += (_JsonWriter(form, types).write(value) for form in _OTHER_PLAIN_FORMS)
-    if whole.has_objects:
-        typed = [*given, *(_JsonWriter(form, types).write(value) for form in _TYPED_FORMS)]
-    return RequestDigests(_joined(topic, plain), _joined(topic, typed))
+        raw_forms.append(_JsonWriter(_WHOLE, types).write(value.given))
+        value = value.value
+
+    # Writing the first form shows which further forms can differ from it.
+    writer = _JsonWriter(_WHOLE, types)
+    plain = [writer.write(value), *raw_forms]
+    if not writer.is_json:
+        plain += [_JsonWriter(form, types).write(value) for form in _OTHER_PLAIN_FORMS]
+    typed = []
+    if writer.has_objects:
+        typed = raw_forms + [_JsonWriter(form, types).write(value) for form in _TYPED_FORMS]
+    return RequestDigests(_joined_digests(topic, plain), _joined_digests(topic, typed))
 
 
-def _joined(topic: str, forms: Iterable[Any]) -> bytes:
-    digests = {sha256(_encode([topic, each]).encode()).digest()[:_DIGEST_BYTES] for each in forms}
+def _joined_digests(topic: str, forms: Iterable[Any]) -> bytes:
+    """The distinct digests of the JSON forms, sorted and concatenated."""
+    digests = {sha256(_encode([topic, form]).encode()).digest()[:_DIGEST_BYTES] for form in forms}
     return b"".join(sorted(digests))
 
 
 def _split(joined: bytes) -> set[bytes]:
-    return {joined[at : at + _DIGEST_BYTES] for at in range(0, len(joined), _DIGEST_BYTES)}
+    starts = range(0, len(joined), _DIGEST_BYTES)
+    return {joined[start : start + _DIGEST_BYTES] for start in starts}
 
 
 class _JsonWriter:
-    """Converts one value to a form, and notes what it has met."""
+    """Converts one value to one JSON form, and notes whether it is plain JSON or has objects."""
 
     def __init__(self, form: _JsonForm, types: Types) -> None:
-        self._form, self._types = form, types
+        self._form = form
+        self._types = types
         self.is_json = True
-        """Whether all forms of the value are the same."""
+        """Whether everything written so far is plain JSON, so that all forms are the same."""
         self.has_objects = False
 
     def write(self, value: Any) -> Any:
-        """The value as builtins that JSON has."""
-        kind = type(value)
-        if kind is str or kind is bool or value is None:
+        """The value, made only of JSON's types."""
+        value_type = type(value)
+        if value_type is str or value_type is bool or value is None:
             return value
-        if kind is dict:
+        if value_type is dict:
             return {self._key(key): self.write(item) for key, item in value.items()}
-        if kind is list or kind is tuple:
+        if value_type is list or value_type is tuple:
             return [self.write(item) for item in value]
-        if kind is int:
+        if value_type is int:
             return hex(value) if is_huge_number(value) else value
-        if kind is float:
-            return int(value) if value.is_integer() else value
+        if value_type is float:
+            return int(value) if value.is_integer() else value  # 1.0 is the same request as 1
         return self._other(value)
 
     def _other(self, value: Any) -> Any:
@@ -142,7 +154,8 @@ class _JsonWriter:
         self.is_json = False
         if type(value) is StoredObject or family_of(value.__class__):
             return self._object(value)
-        if type(builtin := as_builtin(value)) is not type(value):
+        builtin = as_builtin(value)
+        if type(builtin) is not type(value):
             return self.write(builtin)
         return self._beyond_json(value)
 
@@ -153,15 +166,17 @@ class _JsonWriter:
         return written if type(written) is str else _encode(written)
 
     def _beyond_json(self, value: Any) -> Any:
+        """Write a value that has no JSON type and is no object, such as a set or a datetime."""
         form = self._form
         is_dumped = form.dump_options is not None
         if isinstance(value, set | frozenset):
             items = self.write(list(value))
             return items if is_dumped else sorted(items, key=_encode)
-        if isinstance(value, Decimal) and form.is_by_value:
-            return self._number(value)
-        if isinstance(value, datetime) and value.utcoffset() is not None and form.is_by_value:
-            return f"{tags.TIME}{value - _EPOCH}"
+        if form.is_by_value:
+            if isinstance(value, Decimal):
+                return self._number(value)
+            if isinstance(value, datetime) and value.utcoffset() is not None:
+                return f"{tags.TIME}{value - _EPOCH}"
         if isinstance(value, datetime | time) and not is_dumped:
             return value.isoformat()
         try:
@@ -170,14 +185,17 @@ class _JsonWriter:
             return str(value)
 
     def _number(self, value: Decimal) -> Any:
-        """As the int or float that has its digits, if there is one."""
-        if value.is_finite() and isfinite(near := float(value)) and Decimal(repr(near)) == value:
-            return self.write(near)
+        """The int or float that has the same digits as a Decimal, or else its text."""
+        if value.is_finite():
+            nearest = float(value)
+            if isfinite(nearest) and Decimal(repr(nearest)) == value:
+                return self.write(nearest)
         return str(value)
 
     def _object(self, value: Any) -> Any:
         self.has_objects = True
-        if (options := self._form.dump_options) is not None:
+        options = self._form.dump_options
+        if options is not None:
             with suppress(Exception):  # serializers are the application's code
                 if isinstance(value, msgspec.Struct) and not self._form.omits_defaults:
                     return self.write(msgspec.to_builtins(value))
@@ -185,7 +203,9 @@ class _JsonWriter:
                     return self.write(value.model_dump(mode="json", warnings=False, **options))
         if self._form.names_classes:
             return {tags.OBJECT: [_class_name(value), self._fields(value)]}
-        return self.write(tuple(value)) if isinstance(value, tuple) else self._fields(value)
+        if isinstance(value, tuple):  # in JSON, a named tuple is an array
+            return self.write(tuple(value))
+        return self._fields(value)
 
     def _fields(self, value: Any) -> dict[str, Any]:
         if type(value) is StoredObject:
@@ -193,12 +213,13 @@ class _JsonWriter:
         else:
             family = family_of(value.__class__)
             assert family is not None
-            fields, unset = family.fields(value), unset_fields(value) if family is MODELS else ()
+            fields = family.fields(value)
+            unset = unset_fields(value) if family is MODELS else ()
         written: dict[str, Any] = self.write(fields)
         if self._form.omits_defaults:
             for name, item in fields.items():
-                # A factory has filled it, as with a new id. But the program may have edited a
-                # container in place, which a model does not note.
+                # An unset field has its value from a factory, as a new id does. But a model does
+                # not notice an edit in place, so a container that has items is kept.
                 is_filled = name in unset and not _has_items(written[name])
                 if is_filled or _has_default(value, name, item):
                     del written[name]
@@ -208,7 +229,7 @@ class _JsonWriter:
 def _has_items(written: Any) -> bool:
     """Whether it is a container or an object that is not empty."""
     if isinstance(written, dict) and tags.OBJECT in written:
-        written = written[tags.OBJECT][1]
+        written = written[tags.OBJECT][1]  # [class name, fields]
     return isinstance(written, dict | list) and bool(written)
 
 
@@ -219,6 +240,8 @@ def _has_default(owner: Any, name: str, value: Any) -> bool:
 
 
 def _class_name(value: Any) -> str:
-    """Without its module, which differs between a script and its import."""
+    """An object's class name without the module, which differs between a script and its import."""
     name = value.type_name if type(value) is StoredObject else type(value).__qualname__
-    return str(name).partition("[")[0].rpartition(":")[2].rpartition(".")[2]
+    without_parameters = str(name).partition("[")[0]
+    qualname = without_parameters.rpartition(":")[2]
+    return qualname.rpartition(".")[2]

@@ -47,8 +47,10 @@ from headwater.state.values.objects import StoredObject
 from headwater.state.values.scalars import RecordedZone
 from headwater.state.values.tags import DAY
 
-_INSIDE_PAIR = re.compile("(?<=[\ud800-\udbff])(?=[\udc00-\udfff])")
-_EXACT = 2**53
+_BETWEEN_SURROGATES = re.compile("(?<=[\ud800-\udbff])(?=[\udc00-\udfff])")
+"""Matches between a high and a low surrogate, which a JSON reader would join into one character."""
+_EXACT_INT_LIMIT = 2**53
+"""A JSON reader that uses doubles keeps integers below this exact."""
 _ZERO = timedelta(0)
 _MICROSECOND = timedelta(microseconds=1)
 _USUAL_NAN = struct.pack(">d", math.nan)
@@ -56,36 +58,37 @@ _USUAL_NAN = struct.pack(">d", math.nan)
 
 def to_tagged(value: Any) -> Any:
     """A state value in a form that ``json.dumps`` writes without loss."""
-    kind = type(value)
-    if value is None or kind is bool or _is_json_text(value):
+    value_type = type(value)
+    if value is None or value_type is bool or _is_json_text(value):
         return value
-    if kind is int:
-        return value if -_EXACT < value < _EXACT else {"$int": str(value)}
-    if kind is float:
+    if value_type is int:
+        return value if -_EXACT_INT_LIMIT < value < _EXACT_INT_LIMIT else {"$int": str(value)}
+    if value_type is float:
         return value if math.isfinite(value) else {"$float": _float_text(value)}
-    if kind is list:
-        return [to_tagged(each) for each in value]
-    if kind is dict and all(map(_is_json_text, value)):
-        return {_escaped(key): to_tagged(each) for key, each in value.items()}
-    return _WRITERS[kind](value)
+    if value_type is list:
+        return [to_tagged(item) for item in value]
+    if value_type is dict and all(map(_is_json_text, value)):
+        return {_escaped(key): to_tagged(item) for key, item in value.items()}
+    return _WRITERS[value_type](value)
 
 
 def from_tagged(value: Any) -> Any:
     """The inverse of :func:`to_tagged`. Raises :class:`UndecodableRecord` for an unknown tag."""
-    # The copy has the time zones that are installed here.
-    return NO_TYPES.load(NO_TYPES.store(_read(value))[0])
+    # The round trip replaces each recorded time zone by the installed one, if that fits.
+    stored, _ = NO_TYPES.store(_read(value))
+    return NO_TYPES.load(stored)
 
 
 def is_tag(value: dict[str, Any]) -> bool:
     """Whether an object has the shape of a tagged value."""
     tag, *others = value
-    is_shaped = not isinstance(value[tag], dict) and _DETAILS.issuperset(others)
+    is_shaped = not isinstance(value[tag], dict) and _DETAIL_KEYS.issuperset(others)
     return tag in _READERS and is_shaped
 
 
 def _read(value: Any) -> Any:
     if isinstance(value, list):
-        return [_read(each) for each in value]
+        return [_read(item) for item in value]
     if not isinstance(value, dict):
         return value
     tag = next(iter(value), "")
@@ -97,7 +100,7 @@ def _read(value: Any) -> Any:
             return reader(value)
         except (TypeError, OverflowError) as error:
             raise ValueError(f"not a value for {tag!r}: {error}") from error
-    return {_unescaped(key): _read(each) for key, each in value.items()}
+    return {_unescaped(key): _read(item) for key, item in value.items()}
 
 
 def _escaped(key: str) -> str:
@@ -117,7 +120,7 @@ def _float_text(value: float) -> str:
 
 def _read_float(text: str) -> float:
     if text.startswith("NaN:"):
-        (value,) = struct.unpack(">d", bytes.fromhex(text[4:]))
+        (value,) = struct.unpack(">d", bytes.fromhex(text.removeprefix("NaN:")))
         return float(value)
     return float(text)
 
@@ -129,8 +132,9 @@ def _write_datetime(value: datetime) -> dict[str, Any]:
         return {"$datetime": value.isoformat(), "zone": zone.key, **fold}
     name: dict[str, Any] = {}
     if isinstance(zone, timezone):
-        _, *given = zone.__getinitargs__()  # type: ignore[attr-defined]
-        name = {"name": given[0]} if given else {}
+        _, *given_name = zone.__getinitargs__()  # type: ignore[attr-defined]
+        if given_name:
+            name = {"name": given_name[0]}
         offset = value.utcoffset() or _ZERO
         if offset.microseconds:
             # `fromisoformat` reads +00:00:00.000001 as UTC.
@@ -144,20 +148,25 @@ def _read_datetime(tagged: dict[str, Any]) -> datetime:
     if "zone" in tagged:
         value = value.replace(tzinfo=RecordedZone(tagged["zone"], value.utcoffset() or _ZERO))
     elif "name" in tagged or "offset_us" in tagged:
-        given = tagged.get("offset_us")
-        offset = value.utcoffset() if given is None else given * _MICROSECOND
-        name = [tagged["name"]] if "name" in tagged else []
-        value = value.replace(tzinfo=timezone(offset or _ZERO, *name))
+        offset_us = tagged.get("offset_us")
+        offset = value.utcoffset() if offset_us is None else offset_us * _MICROSECOND
+        if "name" in tagged:
+            zone = timezone(offset or _ZERO, tagged["name"])
+        else:
+            zone = timezone(offset or _ZERO)
+        value = value.replace(tzinfo=zone)
     return value.replace(fold=tagged.get("fold", 0))
 
 
 def _is_json_text(value: Any) -> bool:
-    return type(value) is str and (value.isascii() or not _INSIDE_PAIR.search(value))
+    """Whether the value is text that JSON keeps unchanged."""
+    return type(value) is str and (value.isascii() or not _BETWEEN_SURROGATES.search(value))
 
 
 def _write_time(value: time) -> dict[str, Any]:
     tagged = _write_datetime(datetime.combine(DAY, value))
-    return {"$time": tagged.pop("$datetime").partition("T")[2], **tagged}
+    _, _, time_text = tagged.pop("$datetime").partition("T")
+    return {"$time": time_text, **tagged}
 
 
 def _read_time(tagged: dict[str, Any]) -> time:
@@ -165,32 +174,40 @@ def _read_time(tagged: dict[str, Any]) -> time:
 
 
 def _write_object(value: StoredObject) -> dict[str, Any]:
-    notes = {"unset": value.unset, "as_json": value.as_json}
-    given = {name: list(names) for name, names in notes.items() if names}
-    return {"$object": value.type_name, "fields": to_tagged(value.fields), **given}
+    tagged = {"$object": value.type_name, "fields": to_tagged(value.fields)}
+    if value.unset:
+        tagged["unset"] = list(value.unset)
+    if value.as_json:
+        tagged["as_json"] = list(value.as_json)
+    return tagged
 
 
 def _read_object(tagged: dict[str, Any]) -> StoredObject:
-    name, fields = tagged["$object"], _read(tagged.get("fields"))
+    name = tagged["$object"]
+    fields = _read(tagged.get("fields"))
     if type(name) is not str or type(fields) is not dict:
         raise ValueError('an object is written as {"$object": "module:Class", "fields": {...}}')
-    unset, as_json = (tuple(tagged.get(note, ())) for note in ("unset", "as_json"))
+    unset = tuple(tagged.get("unset", ()))
+    as_json = tuple(tagged.get("as_json", ()))
     return StoredObject(name, fields, unset, as_json)
 
 
 def _elements(value: set[Any] | frozenset[Any]) -> list[Any]:
     # Sorted, so that equal sets have equal JSON.
-    return [
-        to_tagged(each)
-        for each in sorted(value, key=lambda each: canonical(NO_TYPES.store(each)[0]))
-    ]
+    return [to_tagged(element) for element in sorted(value, key=_canonical_bytes)]
 
 
-_DETAILS = frozenset({"zone", "fold", "name", "offset_us", "fields", "unset", "as_json"})
+def _canonical_bytes(value: Any) -> bytes:
+    stored, _ = NO_TYPES.store(value)
+    return canonical(stored)
+
+
+_DETAIL_KEYS = frozenset({"zone", "fold", "name", "offset_us", "fields", "unset", "as_json"})
+"""The keys that may follow a tag in its map."""
 
 _WRITERS: dict[type, Callable[[Any], Any]] = {
     bytes: lambda value: {"$bytes": base64.b64encode(value).decode()},
-    str: lambda value: {"$text": _INSIDE_PAIR.split(value)},
+    str: lambda value: {"$text": _BETWEEN_SURROGATES.split(value)},
     dict: lambda value: {"$map": [to_tagged(list(pair)) for pair in value.items()]},
     StoredObject: _write_object,
     timedelta: lambda value: {"$timedelta": [value.days, value.seconds, value.microseconds]},
@@ -199,7 +216,7 @@ _WRITERS: dict[type, Callable[[Any], Any]] = {
     date: lambda value: {"$date": value.isoformat()},
     UUID: lambda value: {"$uuid": str(value)},
     Decimal: lambda value: {"$decimal": str(value)},
-    tuple: lambda value: {"$tuple": [to_tagged(each) for each in value]},
+    tuple: lambda value: {"$tuple": [to_tagged(item) for item in value]},
     set: lambda value: {"$set": _elements(value)},
     frozenset: lambda value: {"$frozenset": _elements(value)},
 }

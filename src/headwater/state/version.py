@@ -1,7 +1,6 @@
-"""Which version of an application's own layout a state has.
+"""The version of the application's own layout of a state, which migrations increase.
 
-It is in the state itself, so that it goes wherever the state goes: through snapshots, checkpoints,
-time travel and forks.
+It is stored in the state itself, so snapshots, checkpoints, time travel and forks all carry it.
 """
 
 from __future__ import annotations
@@ -16,9 +15,9 @@ STATE_VERSION = "headwater.state_version"
 
 
 def version_of(agent_id: str, session_id: str, metadata: Mapping[str, Any]) -> int | None:
-    """The version of a state, or None before its first change, which is what ``session_id`` shows.
+    """The version of a state. None before the state's first change, when ``session_id`` is empty.
 
-    Raises :class:`InvalidState` where the key holds anything but an int above 0.
+    Raises :class:`InvalidState` if the key holds anything but an int above 0.
     """
     if STATE_VERSION not in metadata:
         return 1 if session_id else None
