@@ -69,13 +69,14 @@ def _check(
     before: Iterable[ObjectForm], after: Iterable[ObjectForm], origins: Origins, types: Types
 ) -> None:
     """Apply the rule to a change that removes the objects ``before``, and stores ``after``."""
-    old = [(pack(form), form) for form in before if _class_of(form, types) in OUTDATED]
+    # `form[1]` is the class name. It is inlined for speed, since this may visit a whole state.
+    old = [(pack(form), form) for form in before if types.class_for(form[1]) in OUTDATED]
     removed = Counter(packed for packed, _ in old)
 
     # An object that is stored again cancels one removal. Any other object is new.
     added: dict[Any, set[frozenset[str]]] = {}  # by class, the field names of each new object
     for form in after:
-        cls = _class_of(form, types)
+        cls = types.class_for(form[1])
         if cls not in OUTDATED:
             continue
         packed = pack(form)
@@ -91,17 +92,12 @@ def _check(
     for packed, form in old:
         if not removed[packed]:
             continue
-        cls = _class_of(form, types)
+        cls = types.class_for(form[1])
         if cls in added:
             unknown = _field_names(form) - declared_fields(cls)
             dropped = unknown - frozenset.intersection(*added[cls])
             if dropped:
                 raise _refusal(cls, dropped)
-
-
-def _class_of(form: ObjectForm, types: Types) -> Any:
-    _, class_name, *_ = form
-    return types.class_for(class_name)
 
 
 def _field_names(form: ObjectForm) -> frozenset[str]:

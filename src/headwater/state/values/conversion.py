@@ -290,7 +290,7 @@ class Types:
             return len(tags.OBJECT) + len(value.type_name), value.fields
         family = family_of(cls)
         if family is not None and self.accepts(cls):
-            with suppress(Refused):  # `_ValueWriter` reports it
+            with suppress(Refused):  # `_ValueWriter` refuses it, or stores it as JSON
                 return len(tags.OBJECT) + len(name_of(cls)), family.fields(value)
         if cls is Decimal:
             return 0, str(value)

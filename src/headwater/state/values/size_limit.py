@@ -36,7 +36,7 @@ _BEING_MEASURED = -1
 
 Opener = Callable[[Any], tuple[int, Any]]
 """Returns the size of an object's tag, and the builtin that holds the object's content. For any
-other value, it returns 0 and the value.
+other value, it returns 0 and the value itself, or the content of a view, or the text of a Decimal.
 """
 
 

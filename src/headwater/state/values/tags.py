@@ -28,7 +28,7 @@ from typing import Any
 from headwater.state.values.codec import SCALARS
 
 MARK = "\ufdd0headwater3:"
-"""Unicode reserves its first code point for internal use. So no ASCII text is a tag."""
+"""It begins with a code point that Unicode reserves for internal use, so no ASCII text is a tag."""
 MARK_BYTES = MARK.encode()
 
 OBJECT = MARK + "object"
