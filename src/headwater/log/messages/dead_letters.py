@@ -16,23 +16,23 @@ its description.
 """
 
 _WHOLE_BYTES = 1_100_000
+"""The largest record that a letter can keep whole."""
+# How much a letter keeps of a record that it does not keep whole.
 _KEY_BYTES = 1024
 _VALUE_BYTES = 64 << 10
 _HEADERS_BYTES = 8192
+
 _REASON_CHARACTERS = 1000
 _ERASED = "(erased)"
 _SOURCE_HEADER = "headwater.source"
 _SOURCE = re.compile(rb"(-?\d{1,19}) (.+)", re.DOTALL)
+"""The value of that header: the record's timestamp, and the kind that read it."""
 
 Header = tuple[str, bytes | None]
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
-    """A record that is part of no state, and why. Fields as in ``schemas/DeadLetter.avsc``.
-
-    That of a source also has the ``kind`` that read it and the record's ``timestamp_ms``, unless an
-    older release wrote it. Both are stored as its first header.
-    """
+    """A record that is part of no state, and why. Fields as in ``schemas/DeadLetter.avsc``."""
 
     topic: str
     partition: int
@@ -46,8 +46,12 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     headers_size: int
     sha256: bytes | None
     found_at: int
+    # Only the letter of a source has these two fields, unless an older release wrote it. They are
+    # not in the schema, and are stored as the letter's first header.
     kind: str = ""
+    """The kind of agent whose source has read the record."""
     timestamp_ms: int = -1
+    """The record's timestamp."""
 
     @property
     def agent_id(self) -> str:
@@ -61,7 +65,7 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_record(self) -> bool:
-        """False if it is erased, or stands for records that Kafka had deleted."""
+        """False if the letter is erased, or stands for records that Kafka had deleted."""
         return self.value is not None or bool(self.headers) or self.timestamp_ms >= 0
 
     def of_kind(self, kind: str) -> DeadLetter:
@@ -75,9 +79,11 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def redacted(self) -> DeadLetter:
-        """A closed letter without any text. It keeps the hash, the kind and the timestamp, by which
-        a repeat is found. Every release looks for repeats only among letters that `has_record`, so
-        the value becomes empty rather than None.
+        """A closed letter without any text.
+
+        It keeps the hash, the kind and the timestamp, by which a repeated letter is recognised.
+        Every release looks for repeats only among letters with `has_record`, so the value becomes
+        empty rather than None.
         """
         value = b"" if self.has_record else None
         return msgspec.structs.replace(self, reason=_ERASED, key=None, value=value, headers=())
@@ -101,14 +107,19 @@ def dead_letter(
     headers: tuple[Header, ...] = (),
     whole: bool = False,
 ) -> DeadLetter:
-    """The dead letter for a record: the first bytes of key, value and headers, their sizes, and the
-    value's hash. With ``whole`` all bytes, if they fit into one message.
+    """Make the dead letter for a record.
+
+    The letter has the first bytes of the key, value and headers, their full sizes, and the value's
+    hash. With ``whole`` it has all bytes, if they fit into one message.
     """
     digest = None if value is None else sha256(value).digest()
-    sizes = len(key or b""), len(value or b""), _size_of(headers)
-    if not whole or sum(sizes) > _WHOLE_BYTES:
-        key = key and key[:_KEY_BYTES]
-        value, headers = value and value[:_VALUE_BYTES], _first(headers)
+    key_size = len(key or b"")
+    value_size = len(value or b"")
+    headers_size = _size_of(headers)
+    if not whole or key_size + value_size + headers_size > _WHOLE_BYTES:
+        key = _truncated(key, _KEY_BYTES)
+        value = _truncated(value, _VALUE_BYTES)
+        headers = _truncated_headers(headers)
     return DeadLetter(
         topic=topic,
         partition=partition,
@@ -117,9 +128,9 @@ def dead_letter(
         key=key,
         value=value,
         headers=headers,
-        key_size=sizes[0],
-        value_size=sizes[1],
-        headers_size=sizes[2],
+        key_size=key_size,
+        value_size=value_size,
+        headers_size=headers_size,
         sha256=digest,
         found_at=found_at,
     )
@@ -130,7 +141,8 @@ def encode_letter(letter: DeadLetter) -> bytes:
     record = msgspec.structs.asdict(letter)
     source = f"{record.pop('timestamp_ms')} {record.pop('kind')}".encode()
     added = [(_SOURCE_HEADER, source)] if letter.kind else []
-    record["headers"] = [{"name": n, "value": value} for n, value in (*added, *letter.headers)]
+    headers = (*added, *letter.headers)
+    record["headers"] = [{"name": name, "value": value} for name, value in headers]
     record["headers_size"] += _size_of(added)
     return codec("DeadLetter").encode(record)
 
@@ -138,10 +150,12 @@ def encode_letter(letter: DeadLetter) -> bytes:
 def decode_letter(value: bytes) -> DeadLetter:
     """Decode the value of a dead letter's record."""
     record = codec("DeadLetter").decode(value)
-    headers = [(each["name"], each["value"]) for each in record.pop("headers")]
-    name, first = headers[0] if headers else ("", None)
-    if name == _SOURCE_HEADER and (source := _SOURCE.fullmatch(first or b"")):
-        record["timestamp_ms"], record["kind"] = int(source[1]), source[2].decode(errors="replace")
+    headers = [(header["name"], header["value"]) for header in record.pop("headers")]
+    first_name, first_value = headers[0] if headers else ("", None)
+    if first_name == _SOURCE_HEADER and (source := _SOURCE.fullmatch(first_value or b"")):
+        timestamp_ms, kind = source.groups()
+        record["timestamp_ms"] = int(timestamp_ms)
+        record["kind"] = kind.decode(errors="replace")
         record["headers_size"] -= _size_of([headers.pop(0)])
     return DeadLetter(**record, headers=tuple(headers))
 
@@ -150,16 +164,21 @@ def _size_of(headers: Iterable[Header]) -> int:
     return sum(len(name.encode()) + len(value or b"") for name, value in headers)
 
 
-def _first(headers: Iterable[Header]) -> tuple[Header, ...]:
-    """The headers that fit into the limit, the last one cut."""
-    kept, room = [], _HEADERS_BYTES
+def _truncated(data: bytes | None, size_bytes: int) -> bytes | None:
+    return None if data is None else data[:size_bytes]
+
+
+def _truncated_headers(headers: Iterable[Header]) -> tuple[Header, ...]:
+    """The first headers, up to `_HEADERS_BYTES`. The last of them may be cut short."""
+    kept = []
+    room = _HEADERS_BYTES
     for name, value in headers:
         if room <= 0:
             break
         # A character has up to four bytes.
-        name = name if len(name) * 4 <= room else name[: room // 4]
+        name = name[: room // 4]
         room -= len(name.encode())
-        value = value and value[: max(0, room)]
+        value = _truncated(value, max(0, room))
         room -= len(value or b"")
         kept.append((name, value))
     return tuple(kept)

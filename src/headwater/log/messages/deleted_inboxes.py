@@ -1,8 +1,8 @@
-"""What a deleted inbox keeps for the undoing of its agent's deletion, and how it returns.
+"""What a deleted inbox keeps so that its agent's deletion can be undone, and how it is restored.
 
-The inbox's last version has the unread messages and the keys, and gets the agent's labels just
-before the deletion. So all of them leave the topics together with the agent's own last version.
-Only a `DeletedContent` stays, which says that there was something to bring back.
+The inbox's last version has the unread messages and the keys. The agent's labels are added to it
+just before the deletion. So retention removes all three together with the agent's own last version.
+Only a `DeletedContent` stays, which says that there was something to restore.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from headwater.log.fold import FoldedAgent
 from headwater.log.messages.inboxes import (
     DELETION_ENTRY,
+    ID_FIELD,
     LABELS_ENTRY,
     RETURNED_ENTRY,
     TRANSIENT_ENTRIES,
@@ -26,28 +27,36 @@ from headwater.state.runtime.inbox import InboxCursor
 
 
 class DeletedContent(NamedTuple):
-    """The agent was deleted at ``agent_version``, and its inbox had unread messages or labels at
-    ``inbox_version``. It is stored among the offsets of sources, which every release passes on.
+    """Says that a deleted inbox had unread messages or labels.
+
+    It is stored among the offsets of sources, which every release passes on to the next inbox.
     """
 
     agent_version: int
+    """The version at which the agent was deleted."""
     inbox_version: int
+    """The inbox's last version before its own deletion."""
 
     @classmethod
     def of(cls, inbox: FoldedAgent) -> DeletedContent | None:
-        """That of the id's last deletion that had any."""
+        """The entry of the id's last deletion that had such content; None if there was none."""
         entry = former_offsets(inbox).get(DELETION_ENTRY)
         return None if entry is None else cls(*entry)
 
 
 def deletion_entries(inbox: FoldedAgent, version: int, cursor: InboxCursor) -> dict[str, list[int]]:
     """What the DELETE of an inbox adds to its offsets, if its agent was deleted at ``version``."""
-    document, earlier = inbox.document, DeletedContent.of(inbox)
+    document = inbox.document
+    earlier = DeletedContent.of(inbox)
     created_version = document["step"]
-    if not inbox.head.exists or (earlier and earlier.agent_version > created_version):
-        return {}  # at most a stalled sender has written since the agent's deletion
+    # A stalled sender can create the inbox again after the agent's deletion. That inbox must not
+    # replace the entry for the real one.
+    is_from_stalled_sender = earlier is not None and earlier.agent_version > created_version
+    if not inbox.head.exists or is_from_stalled_sender:
+        return {}
     labelled_version, _ = document["metadata"].get(LABELS_ENTRY, (-1, None))
-    if labelled_version < created_version and not _unread_ids(document, cursor):
+    has_labels = labelled_version >= created_version
+    if not has_labels and not _unread_ids(document, cursor):
         return {}
     return {DELETION_ENTRY: list(DeletedContent(version, inbox.head.version))}
 
@@ -59,15 +68,24 @@ def kept_labels(inbox: Document, version: int) -> dict[str, str] | None:
 
 
 def returning_part(inbox: Document, cursor: InboxCursor) -> Document | None:
-    """What returns of a deleted inbox; None if it has no such messages or keys. Children's reports
-    do not: the restore has them sent again, under new keys.
+    """The part of a deleted inbox that is restored; None if that has no messages and no keys.
+
+    Children's reports are left out, because the restore has them sent again under new keys.
     """
-    unread = _unread_ids(inbox, cursor)
-    reports = {each.id for each in messages_of(inbox) if is_report(each)}
-    messages = [each for each in inbox["messages"] if each[0] in unread]
-    keys = {digest: entry for digest, entry in inbox["data"].items() if entry[0] not in reports}
-    metadata = {k: v for k, v in inbox["metadata"].items() if k not in TRANSIENT_ENTRIES}
-    return {"messages": messages, "data": keys, "metadata": metadata} if messages or keys else None
+    unread_ids = _unread_ids(inbox, cursor)
+    report_ids = {message.id for message in messages_of(inbox) if is_report(message)}
+    messages = [fields for fields in inbox["messages"] if fields[ID_FIELD] in unread_ids]
+    keys = {
+        digest: entry
+        for digest, entry in inbox["data"].items()
+        if entry[ID_FIELD] not in report_ids
+    }
+    if not messages and not keys:
+        return None
+    metadata = {
+        name: value for name, value in inbox["metadata"].items() if name not in TRANSIENT_ENTRIES
+    }
+    return {"messages": messages, "data": keys, "metadata": metadata}
 
 
 def returning_ops(agent_id: str, inbox: FoldedAgent, returning: Document, version: int) -> list[Op]:
@@ -75,9 +93,9 @@ def returning_ops(agent_id: str, inbox: FoldedAgent, returning: Document, versio
     at ``version``. Applying it again adds nothing. Messages keep their ids, and so their order.
     """
     present = inbox.document
-    messages = {each[0]: each for each in (*returning["messages"], *present["messages"])}
+    by_id = {fields[ID_FIELD]: fields for fields in (*returning["messages"], *present["messages"])}
     ops: list[Op] = [
-        (SET, ("messages",), [messages[each] for each in sorted(messages)]),
+        (SET, ("messages",), [by_id[message_id] for message_id in sorted(by_id)]),
         (SET, ("data",), returning["data"] | present["data"]),
         (SET, ("metadata", RETURNED_ENTRY), version),
     ]
@@ -92,11 +110,16 @@ def has_returned(inbox: FoldedAgent, version: int) -> bool:
 
 
 def _unread_ids(inbox: Document, cursor: InboxCursor) -> set[int]:
-    messages = messages_of(inbox)
-    return {each.id for each in messages if cursor.is_unread(each.id) and not is_report(each)}
+    """The ids of the unread messages, except for children's reports."""
+    return {
+        message.id
+        for message in messages_of(inbox)
+        if cursor.is_unread(message.id) and not is_report(message)
+    }
 
 
 def _merged(former: Any, present: Any) -> Any:
+    """Merge two values of an entry of ``metadata``. The present one wins, in a map for each key."""
     if isinstance(present, dict):
         return former | present
     return former if present is None else present

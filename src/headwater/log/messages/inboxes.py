@@ -5,23 +5,13 @@
 ``step``     the agent's version when the inbox was created
 ``messages`` the fields of each `StoredMessage`, oldest first; senders remove taken ones
 ``data``     by the digest of a key, the id and time of the message that was sent with it
-``metadata`` ``wake``: a `WakeRequest`; ``redeliver``: by id, a message's ``redelivered_at``;
-             ``reused``: True if the id had an inbox, or another life, before;
-             ``runs``: by the id of a message that asks for a run, True or its ``rerun_id``;
-             `RUN_REQUEST`: the agent's id and the newest of those ids; ``sources``: the
-             highest offset of each stream; ``traces``: by id, a message's ``trace``;
-             ``seal``: an `ExpirySeal`, which a sender has to call off before it writes;
-             ``full``: its unread messages when a waiting record last asked for a run;
-             ``reading``: the highest of its positions; ``former``: `offsets_of` its predecessor;
-             ``shift``: the agent's `SHIFT`, which senders add to the ids that they return;
-             ``digests``: by id, the `RequestDigests` of a message whose key names a request;
-             ``labels``: the agent's version and labels just before its deletion;
-             ``returned``: the version of the deletion whose undoing has brought its messages back
+``metadata`` further entries, which are described beside their names below
 ============ ==============================================================================
 
-Requests are not among the messages, where older releases would hand them to the agent.
-A deleted inbox keeps `offsets_of` itself, as JSON in the request id of its DELETE. Its entry
-`DELETION_ENTRY` is no source's; see `headwater.log.messages.deleted_inboxes`.
+An `InboxRequest` is stored in ``metadata``, because older releases would hand anything in
+``messages`` to the agent.
+
+A deleted inbox has no state. It keeps its `offsets_of` as JSON in the request id of its DELETE.
 """
 
 from __future__ import annotations
@@ -57,56 +47,110 @@ Versions never decrease, so no id is used again after a deletion or a repair.
 """
 KEYS_KEEP_MS = 24 * 3_600_000
 MAX_KEYS = 10_000
+"""An inbox remembers up to this many message keys, each for `KEYS_KEEP_MS`. Held keys stay beyond
+both limits; see `InboxChange.old_keys`.
+"""
+
+ID_FIELD = 0
+"""The index of the message's id, both in an item of ``messages`` and in an entry of ``data``."""
+_KEY_FIELD = 3
+"""The index of the message's key in an item of ``messages``."""
 
 _RESERVE = 0.25
 """The share of the limits that each group of senders may use, whatever the others have stored."""
 _REPORT_KEY = re.compile(r"child:[0-9a-f]{32}")
 _STORED_FIELDS = 6
-"""Of a `StoredMessage`; older releases refuse more. The others are in ``metadata``."""
+"""The number of a `StoredMessage`'s fields that are in ``messages``. Older releases refuse more, so
+the other fields are in ``metadata``.
+"""
 _KEY_PREFIX = INBOX_PREFIX.encode()
-_WAKE, _REDELIVER, _REUSED, _FULL = "wake", "redeliver", "reused", "full"
-_RUNS, _SOURCES, _TRACES, _SEAL = "runs", "sources", "traces", "seal"
-_READING, _FORMER, _SHIFT, _DIGESTS = "reading", "former", "shift", "digests"
 _SPARE_DIGESTS = 100
-"""So many digests of forgotten keys may stay, so that most changes need not search for them."""
-LABELS_ENTRY, RETURNED_ENTRY, DELETION_ENTRY = "labels", "returned", "last deletion"
+"""This many digests of forgotten keys may stay, so that most changes need not search for them."""
+
+# The entries of `metadata`.
+_WAKE = "wake"
+"""The newest `WakeRequest`."""
+_REDELIVER = "redeliver"
+"""By message id, the message's ``redelivered_at``."""
+_TRACES = "traces"
+"""By message id, the message's ``trace``."""
+_DIGESTS = "digests"
+"""By message id, the `RequestDigests` of a `KeyedMessage`."""
+_RUNS = "runs"
+"""By the id of a message that asks for a run, True or the message's ``rerun_id``."""
+_FULL = "full"
+"""The number of unread messages and the newest one's id, when a source last found the inbox full
+and asked for a run.
+"""
+_SOURCES = "sources"
+"""By stream, the highest offset that the inbox has received."""
+_READING = "reading"
+"""The highest `SourcePosition.reading` that the inbox has received."""
+_FORMER = "former"
+"""The `offsets_of` the id's previous inbox."""
+_REUSED = "reused"
+"""True if the id had an inbox, or another life, before."""
+_SEAL = "seal"
+"""An `ExpirySeal`. A sender has to call that expiry off before it writes."""
+_SHIFT = "shift"
+"""The agent's `SHIFT`, which senders add to the ids that they return."""
+LABELS_ENTRY = "labels"
+"""The agent's version and labels just before its deletion."""
+RETURNED_ENTRY = "returned"
+"""The version of the deletion whose undoing has brought the inbox's messages back."""
 TRANSIENT_ENTRIES = _WAKE, _SEAL, _FULL, _REUSED, _FORMER, RETURNED_ENTRY
-"""Those of ``metadata`` that do not return with the messages when a deletion is undone."""
+"""The entries that are not restored with the messages when a deletion is undone."""
+
 RUN_REQUEST = ["metadata", "headwater.run"]
-"""The path that a patch sets if it adds a message which asks for a run."""
+"""The path that a patch sets if it adds a message which asks for a run. The value is the agent's id
+and the id of the newest request.
+"""
 RUN_MARK = RUN_REQUEST[1].encode()
+"""A patch without these bytes asks for no run."""
+
+DELETION_ENTRY = "last deletion"
+"""An entry among the offsets of a deleted inbox that belongs to no source; see
+`headwater.log.messages.deleted_inboxes`.
+"""
 
 
 class SourcePosition(NamedTuple):
-    """Where a message comes from. An inbox stores none at or below the highest ``offset`` that it
-    has had of this ``stream``. The offsets of the id's deleted inboxes count too, except in a later
-    ``reading``, which is a replay, and for a message that ``is_resent``.
+    """Where in a source a message comes from.
+
+    An inbox drops a message at or below the highest offset that it has received from the stream.
+    The offsets of the id's deleted inboxes count too, with the two exceptions below.
     """
 
     stream: str
     offset: int
     reading: int = 0
+    """Rises when the source is replayed. Deleted inboxes of an earlier reading do not count."""
     is_resent: bool = False
+    """Whether the message is sent again for the id's next life. No deleted inbox counts then."""
 
     def is_among(self, offsets: Mapping[str, Sequence[int]]) -> bool:
-        """Whether an inbox with these `offsets_of` has had the message."""
+        """Whether an inbox with these `offsets_of` has already received the message."""
         reading, highest = offsets.get(self.stream, (0, -1))
         return self.offset <= highest and self.reading <= reading and not self.is_resent
 
 
 Letter = tuple[StoredMessage, SourcePosition | None]
+"""A message to send, with its position if it comes from a source."""
 
 
 class InboxReceipt(NamedTuple):
-    """The ``ids`` of the first letters, which are in the log below the offset ``until``; 0 for one
-    whose position was known. ``full`` says why the others are not. Programs see each id plus
-    ``shift``.
-    """
+    """The result of sending letters to an inbox."""
 
     ids: list[int]
+    """The ids of the letters up to the first that did not fit. A letter that was dropped as a
+    repeat of its source position has the id 0.
+    """
     full: InboxFull | None
+    """Why the remaining letters were not stored; None if there are none."""
     until: int = 0
+    """The stored letters are in the log below this offset."""
     shift: int = 0
+    """Programs see each id plus this number."""
 
     def only_id(self) -> int:
         """The stored id of a single letter. Raises :class:`InboxFull`."""
@@ -116,11 +160,12 @@ class InboxReceipt(NamedTuple):
 
 
 class KeyedMessage(StoredMessage):
-    """A caller's message whose key names one request: other content under that key is refused.
-    ``digests`` is no field, because a function's journal stores those, and older releases read it.
-    """
+    """A caller's message whose key names one request: other content under that key is refused."""
 
     digests: RequestDigests
+    """This is an attribute, and not a field of the tuple. A function's journal stores the fields,
+    and older releases must be able to read that journal.
+    """
 
     @classmethod
     def of(cls, message: StoredMessage, digests: RequestDigests) -> KeyedMessage:
@@ -131,55 +176,70 @@ class KeyedMessage(StoredMessage):
 
 
 class InboxRequest(StoredMessage):
-    """Is written like a message, but changes the inbox's ``metadata``."""
+    """A request that is sent like a message, but changes the inbox's ``metadata``.
+
+    Its ``topic`` is the name of the entry, and its ``payload`` is merged into that entry.
+    """
 
     __slots__ = ()
 
     @classmethod
+    def _of(cls, entry: str, value: Any) -> InboxRequest:
+        return cls(id=0, topic=entry, payload=pack(value), key=None, sender="", sent_at=0)
+
+    @classmethod
     def to_wake(cls, agent_version: int) -> InboxRequest:
-        """For a step that begins after the agent had this version."""
-        return cls(0, _WAKE, pack(agent_version), None, "", 0)
+        """Asks for a step that begins after the agent had this version."""
+        return cls._of(_WAKE, agent_version)
 
     @classmethod
     def to_redeliver(cls, attempts: Mapping[int, int]) -> InboxRequest:
-        """For another attempt at messages, given by id with their failed attempts."""
-        return cls(0, _REDELIVER, pack({str(k): n for k, n in attempts.items()}), None, "", 0)
+        """Asks for another attempt at messages. ``attempts`` has their failed attempts by id."""
+        by_id = {str(message_id): failed for message_id, failed in attempts.items()}
+        return cls._of(_REDELIVER, by_id)
 
     @classmethod
     def to_continue(cls, shift: int, keys: Mapping[str, Sequence[int]]) -> InboxRequest:
-        """For an agent with a new state: its `SHIFT`, and entries of a former inbox's ``data``."""
-        return cls(0, _SHIFT, pack([shift, dict(keys)]), None, "", 0)
+        """Stores the `SHIFT` of an agent with a new state, and ``keys`` from the ``data`` of a
+        former inbox.
+        """
+        return cls._of(_SHIFT, [shift, dict(keys)])
 
     @classmethod
     def to_keep_labels(cls, agent_version: int, labels: Mapping[str, str]) -> InboxRequest:
-        """For an agent that is about to be deleted at this version."""
-        return cls(0, LABELS_ENTRY, pack([agent_version, dict(labels)]), None, "", 0)
+        """Stores the labels of an agent that is about to be deleted at this version."""
+        return cls._of(LABELS_ENTRY, [agent_version, dict(labels)])
 
 
 @lru_cache(1 << 14)
 def inbox_id(agent_id: str, partitions: int) -> str:
-    """The id of an agent's inbox. It is in the agent's partition, so that every copy of the log
-    that has the taking of a message also has the message.
+    """The id of an agent's inbox: the first of a numbered series that is in the agent's partition.
+
+    So every copy of the log in which the agent takes a message also contains that message.
     """
     key = agent_id.encode()
-    digest, partition = _digest(agent_id), partition_of(key, partitions)
+    digest = _digest(agent_id)
+    partition = partition_of(key, partitions)
     names = (f"{INBOX_PREFIX}{digest}:{number}" for number in count())
     uncached = partition_of.__wrapped__  # these names would displace the agents in its cache
     return next(name for name in names if uncached(name.encode(), partitions) == partition)
 
 
 def is_inbox(name: str | bytes) -> bool:
-    """Whether an id, or the key of a record, is that of an inbox."""
+    """Whether an id, or the key of a record, belongs to an inbox."""
     return name.startswith(INBOX_PREFIX) if isinstance(name, str) else name.startswith(_KEY_PREFIX)
 
 
 def messages_of(inbox: Document) -> list[StoredMessage]:
-    """All messages that an inbox holds."""
+    """All messages that an inbox holds, including their fields that are stored in ``metadata``."""
     messages = list(starmap(StoredMessage, inbox["messages"]))
     if traces := inbox["metadata"].get(_TRACES):
-        messages = [each._replace(trace=traces.get(str(each.id), "")) for each in messages]
+        messages = [message._replace(trace=traces.get(str(message.id), "")) for message in messages]
     if redelivered := inbox["metadata"].get(_REDELIVER):
-        return [each._replace(redelivered_at=redelivered.get(str(each.id), 0)) for each in messages]
+        messages = [
+            message._replace(redelivered_at=redelivered.get(str(message.id), 0))
+            for message in messages
+        ]
     return messages
 
 
@@ -191,11 +251,16 @@ def wake_of(inbox: Document) -> WakeRequest:
 def run_requests(inbox: Document) -> list[StoredMessage]:
     """The messages that were sent with a start, or redelivered. Some may have been taken."""
     runs = inbox["metadata"].get(_RUNS)
-    return [
-        each if run is True else each._replace(rerun_id=run)
-        for each in (messages_of(inbox) if runs else ())
-        if (run := runs.get(str(each.id)))
-    ]
+    if not runs:
+        return []
+    requests = []
+    for message in messages_of(inbox):
+        run = runs.get(str(message.id))
+        if run is True:
+            requests.append(message)
+        elif run:
+            requests.append(message._replace(rerun_id=run))
+    return requests
 
 
 def seal_of(inbox: Document) -> ExpirySeal | None:
@@ -205,7 +270,7 @@ def seal_of(inbox: Document) -> ExpirySeal | None:
 
 
 def run_request_in(ops: Iterable[Op]) -> tuple[str, int] | None:
-    """If a patch adds messages that ask for a run: their agent, and the id of the newest."""
+    """The agent's id and the newest request's id, if a patch of an inbox asks for a run."""
     for op in ops:
         match op:
             case (code, path, [str(agent_id), int(newest)]) if (code, path) == (SET, RUN_REQUEST):
@@ -215,27 +280,31 @@ def run_request_in(ops: Iterable[Op]) -> tuple[str, int] | None:
 
 def id_of_key(inbox: Document, key: str) -> int | None:
     """The id of the message that was sent with a key, if the inbox still knows it."""
-    if known := inbox["data"].get(_digest(key)):
-        return int(known[0])
-    return next((each[0] for each in inbox["messages"] if each[3] == key), None)
+    if remembered := inbox["data"].get(_digest(key)):
+        return int(remembered[ID_FIELD])
+    ids = (fields[ID_FIELD] for fields in inbox["messages"] if fields[_KEY_FIELD] == key)
+    return next(ids, None)
 
 
 def digests_of(inbox: Document, message_id: int) -> RequestDigests | None:
-    """None unless it is a `KeyedMessage`; sources, Headwater and older releases store none."""
+    """The digests of a `KeyedMessage`. Messages from sources, from Headwater itself and from older
+    releases have none.
+    """
     entry = inbox["metadata"].get(_DIGESTS, {}).get(str(message_id))
     return None if entry is None else RequestDigests(*entry[:2])
 
 
 def key_entries(keys: Iterable[str], message_id: int, sent_at: int) -> dict[str, list[int]]:
-    """The entries of ``data`` by which an inbox takes these keys as sent."""
+    """The entries of ``data`` that make an inbox treat these keys as already sent."""
     return {_digest(key): [message_id, sent_at] for key in keys}
 
 
 def least_inbox_version(runtime: Mapping[str, Any]) -> int:
-    """The version that an inbox has had at least, by the ids in its agent's runtime entries."""
+    """A lower bound for an inbox's version, derived from the ids in its agent's runtime entries."""
     cursor = InboxCursor.of(runtime)
     highest: int = max(cursor.last, runtime.get(REOPENED, 0), *cursor.attempts)
     woken: int = runtime.get(NEXT, {}).get("woken", 0)
+    # A message's id is a version times `MAX_BATCH`, plus less than that. A wake's id is a version.
     return max(highest // MAX_BATCH, woken)
 
 
@@ -245,24 +314,28 @@ def predates(inbox: FoldedAgent, version: int) -> bool:
 
 
 def offsets_of(inbox: FoldedAgent) -> dict[str, list[int]]:
-    """By stream, the reading and the highest offset that an inbox or its predecessors have had."""
+    """By stream, the reading and the highest offset that an inbox or its predecessors received."""
     metadata = inbox.document["metadata"]
-    own = {name: [metadata.get(_READING, 0), at] for name, at in metadata.get(_SOURCES, {}).items()}
+    reading = metadata.get(_READING, 0)
+    own = {stream: [reading, offset] for stream, offset in metadata.get(_SOURCES, {}).items()}
     return former_offsets(inbox) | own
 
 
 def former_offsets(inbox: FoldedAgent) -> dict[str, list[int]]:
-    """:func:`offsets_of` the last deleted inbox with this id."""
-    if inbox.head.deleted and (kept := inbox.head.request_id or "").startswith("{"):
-        return msgspec.json.decode(kept, type=dict[str, list[int]])
+    """The :func:`offsets_of` the last deleted inbox with this id."""
+    request_id = inbox.head.request_id or ""
+    if inbox.head.deleted and request_id.startswith("{"):  # see `kept_by_deletion`
+        return msgspec.json.decode(request_id, type=dict[str, list[int]])
     return dict(inbox.document["metadata"].get(_FORMER, ()))
 
 
 def kept_by_deletion(
     inbox: FoldedAgent, *, is_lost: bool = False, more: Mapping[str, list[int]] | None = None
 ) -> str | None:
-    """The request id for the inbox's DELETE, with ``more`` entries. If its agent ``is_lost``, its
-    records may return.
+    """The request id for an inbox's DELETE: its offsets as JSON, with ``more`` entries.
+
+    If the agent ``is_lost``, the inbox's own offsets are left out, so that its records can be
+    delivered again.
     """
     offsets = former_offsets(inbox) if is_lost else offsets_of(inbox)
     offsets.update(more or {})
@@ -270,7 +343,7 @@ def kept_by_deletion(
 
 
 def raise_position(inbox: Document, position: SourcePosition) -> None:
-    """Change an inbox as if it had had all records up to this one."""
+    """Change an inbox's state as if it had received all records of a stream up to ``position``."""
     metadata = inbox["metadata"]
     if position.offset > metadata.get(_SOURCES, {}).get(position.stream, -1):
         metadata.setdefault(_SOURCES, {})[position.stream] = position.offset
@@ -281,12 +354,16 @@ def withdraw_messages(
     inbox: Document, ids: Collection[int], streams: Iterable[str], before: Document
 ) -> None:
     """Remove messages and their keys, and return their streams to the offsets in ``before``."""
-    inbox["messages"] = [each for each in inbox["messages"] if each[0] not in ids]
-    inbox["data"] = {digest: each for digest, each in inbox["data"].items() if each[0] not in ids}
-    offsets, earlier = (each["metadata"].get(_SOURCES, {}) for each in (inbox, before))
+    inbox["messages"] = [fields for fields in inbox["messages"] if fields[ID_FIELD] not in ids]
+    inbox["data"] = {
+        digest: entry for digest, entry in inbox["data"].items() if entry[ID_FIELD] not in ids
+    }
+    offsets = inbox["metadata"].get(_SOURCES, {})
+    earlier_offsets = before["metadata"].get(_SOURCES, {})
     for stream in streams:
         offsets.pop(stream, None)
-        offsets |= {stream: earlier[stream]} if stream in earlier else {}
+        if stream in earlier_offsets:
+            offsets[stream] = earlier_offsets[stream]
 
 
 def inherit_offsets(inbox: FoldedAgent) -> None:
@@ -296,12 +373,14 @@ def inherit_offsets(inbox: FoldedAgent) -> None:
 
 
 def resent(letters: Sequence[Letter], receipt: InboxReceipt) -> list[Letter]:
-    """The letters for a new life, after they were stored for an agent that was deleted already."""
+    """The letters to send to an id's next life, after they were stored for a deleted agent."""
     stored = {index for index, message_id in enumerate(receipt.ids) if message_id}
-    return [
-        (message, position and position._replace(is_resent=index in stored))
-        for index, (message, position) in enumerate(letters)
-    ]
+    again: list[Letter] = []
+    for index, (message, position) in enumerate(letters):
+        if position is not None:
+            position = position._replace(is_resent=index in stored)
+        again.append((message, position))
+    return again
 
 
 def may_be_successors(inbox: FoldedAgent) -> bool:
@@ -315,12 +394,12 @@ def has_key(inbox: Document, key: str) -> bool:
 
 
 def is_report(message: StoredMessage) -> bool:
-    """Whether it is a child's report to its parent."""
+    """Whether a message is a child's report to its parent."""
     return _REPORT_KEY.match(message.key or "") is not None
 
 
 def first_ops(agent_id: str, inbox: FoldedAgent, agent_version: int) -> list[Op]:
-    """What a patch sets if it creates the inbox; nothing if that exists."""
+    """The operations that create an inbox; none if it exists already."""
     if inbox.document["session_id"]:
         return []
     fields = {"session_id": "inbox", "status": "inbox", "task": agent_id, "step": agent_version}
@@ -333,9 +412,12 @@ def first_ops(agent_id: str, inbox: FoldedAgent, agent_version: int) -> list[Op]
 
 
 def agent_of_inbox(ops: Iterable[Op]) -> str | None:
-    """The agent that an inbox's first patch names."""
-    names = (op[2] for op in ops if type(op) is tuple and op[:2] == (SET, ["task"]) and op[2:])
-    return next((name for name in names if type(name) is str), None)
+    """The agent that an inbox's first patch names; see :func:`first_ops`."""
+    for op in ops:
+        sets_task = type(op) is tuple and op[:2] == (SET, ["task"]) and len(op) > 2
+        if sets_task and type(agent_id := op[2]) is str:
+            return agent_id
+    return None
 
 
 class InboxLimits(NamedTuple):
@@ -353,17 +435,21 @@ class AgentNeeds(NamedTuple):
 
     @classmethod
     def of(cls, agent: Document, inbox: Document) -> AgentNeeds:
-        """Those of an agent with this state and inbox."""
+        """The needs of an agent with this state and inbox."""
         runtime = runtime_of(agent)
-        if outcome_of(agent) is None or CANCELLED in runtime:
+        can_be_reopened = outcome_of(agent) is not None and CANCELLED not in runtime
+        if not can_be_reopened:
             return cls(runtime.get(NEXT, {}).get("topics") or ())
         return cls(run=not reopening_message(agent, run_requests(inbox)))
 
 
 class InboxChange:
-    """The operations that add messages to an inbox, which itself is not changed. They also remove
-    the messages that ``cursor`` has taken, and old keys that are not ``held``. Both are from one
-    state of the agent; an old one only removes fewer. ``needs`` matter only to a full inbox.
+    """Collects messages and requests for an inbox, and builds their patch. ``inbox`` is not
+    changed.
+
+    The patch also removes the messages that ``cursor`` has taken, and the old keys that are not
+    ``held``. Both must come from the same state of the agent. An outdated state is safe, and only
+    removes less. ``needs`` matters only if the inbox is full.
     """
 
     def __init__(
@@ -377,37 +463,61 @@ class InboxChange:
         self._needs = needs or AgentNeeds()
         self._agent_id = agent_id
         self._inbox = inbox
-        self._cursor, self._held = cursor, held or HeldKeys()
+        self._cursor = cursor
+        self._held = held or HeldKeys()
+
+        # What the inbox has before this change.
         stored = messages_of(inbox.document)
-        unread = [each for each in stored if cursor.is_unread(each.id)]
-        taken = (each for each in stored if not cursor.is_unread(each.id))
-        self._taken_keys = {m.key: m.id for m in taken if m.key and self._held.includes(m.id)}
-        self._returned_keys: dict[str, list[int]] = {}
-        self._digests: dict[str, list[bytes]] = {}
-        self._keys = {each.key: each.id for each in unread}
+        self._unread = [message for message in stored if cursor.is_unread(message.id)]
+        taken = (message for message in stored if not cursor.is_unread(message.id))
+        self._taken_keys = {
+            message.key: message.id
+            for message in taken
+            if message.key and self._held.includes(message.id)
+        }
+        """The held keys of taken messages, each with its id. They must outlast the messages."""
+        self._former = former_offsets(inbox)
+
+        # What it has after this change. These grow with each added message.
+        self._keys = {message.key: message.id for message in self._unread}
+        """By key, the ids of the unread, held and added messages."""
         self._keys.update(self._taken_keys.items())
-        self._unread = unread
-        self._topics = {_topic_in(each) for each in inbox.document["metadata"].get(_SOURCES, ())}
+        streams = inbox.document["metadata"].get(_SOURCES, ())
+        self._source_topics = {_topic_in(stream) for stream in streams}
+        self.count = len(self._unread)
+        """The number of unread messages."""
+        self.size_bytes = sum(len(message.payload) for message in self._unread)
+        """The total size of their payloads."""
+
+        # What this change adds.
         self._added: list[StoredMessage] = []
+        self._used_ids = 0
+        """How many of the change's `MAX_BATCH` ids are assigned, to messages or to run requests."""
         self._requests: dict[str, Any] = {}
+        """By name, the entries of ``metadata`` that are replaced as a whole."""
+        self._returned_keys: dict[str, list[int]] = {}
+        """Entries of ``data`` from a former inbox; see `InboxRequest.to_continue`."""
+        self._digests: dict[str, list[bytes]] = {}
         self._runs: dict[str, int] = {}
-        self._used_ids = self._newest_run = 0
+        self._newest_run = 0
         self._positions: dict[str, int] = {}
-        self._former, self._reading = former_offsets(inbox), 0
-        self.count = len(unread)
-        self.size_bytes = sum(len(each.payload) for each in unread)
+        """By stream, the highest added offset."""
+        self._reading = 0
 
     def add(
         self, message: StoredMessage, limits: InboxLimits | None, released: Collection[int] = ()
     ) -> int | InboxFull:
-        """The id that the message gets, or that an earlier one with its key has, unless that one is
-        ``released``. Raises :class:`KeyReused`.
+        """Add a message, and return its id. If it does not fit, return the error.
+
+        If an earlier message has the same key, this adds nothing and returns that message's id,
+        unless the id is ``released``. Raises :class:`KeyReused`.
         """
         if isinstance(message, InboxRequest):
-            return self._request(message.topic, unpack(message.payload))
-        if (known := self.sent_before(message, released)) is not None:
-            self._check_same(message, known)
-            return known
+            return self._merge_request(message.topic, unpack(message.payload))
+        first_id = self.sent_before(message, released)
+        if first_id is not None:
+            self._check_same_request(message, first_id)
+            return first_id
         size_bytes = self.size_bytes + len(message.payload)
         if limits and not self._has_room(message, limits):
             return InboxFull(
@@ -421,13 +531,17 @@ class InboxChange:
         self._keys[message.key] = message_id
         if isinstance(message, KeyedMessage):
             self._digests[str(message_id)] = list(message.digests)
-        self.count, self.size_bytes = self.count + 1, size_bytes
+        self.count += 1
+        self.size_bytes = size_bytes
         return message_id
 
-    def _check_same(self, message: StoredMessage, first_id: int) -> None:
+    def _check_same_request(self, message: StoredMessage, first_id: int) -> None:
+        """Raise :class:`KeyReused` if a message differs from the first one with its key."""
         added = self._digests.get(str(first_id))
         first = RequestDigests(*added) if added else digests_of(self._inbox.document, first_id)
-        if isinstance(message, KeyedMessage) and first and not first.matches(message.digests):
+        if not isinstance(message, KeyedMessage) or first is None:
+            return  # without digests on both sides, nothing can be compared
+        if not first.matches(message.digests):
             shown_id = first_id + self._inbox.document["metadata"].get(_SHIFT, 0)
             raise KeyReused(
                 f"agent {self._agent_id!r}: this key was used for message {shown_id}, which has "
@@ -436,36 +550,49 @@ class InboxChange:
             )
 
     def _has_room(self, message: StoredMessage, limits: InboxLimits) -> bool:
+        """Whether the inbox accepts a message. One sender must not be able to lock out the others,
+        so some messages may exceed the limits.
+        """
         size_bytes = len(message.payload)
         if self.count < limits.messages and self.size_bytes + size_bytes <= limits.size_bytes:
             return True
-        held, group = self._unread + self._added, self._group_of(message)
-        if message.topic in self._needs.topics and all(m.topic != message.topic for m in held):
+        all_unread = self._unread + self._added
+        group = self._group_of(message)
+        # The first message that ends the agent's wait always fits.
+        is_awaited = message.topic in self._needs.topics
+        if is_awaited and all(other.topic != message.topic for other in all_unread):
             return True
-        own = [len(each.payload) for each in held if self._group_of(each) == group]
-        return not own or (
-            len(own) < limits.messages * _RESERVE
-            and sum(own) + size_bytes <= limits.size_bytes * _RESERVE
+        # So does the first message of each group. Further ones must fit into the group's reserve.
+        group_sizes = [len(other.payload) for other in all_unread if self._group_of(other) == group]
+        if not group_sizes:
+            return True
+        return (
+            len(group_sizes) < limits.messages * _RESERVE
+            and sum(group_sizes) + size_bytes <= limits.size_bytes * _RESERVE
         )
 
     def _group_of(self, message: StoredMessage) -> str:
-        """Each source is a group of senders, the children are one, and all others are one."""
-        if "]@" in message.sender and (topic := _topic_in(message.sender)) in self._topics:
-            return topic
+        """The sender's group: one for each source, one for all children, and one for the rest."""
+        if "]@" in message.sender:  # a source's record has a sender such as `tickets[3]@1234`
+            topic = _topic_in(message.sender)
+            if topic in self._source_topics:
+                return topic
         return "!children" if is_report(message) else ""
 
-    def _ask_without_message(self, *, is_of_source: bool) -> None:
-        """Reopen a finished agent, so that it makes room. A source tries again without end, and so
+    def _ask_for_room(self, *, is_of_source: bool) -> None:
+        """Ask for a run without adding a message, so that a finished agent empties its full inbox.
+
+        The request is attached to the oldest unread message. A source retries without end, so it
         asks again only when the unread messages have changed.
         """
         oldest = next(self._cursor.select(self._unread, ()), None)
         if oldest is None or self._runs or not self._needs.run:
             return
         if is_of_source:
-            unread = [len(self._unread), self._unread[-1].id]
-            if unread == self._inbox.document["metadata"].get(_FULL):
+            count_and_newest_id = [len(self._unread), self._unread[-1].id]
+            if count_and_newest_id == self._inbox.document["metadata"].get(_FULL):
                 return
-            self._requests[_FULL] = unread
+            self._requests[_FULL] = count_and_newest_id
         self._runs[str(oldest.id)] = self._newest_run = self._next_id()
 
     def _next_id(self) -> int:
@@ -484,66 +611,87 @@ class InboxChange:
         """Add letters in order, until one finds the inbox full."""
         ids: list[int] = []
         for message, position in letters:
-            if position is not None and self._is_repeat(position):
-                ids.append(0)
-                continue
             if position is not None:
-                self._topics.add(_topic_in(position.stream))
-            count = len(self._added)
-            if isinstance(message_id := self.add(message, limits, released), InboxFull):
+                if self._is_repeat(position):
+                    ids.append(0)
+                    continue
+                self._source_topics.add(_topic_in(position.stream))
+            added_before = len(self._added)
+            id_or_error = self.add(message, limits, released)
+            if isinstance(id_or_error, InboxFull):
                 if asks_run:
-                    self._ask_without_message(is_of_source=position is not None)
-                return InboxReceipt(ids, message_id)
+                    self._ask_for_room(is_of_source=position is not None)
+                return InboxReceipt(ids, full=id_or_error)
+            message_id = id_or_error
             ids.append(message_id)
-            if asks_run and len(self._added) > count:
-                self._runs[str(message_id)], self._newest_run = True, message_id
+            is_new = len(self._added) > added_before
+            if asks_run and is_new:
+                self._runs[str(message_id)] = True
+                self._newest_run = message_id
             elif asks_run and isinstance(message, InboxRequest):
-                (redelivered,) = unpack(message.payload)
-                self._runs[redelivered] = self._newest_run = self._next_id()
+                # A redelivered message keeps its id, so its request for a run needs a new one.
+                (redelivered_id,) = unpack(message.payload)
+                self._runs[redelivered_id] = self._newest_run = self._next_id()
             if position is not None:
                 self._positions[position.stream] = position.offset
                 self._reading = max(self._reading, position.reading)
-        return InboxReceipt(ids, None, shift=self._inbox.document["metadata"].get(_SHIFT, 0))
+        return InboxReceipt(ids, full=None, shift=self._inbox.document["metadata"].get(_SHIFT, 0))
 
     def _is_repeat(self, position: SourcePosition) -> bool:
+        """Whether this change, the inbox or a predecessor has already received this record."""
         stored: int = self._inbox.document["metadata"].get(_SOURCES, {}).get(position.stream, -1)
         highest = self._positions.get(position.stream, stored)
         return position.offset <= highest or position.is_among(self._former)
 
-    def _request(self, name: str, value: Any) -> int:
-        """Merge a request with those before it, so that a late one undoes none."""
+    def _merge_request(self, name: str, value: Any) -> int:
+        """Merge an `InboxRequest` into its entry, so that a late request undoes no earlier one.
+
+        Returns the request's id, which is the inbox's version after this change.
+        """
         request_id = self._inbox.head.version + 1
         before = self._requests.get(name) or self._inbox.document["metadata"].get(name)
         if name == _WAKE:
-            self._requests[name] = [request_id, max(value, before[1] if before else 0)]
+            earlier_version = WakeRequest(*before).version if before else 0
+            self._requests[name] = [request_id, max(value, earlier_version)]
         elif name == _SHIFT:
-            self._requests[name] = max(value[0], before or 0)
-            self._returned_keys |= value[1]
+            shift, keys = value
+            self._requests[name] = max(shift, before or 0)
+            self._returned_keys |= keys
         elif name == LABELS_ENTRY:
-            self._requests[name] = value if not before or value[0] >= before[0] else before
+            # Both are the agent's version and its labels.
+            is_newest = not before or value[0] >= before[0]
+            self._requests[name] = value if is_newest else before
         else:
-            merged = sorted([*(before or {}).items(), *value.items()])
-            self._requests[name] = {k: n for k, n in merged if self._cursor.is_unread(int(k))}
+            # A redelivery. Sorting lets the higher number of attempts win for each message.
+            redeliveries = sorted([*(before or {}).items(), *value.items()])
+            self._requests[name] = {
+                message_id: attempts
+                for message_id, attempts in redeliveries
+                if self._cursor.is_unread(int(message_id))
+            }
         return request_id
 
     def sent_before(self, message: StoredMessage, released: Collection[int]) -> int | None:
-        """The id of an earlier message with its key, unless that one is ``released``."""
+        """The id of an earlier message with the same key, unless that id is ``released``."""
         if message.key is None:
             return None
-        known = self._inbox.document["data"].get(_digest(message.key))
-        found: int | None = known[0] if known else self._keys.get(message.key)
-        if found in released:
-            return next((each.id for each in self._added if each.key == message.key), None)
-        return found
+        remembered = self._inbox.document["data"].get(_digest(message.key))
+        first_id: int | None = remembered[ID_FIELD] if remembered else self._keys.get(message.key)
+        if first_id in released:
+            # The key is free again, but this change may already have used it.
+            return next((added.id for added in self._added if added.key == message.key), None)
+        return first_id
 
     def ops(self, agent_version: int = 0, seal: ExpirySeal | None = None) -> list[Op]:
         """The patch; empty if nothing was added. It replaces or removes an earlier seal."""
-        if not (self._added or self._requests or self._positions or self._runs or seal):
+        has_additions = self._added or self._requests or self._positions or self._runs
+        if not has_additions and seal is None:
             return []
-        ops = self._without_taken() + self._key_ops() + self._digest_ops()
+        ops = self._remove_taken_ops() + self._key_ops() + self._digest_ops()
         ops += [(SET, ("metadata", name), value) for name, value in self._requests.items()]
-        ops += self._entries_set(_SOURCES, self._positions) + self._run_ops()
-        ops += self._by_id(_TRACES, {str(m.id): m.trace for m in self._added if m.trace})
+        ops += self._set_entry_ops(_SOURCES, self._positions) + self._run_ops()
+        traces = {str(message.id): message.trace for message in self._added if message.trace}
+        ops += self._per_message_ops(_TRACES, traces)
         if self._reading > self._inbox.document["metadata"].get(_READING, 0):
             ops.append((SET, ("metadata", _READING), self._reading))
         if seal is not None:
@@ -557,74 +705,113 @@ class InboxChange:
                 ops.append((SET, ("data", _digest(message.key)), [message.id, message.sent_at]))
         return ops
 
-    def _entries_set(self, name: str, entries: Mapping[str, Any]) -> list[Op]:
+    def _set_entry_ops(self, name: str, entries: Mapping[str, Any]) -> list[Op]:
+        """The operations that add ``entries`` to a map in ``metadata``, or create that map."""
         if entries and name not in self._inbox.document["metadata"]:
             return [(SET, ("metadata", name), dict(entries))]
         return [(SET, ("metadata", name, key), value) for key, value in entries.items()]
 
-    def _by_id(self, name: str, added: Mapping[str, Any]) -> list[Op]:
-        """Add entries about messages, and remove those about taken ones."""
-        known = self._inbox.document["metadata"].get(name, ())
-        kept = {str(each.id) for each in self._unread} if known else set()
-        ops: list[Op] = [(REMOVE, ("metadata", name, each)) for each in known if each not in kept]
-        return ops + self._entries_set(name, added)
+    def _per_message_ops(self, name: str, added: Mapping[str, Any]) -> list[Op]:
+        """Update a map by message id in ``metadata``: add entries, and remove taken messages'."""
+        stored = self._inbox.document["metadata"].get(name, ())
+        unread_ids = {str(message.id) for message in self._unread} if stored else set()
+        removals: list[Op] = [
+            (REMOVE, ("metadata", name, message_id))
+            for message_id in stored
+            if message_id not in unread_ids
+        ]
+        return removals + self._set_entry_ops(name, added)
 
     def _run_ops(self) -> list[Op]:
-        ops = self._by_id(_RUNS, self._runs)
+        ops = self._per_message_ops(_RUNS, self._runs)
         if self._runs:
             ops.append((SET, tuple(RUN_REQUEST), [self._agent_id, self._newest_run]))
         return ops
 
-    def _without_taken(self) -> list[Op]:
+    def _remove_taken_ops(self) -> list[Op]:
+        """One SPLICE for each stretch of consecutive taken messages."""
         ops: list[Op] = []
-        index, stored = 0, self._inbox.document["messages"]
-        for unread, run in groupby(self._cursor.is_unread(each[0]) for each in stored):
-            length = len(list(run))
-            if unread:
+        stored = self._inbox.document["messages"]
+        are_unread = (self._cursor.is_unread(fields[ID_FIELD]) for fields in stored)
+        index = 0  # in the list as the earlier splices leave it
+        for is_unread, stretch in groupby(are_unread):
+            length = len(list(stretch))
+            if is_unread:
                 index += length
             else:
                 ops.append((SPLICE, ("messages",), index, length, []))
         return ops
 
     def _key_ops(self) -> list[Op]:
-        """Remove the old keys. A held key that only its message had is stored when that goes."""
-        keys, now_ms = self._inbox.document["data"], self._added[0].sent_at if self._added else 0
-        gone = dict.fromkeys(digest for digest, is_held in self.old_keys().items() if not is_held)
-        gone |= {d: None for m in self._added if m.key and (d := _digest(m.key)) in keys}
-        kept = self._returned_keys | {_digest(k): [n, now_ms] for k, n in self._taken_keys.items()}
-        ops: list[Op] = [(REMOVE, ("data", digest)) for digest in gone]
-        return ops + [(SET, ("data", d), entry) for d, entry in kept.items() if d not in keys]
+        """Remove the old keys from ``data``, and add the keys that would otherwise be lost."""
+        stored = self._inbox.document["data"]
+        removed = {digest: None for digest, is_held in self.old_keys().items() if not is_held}
+        # `old_keys` relies on the order of `data`, so a reused key must move to the end.
+        for message in self._added:
+            if message.key and (digest := _digest(message.key)) in stored:
+                removed[digest] = None
+        ops: list[Op] = [(REMOVE, ("data", digest)) for digest in removed]
+
+        # A held key may be stored only in its message, which this change removes.
+        now_ms = self._added[0].sent_at if self._added else 0
+        held = {_digest(key): [message_id, now_ms] for key, message_id in self._taken_keys.items()}
+        for digest, entry in (self._returned_keys | held).items():
+            if digest not in stored:
+                ops.append((SET, ("data", digest), entry))
+        return ops
 
     def _digest_ops(self) -> list[Op]:
-        """Add the new digests, and at times remove those whose key and message are gone. Older
-        releases remove keys too, and leave the digests.
+        """Add the new digests, and occasionally remove the ones whose key and message are gone.
+
+        Digests cannot simply be removed with their keys, since older releases remove only the keys.
         """
-        inbox, ops = self._inbox.document, list[Op]()
-        known = inbox["metadata"].get(_DIGESTS, ())
-        if len(known) > len(inbox["data"]) + len(inbox["messages"]) + _SPARE_DIGESTS:
-            kept = {str(each[0]) for each in (*inbox["data"].values(), *inbox["messages"])}
-            ops = [(REMOVE, ("metadata", _DIGESTS, each)) for each in known if each not in kept]
-        return ops + self._entries_set(_DIGESTS, self._digests)
+        inbox = self._inbox.document
+        stored = inbox["metadata"].get(_DIGESTS, ())
+        removals: list[Op] = []
+        if len(stored) > len(inbox["data"]) + len(inbox["messages"]) + _SPARE_DIGESTS:
+            used_ids = {
+                str(item[ID_FIELD]) for item in (*inbox["data"].values(), *inbox["messages"])
+            }
+            removals = [
+                (REMOVE, ("metadata", _DIGESTS, message_id))
+                for message_id in stored
+                if message_id not in used_ids
+            ]
+        return removals + self._set_entry_ops(_DIGESTS, self._digests)
 
     def old_keys(self) -> dict[str, bool]:
-        """By digest, the keys that are past their time or number, and whether each is held."""
-        keys, old = self._inbox.document["data"], dict[str, bool]()
-        surplus = len(keys) + sum(each.key is not None for each in self._added) - MAX_KEYS
-        for digest, (id_, sent_at) in keys.items() if self._added else ():
+        """The digests of the keys beyond `KEYS_KEEP_MS` or `MAX_KEYS`, each with whether it is
+        held. A held key must stay nevertheless.
+        """
+        if not self._added:  # only a new message supplies the time
+            return {}
+        keys = self._inbox.document["data"]
+        keep_from_ms = self._added[0].sent_at - KEYS_KEEP_MS
+        added_keys = sum(1 for message in self._added if message.key is not None)
+        surplus = len(keys) + added_keys - MAX_KEYS
+        old: dict[str, bool] = {}
+        for digest, (message_id, sent_at) in keys.items():  # oldest first
             has_room = len(old) >= surplus
-            if has_room and sent_at >= self._added[0].sent_at - KEYS_KEEP_MS:
+            if has_room and sent_at >= keep_from_ms:
                 break
-            is_open = self._cursor.is_unread(id_) and id_ not in self._unread_sends
-            old[digest] = is_open or self._held.includes(id_, has_room=has_room)
+            is_unread_call = (
+                self._cursor.is_unread(message_id) and message_id not in self._unread_sends
+            )
+            old[digest] = is_unread_call or self._held.includes(message_id, has_room=has_room)
         return old
 
     @cached_property
     def _unread_sends(self) -> set[int]:
-        """These messages keep their own keys. Calls do not rely on that: older releases drop it."""
-        return {each.id for each in self._unread if each.sender != CALLER}
+        """The ids of the unread messages that are not calls.
+
+        Their keys may leave ``data``, because each message contains its key. A call cannot rely on
+        that, since an older release removes a taken message without storing its key.
+        """
+        return {message.id for message in self._unread if message.sender != CALLER}
 
 
 def _topic_in(place: str) -> str:
+    """The topic in the name of a stream or a record, such as ``tickets[3]@1234``."""
     return place.partition("[")[0]
 
 

@@ -6,8 +6,8 @@
 ``paused_until`` no permit is granted before this time
 ================ ==========================================================================
 
-Times are in ms since 1970. The ids are among those of inboxes, which every release leaves out of
-listings and expiry (docs/decisions/messages.md).
+Times are in ms since 1970. The ids of these states have the prefix of inboxes, which every release
+leaves out of listings and expiry (docs/decisions/messages.md).
 """
 
 from __future__ import annotations
@@ -27,11 +27,14 @@ LIMIT_PREFIX = f"{INBOX_PREFIX}limit:"
 ANY_NUMBER = 2**31 - 1
 """The concurrency of a kind that is limited only by label."""
 BY_TIME = -1
-"""In place of the version in an arrival: the queue is ordered by the times alone."""
+"""Replaces the version in `QueueEntry.arrival`. One such entry orders its whole queue by time."""
 
 _STATES_FOR_KEYS = 16
-_STARTS_KEPT = 50
-"""Starts within this fraction of a period are stored as one, with the time of the last."""
+"""A limit's keys are sharded across this many states, since every id stays in the index."""
+_BUCKETS_PER_PERIOD = 50
+"""Starts in the same bucket of a period are stored as one item, with the time of the last."""
+# The fields of an item of `starts`.
+_AT_MS, _COUNT, _PERIOD_MS = range(3)
 
 
 class QueueAddress(NamedTuple):
@@ -46,14 +49,19 @@ def limit_address(name: str, key: str | None = None) -> QueueAddress:
     if key is None:
         return QueueAddress(prefixed_id(f"{LIMIT_PREFIX}all:", name), "")
     digest = sha256(key.encode()).digest()
-    number = digest[-1] % _STATES_FOR_KEYS
-    return QueueAddress(prefixed_id(f"{LIMIT_PREFIX}{number}:", name), digest[:12].hex())
+    shard = digest[-1] % _STATES_FOR_KEYS
+    return QueueAddress(prefixed_id(f"{LIMIT_PREFIX}{shard}:", name), digest[:12].hex())
 
 
 def limit_name(state_id: str) -> tuple[str, bool] | None:
-    """The limit of a state, and whether that has its keys; None for the state of a kind."""
-    part, _, name = state_id.removeprefix(LIMIT_PREFIX).partition(":")
-    return None if part == "kind" else (name, part != "all")
+    """The name of the limit that a state belongs to, and whether the state is a shard of its keys.
+    None for the state of a kind.
+    """
+    scope, _, name = state_id.removeprefix(LIMIT_PREFIX).partition(":")
+    if scope == "kind":
+        return None
+    is_shard = scope != "all"
+    return name, is_shard
 
 
 def kind_address(kind: str) -> QueueAddress:
@@ -62,7 +70,7 @@ def kind_address(kind: str) -> QueueAddress:
 
 
 class Allowance(NamedTuple):
-    """The most permits at once, and the most ``starts`` in any period; 0 means any number."""
+    """The most permits at once, and the most ``starts`` in any ``period_ms``. 0 means no limit."""
 
     concurrency: int = 0
     starts: int = 0
@@ -70,7 +78,7 @@ class Allowance(NamedTuple):
 
 
 class Share(NamedTuple):
-    """A further limit of an entry: at ``most`` so many entries with this ``key`` hold permits."""
+    """A further limit on an entry: at most ``most`` entries with this ``key`` may hold permits."""
 
     key: str
     most: int
@@ -81,11 +89,13 @@ Shares = tuple[Share, ...]
 
 def label_shares(limits: Mapping[str, int], labels: Mapping[str, str]) -> Shares:
     """The shares of an agent with these labels, given ``max_running_per_label``."""
-    return tuple(_share(f"{n}\0{labels[n]}", most) for n, most in limits.items() if n in labels)
+    return tuple(
+        _share(f"{name}\0{labels[name]}", most) for name, most in limits.items() if name in labels
+    )
 
 
 def agent_share(agent_id: str) -> Share:
-    """Lets only one of the nodes have a place that ask for the same agent."""
+    """The share that gives a place to only one of several nodes that ask for the same agent."""
     return _share(agent_id, 1)
 
 
@@ -107,17 +117,18 @@ class PermitStage(IntEnum):
 
     WAITING = 0
     GRANTED = 1
-    """It counts against the rate until its holder has written when it started."""
+    """The permit counts against the rate until its holder has written the time of its start."""
     STARTED = 2
 
 
 class QueueEntry(NamedTuple):
-    """A request for a permit. ``arrival`` orders requests: the version of the state that its
-    process had read, then that process's clock in microseconds. For a place of a kind, it is -1 and
-    the time at which the agent became due.
-    """
+    """A request for a permit."""
 
     arrival: tuple[int, int]
+    """Orders the requests. It is the version of the state that the requesting process had read, and
+    that process's clock in microseconds. For a place of a kind, it is `BY_TIME` and the time at
+    which the agent became due.
+    """
     stage: PermitStage
     allowance: Allowance
     holder: PermitHolder
@@ -125,34 +136,45 @@ class QueueEntry(NamedTuple):
 
     @classmethod
     def load(cls, stored: list[Any]) -> QueueEntry:
-        """From its stored form."""
+        """Read an entry from its stored form."""
         arrival, stage, allowance, holder = stored[:4]
-        shares = tuple(Share(*each) for each in stored[4]) if stored[4:] else ()
+        shares = stored[4] if len(stored) > 4 else ()
         return cls(
-            tuple(arrival), PermitStage(stage), Allowance(*allowance), PermitHolder(*holder), shares
+            arrival=tuple(arrival),
+            stage=PermitStage(stage),
+            allowance=Allowance(*allowance),
+            holder=PermitHolder(*holder),
+            shares=tuple(Share(*share) for share in shares),
         )
 
     def store(self) -> list[Any]:
-        """Its stored form."""
+        """The entry's stored form. Empty ``shares`` are left out."""
         stored = [list(self.arrival), int(self.stage), list(self.allowance), list(self.holder)]
-        return [*stored, list(map(list, self.shares))] if self.shares else stored
+        if self.shares:
+            stored.append([list(share) for share in self.shares])
+        return stored
 
 
 class PermitQueue:
-    """A copy of one stored queue at the time ``now_ms``, to be changed."""
+    """A mutable copy of one stored queue at the time ``now_ms``. :meth:`ops` writes it back."""
 
     def __init__(self, stored: Mapping[str, Any] | None, now_ms: int) -> None:
         self._stored = stored
         self.now_ms = now_ms
         stored = stored or {"entries": {}, "starts": [], "paused_until": 0}
-        self._read = {name: QueueEntry.load(each) for name, each in stored["entries"].items()}
-        self.entries = dict(self._read)
-        self._starts = [each for each in stored["starts"] if each[0] + each[2] > now_ms]
+        self._stored_entries = {
+            name: QueueEntry.load(fields) for name, fields in stored["entries"].items()
+        }
+        self.entries = dict(self._stored_entries)
+        self._starts = [
+            start for start in stored["starts"] if start[_AT_MS] + start[_PERIOD_MS] > now_ms
+        ]
+        """The starts whose period has not ended, oldest first."""
         self.paused_until: int = stored["paused_until"]
 
     @property
     def is_empty(self) -> bool:
-        """Whether it is as good as a queue that was never used."""
+        """Whether the queue is equivalent to one that was never used."""
         return not (self.entries or self._starts or self.paused_until > self.now_ms)
 
     @property
@@ -160,79 +182,112 @@ class PermitQueue:
         """Whether it differs from the stored one by more than the passing of time."""
         if self._stored is None:
             return not self.is_empty
-        is_paused_anew = self.paused_until > self._stored["paused_until"]
-        return self.is_empty or is_paused_anew or self.entries != self._read
+        is_paused_longer = self.paused_until > self._stored["paused_until"]
+        return self.is_empty or is_paused_longer or self.entries != self._stored_entries
 
     def count_start(self, allowance: Allowance, at_ms: int) -> None:
         """Count a start against the rate."""
-        if not (period_ms := allowance.period_ms):
+        period_ms = allowance.period_ms
+        if not period_ms:
             return
-        width_ms, count = max(1, period_ms // _STARTS_KEPT), 1
-        for each in self._starts:
-            if each[2] == period_ms and each[0] // width_ms == at_ms // width_ms:
-                self._starts.remove(each)
-                at_ms, count = max(at_ms, each[0]), each[1] + 1
+        bucket_ms = max(1, period_ms // _BUCKETS_PER_PERIOD)
+        count = 1
+        for start in self._starts:
+            if start[_PERIOD_MS] == period_ms and start[_AT_MS] // bucket_ms == at_ms // bucket_ms:
+                self._starts.remove(start)
+                at_ms = max(at_ms, start[_AT_MS])
+                count += start[_COUNT]
                 break
         self._starts = sorted([*self._starts, [at_ms, count, period_ms]])
 
     def evict(self, name: str) -> None:
-        """Remove the entry of a process that may have used it until now."""
+        """Remove an entry whose process may have used it until now. A granted permit counts as a
+        start.
+        """
         entry = self.entries.pop(name)
         if entry.stage is PermitStage.GRANTED:
             self.count_start(entry.allowance, self.now_ms)
 
     def grant(self) -> float:
-        """Grant permits in the order of arrival, each by the allowance of its own entry. Returns
-        when the next one is due; infinite if time alone does not bring that.
+        """Grant permits in the order of arrival, each by the allowance of its own entry.
 
-        An entry with a full share is passed over, and holds nothing meanwhile.
+        Returns the time at which the next permit is due, or infinity if no permit becomes due just
+        by waiting. An entry with a full share is skipped, and holds nothing meanwhile.
         """
-        holding = [each for each in self.entries.values() if each.stage is not PermitStage.WAITING]
-        held, starting = len(holding), sum(each.stage is PermitStage.GRANTED for each in holding)
-        used = Counter(share.key for each in holding for share in each.shares)
-        first = int(any(each.arrival[0] == BY_TIME for each in self.entries.values()))
-        for name, entry in sorted(self.entries.items(), key=lambda item: item[1].arrival[first:]):
-            is_waiting = entry.stage is PermitStage.WAITING
-            if not is_waiting or any(used[key] >= most for key, most in entry.shares):
+        holders = [
+            entry for entry in self.entries.values() if entry.stage is not PermitStage.WAITING
+        ]
+        held = len(holders)
+        starting = sum(1 for entry in holders if entry.stage is PermitStage.GRANTED)
+        used_shares = Counter(share.key for entry in holders for share in entry.shares)
+        for name in self._in_order_of_arrival():
+            entry = self.entries[name]
+            if entry.stage is not PermitStage.WAITING:
+                continue
+            if any(used_shares[key] >= most for key, most in entry.shares):
                 continue
             if 0 < entry.allowance.concurrency <= held:
                 return math.inf
             due_ms = max(self.paused_until, self._rate_allows_at(entry.allowance, starting))
             if due_ms > self.now_ms:
                 return due_ms
-            stage = PermitStage.GRANTED if entry.allowance.starts else PermitStage.STARTED
-            self.entries[name] = entry._replace(stage=stage)
-            used.update(share.key for share in entry.shares)
-            held, starting = held + 1, starting + (stage is PermitStage.GRANTED)
+            if entry.allowance.starts:
+                self.entries[name] = entry._replace(stage=PermitStage.GRANTED)
+                starting += 1
+            else:  # without a rate, the time of the start does not matter
+                self.entries[name] = entry._replace(stage=PermitStage.STARTED)
+            used_shares.update(share.key for share in entry.shares)
+            held += 1
         return math.inf
 
+    def _in_order_of_arrival(self) -> list[str]:
+        """The names of the entries; see `QueueEntry.arrival`."""
+        arrivals = {name: entry.arrival for name, entry in self.entries.items()}
+        if any(version == BY_TIME for version, _ in arrivals.values()):
+            return sorted(arrivals, key=lambda name: arrivals[name][1])
+        return sorted(arrivals, key=lambda name: arrivals[name])
+
     def _rate_allows_at(self, allowance: Allowance, starting: int) -> float:
+        """The earliest time at which the rate allows another start; 0 if nothing delays it.
+
+        ``starting`` is the number of granted permits whose start has not been written.
+        """
         if not allowance.starts:
             return 0
-        if (left := allowance.starts - starting) <= 0:
+        starts_left = allowance.starts - starting
+        if starts_left <= 0:
             return math.inf
-        ends = ((at + min(period, allowance.period_ms), n) for at, n, period in self._starts)
+        ends = (
+            (at_ms + min(period_ms, allowance.period_ms), count)
+            for at_ms, count, period_ms in self._starts
+        )
+        # Count back from the newest starts. The one that uses up the rate has to leave the period.
         for end_ms, count in sorted(ends, reverse=True):
-            if (left := left - count) <= 0:
+            starts_left -= count
+            if starts_left <= 0:
                 return int(end_ms)
         return 0
 
     def store(self) -> dict[str, Any]:
-        """Its stored form."""
-        entries = {name: each.store() for name, each in self.entries.items()}
+        """The queue's stored form."""
+        entries = {name: entry.store() for name, entry in self.entries.items()}
         return {"entries": entries, "starts": self._starts, "paused_until": self.paused_until}
 
     def ops(self, key: str) -> Iterator[Op]:
         """The operations that turn the stored queue into this one."""
-        path, stored = ("data", key), self._stored
-        if stored is None or self.is_empty:
-            yield (REMOVE, path) if self.is_empty else (SET, path, self.store())
+        path = ("data", key)
+        stored = self._stored
+        if self.is_empty:
+            yield REMOVE, path
             return
-        for name in self._read:
+        if stored is None:
+            yield SET, path, self.store()
+            return
+        for name in self._stored_entries:
             if name not in self.entries:
                 yield REMOVE, (*path, "entries", name)
         for name, entry in self.entries.items():
-            if entry != self._read.get(name):
+            if entry != self._stored_entries.get(name):
                 yield SET, (*path, "entries", name), entry.store()
         for field, value in (("starts", self._starts), ("paused_until", self.paused_until)):
             if value != stored[field]:

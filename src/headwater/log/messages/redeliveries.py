@@ -1,7 +1,8 @@
-"""What has become of the dead letters of sources, from notes among them in ``dead-letters``.
+"""The redelivery status of the dead letters of sources, derived from notes in ``dead-letters``.
 
 A letter's *number* is its first offset in that topic. A note has the form of a letter, so that
-every release can read it. It has no content, and an erasure keeps all that it says.
+every release can read it. A note has no content, so an erasure leaves all of its information
+intact.
 """
 
 from __future__ import annotations
@@ -20,25 +21,28 @@ class LetterStage(StrEnum):
     """What a note says of a letter."""
 
     ASSIGNED = "assigned"
-    """It goes to this agent. Counts only while the letter has no other assignment."""
+    """The letter goes to the note's agent. This counts only while it has no other assignment."""
     REFUSED = "refused"
-    """The agent does not take it, which ends the assignment of this run."""
+    """The agent does not accept the letter. This ends the assignment that the same run made."""
     CLOSED = "closed"
-    """It was delivered or skipped, or repeats another letter. This is final."""
+    """The letter was delivered or skipped, or repeats another letter. This is final."""
 
 
 class LetterNote(NamedTuple):
-    """A note about the letter with this ``number``. ``offset`` is the note's own number."""
+    """A note about a dead letter."""
 
     number: int
+    """The letter's number."""
     stage: LetterStage
     agent_id: str
     run: str
+    """Identifies the run of the redelivery that wrote the note."""
     at: int = 0
     offset: int = -1
+    """The note's own number."""
 
     def as_letter(self) -> DeadLetter:
-        """The form in which it is stored."""
+        """The note in its stored form, which is that of a dead letter."""
         return dead_letter(
             topic=NOTE_TOPIC,
             partition=0,
@@ -51,7 +55,7 @@ class LetterNote(NamedTuple):
 
 
 class LetterTable:
-    """The fold of the topic's records, which are given in order with their numbers."""
+    """The letters and their notes. ``records`` are the topic's, in order, each with its number."""
 
     def __init__(self, records: Iterable[tuple[int, DeadLetter]]) -> None:
         self.letters: dict[int, DeadLetter] = {}
@@ -60,32 +64,43 @@ class LetterTable:
         for number, record in records:
             if record.topic == NOTE_TOPIC:
                 agent_id, stage, run = (record.key or b"").decode().split("\0")
-                at = record.found_at
-                self._add(LetterNote(record.offset, LetterStage(stage), agent_id, run, at, number))
+                note = LetterNote(
+                    number=record.offset,
+                    stage=LetterStage(stage),
+                    agent_id=agent_id,
+                    run=run,
+                    at=record.found_at,
+                    offset=number,
+                )
+                if _may_follow(self.notes.get(note.number), note):
+                    self.notes[note.number] = note
             else:
                 self.letters[number] = record
 
-    def _add(self, note: LetterNote) -> None:
-        last = self.notes.get(note.number)
-        if last is None or last.stage is LetterStage.REFUSED:
-            counts = note.stage is not LetterStage.REFUSED
-        elif note.stage is LetterStage.REFUSED:
-            counts = last.stage is LetterStage.ASSIGNED and last.run == note.run
-        else:
-            counts = last.stage is LetterStage.ASSIGNED and note.stage is LetterStage.CLOSED
-        if counts:
-            self.notes[note.number] = note
-
     def stage(self, number: int) -> LetterStage | None:
-        """That of a letter; None without a note."""
+        """The stage of a letter; None if it has no note."""
         return self.notes[number].stage if number in self.notes else None
 
     def assignments(self) -> list[LetterNote]:
-        """Those that have no outcome yet, in the order in which their inboxes must get them."""
-        found = (each for each in self.notes.values() if each.stage is LetterStage.ASSIGNED)
-        return sorted(found, key=lambda note: note.offset)
+        """The assignments without an outcome, in the order in which the inboxes must get them."""
+        assigned = (note for note in self.notes.values() if note.stage is LetterStage.ASSIGNED)
+        return sorted(assigned, key=lambda note: note.offset)
 
     def agents_of(self, number: int, letter: DeadLetter) -> list[tuple[str, int]]:
-        """The agents whose erasure reaches a letter, each with the time since when."""
+        """The agents whose erasure also erases a letter, each with the time since which it does."""
+        agents = [(letter.agent_id, letter.found_at)]
         note = self.notes.get(number)
-        return [(letter.agent_id, letter.found_at), *([(note.agent_id, note.at)] if note else ())]
+        if note is not None:
+            agents.append((note.agent_id, note.at))
+        return agents
+
+
+def _may_follow(last: LetterNote | None, note: LetterNote) -> bool:
+    """Whether ``note`` counts, given the letter's ``last`` note that counted."""
+    if last is None or last.stage is LetterStage.REFUSED:  # the letter is unassigned
+        return note.stage is not LetterStage.REFUSED
+    if last.stage is LetterStage.CLOSED:
+        return False
+    if note.stage is LetterStage.REFUSED:
+        return last.run == note.run
+    return note.stage is LetterStage.CLOSED
