@@ -12,32 +12,34 @@ import msgspec
 
 
 class Cause(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Decisions depend on this, never on the message beside it. A later release may write any
-    ``name``. ``attempts`` is the number of failed steps after which a node gave up on the agent.
-    ``version`` is the version of the state that a node must know to run it. For a queued agent,
-    ``attempts`` counts its failed steps in a row, of which the last ``terminal`` were terminal.
-    """
+    """A reason in a form that code can check. Decisions depend on it, never on a message's text."""
 
     name: str
+    """One of the names below, or any other that a later release has written."""
     attempts: int = 0
+    """The number of failed steps after which a node gave up on the agent. For a queued agent, the
+    number of its consecutive failed steps.
+    """
     version: int = 0
+    """The version of the state that a node must know to run the agent."""
     terminal: int = 0
+    """For a queued agent, how many of its last ``attempts`` failed with a terminal error."""
 
 
 # Who asked for a status.
 PERSON = Cause(name="person")
-"""An operator, or a program through the client. The message is theirs."""
+"""An operator, or a program through the client. The message is the reason that they gave."""
 RECOVERY = Cause(name="recovery")
 NODE = Cause(name="node")
 
 # What a status alone does not say.
 ASLEEP = Cause(name="asleep")
 QUEUED = Cause(name="queued")
-"""It waits for a permit, or for a place within ``max_running``."""
+"""The agent waits for a permit, or for a place within ``max_running``."""
 NO_THREAD = Cause(name="no_thread")
-"""Its step is due on its node, and has not begun."""
+"""The agent's step is due on its node, and has not begun."""
 COMMANDED = Cause(name="commanded")
-"""A command waits for the agent, so a node claims it even without such a place."""
+"""A command waits for the agent, so a node claims it even without a place in ``max_running``."""
 FAILED_OUTCOME = Cause(name="failed")
 NEWER_STATE = Cause(name="newer_state")
 CRASHES = Cause(name="crashes")
@@ -52,7 +54,7 @@ BLOCKED_LOOP = Cause(name="blocked_loop")
 DEFERRED = Cause(name="deferred")
 UNKNOWN_EFFECT = Cause(name="unknown_effect")
 NO_ROOM = Cause(name="no_room")
-"""The node accepts no further agent, so another one may."""
+"""The node accepts no further agent, but another node may."""
 
 
 def is_cause(found: Cause | None, wanted: Cause) -> bool:
@@ -60,7 +62,7 @@ def is_cause(found: Cause | None, wanted: Cause) -> bool:
     return found is not None and found.name == wanted.name
 
 
-# Records without a cause.
+# The messages of older releases, whose records have no cause.
 
 _GIVEN_UP = re.compile(r"(?:a step|(\d{1,18}) steps in a row) failed: ")
 _NEWER_STATE = re.compile(r"its state has version (\d{1,18}), ")
@@ -69,37 +71,42 @@ _NO_ROOM = re.compile(
     r"(not moved: )?(node ['\"].*?['\"]: )?the node (is full|accepts no agents): "
 )
 _SKIPPED = re.compile(r"skipped by (.*?): (.*)|\(erased\)", re.DOTALL)
-_FIXED = {
+_FIXED_REASONS = {
     ("RUNNING", "it sleeps until a message arrives or it is due"): ASLEEP,
     ("DONE", "it has failed"): FAILED_OUTCOME,
 }
 
 
 def parse_reason(status: str, reason: str) -> Cause | None:
-    """The cause of a route, a note or a life entry that has none; None if it is unknown."""
-    if status == "PAUSED" and (found := _GIVEN_UP.match(reason)):
-        name = parse_step_error(reason[found.end() :]).name
-        return Cause(name=name, attempts=int(found[1] or 1))
-    if status == "RUNNING" and (found := _NEWER_STATE.match(reason)):
-        return Cause(name=NEWER_STATE.name, version=int(found[1]))
-    return _FIXED.get((status, reason))
+    """Derive the cause from the reason in a route, a note or a life entry; None if unknown."""
+    if status == "PAUSED" and (given_up := _GIVEN_UP.match(reason)):
+        last_error = reason[given_up.end() :]
+        attempts = int(given_up[1] or 1)  # "a step failed" has no number
+        return Cause(name=parse_step_error(last_error).name, attempts=attempts)
+    if status == "RUNNING" and (newer_state := _NEWER_STATE.match(reason)):
+        return Cause(name=NEWER_STATE.name, version=int(newer_state[1]))
+    return _FIXED_REASONS.get((status, reason))
 
 
 def parse_step_error(last_error: str) -> Cause:
-    """The cause of an agent's error in a heartbeat that has none."""
+    """Derive the cause from the text of an agent's last error, as a heartbeat has it."""
     if last_error.startswith("a step took longer than"):
         return TIMEOUT
     return OTHER_CODE if _OTHER_CODE.match(last_error) else ERROR
 
 
 def parse_refusal(error: str) -> Cause:
-    """The cause of an error in a reply, or in a recovery's result, that has none."""
+    """Derive the cause from the text of an error in a reply, or in a recovery's result."""
     return NO_ROOM if _NO_ROOM.match(error) else ERROR
 
 
 def parse_skip(reason: str) -> tuple[str | None, str] | None:
-    """Who decided to skip a dead letter's record, and why; None if it was not skipped. After an
-    erasure that is unknown, and the first value is None.
+    """Who decided to skip a dead letter's record, and why. None if the record was not skipped.
+
+    An erased letter has lost its reason, and yields ``(None, "")``.
     """
-    found = _SKIPPED.fullmatch(reason)
-    return None if found is None else (found[1], found[2] or "")
+    match = _SKIPPED.fullmatch(reason)
+    if match is None:
+        return None
+    decided_by, why = match.groups()
+    return decided_by, why or ""

@@ -27,7 +27,7 @@ DELETED, ERASED = "!deleted", "!erased"
 """The ids of the two records in ``checkpoints``."""
 
 DELETION_KEYS = {DELETED: b"!deleted/", ERASED: b"!erased/"}
-"""Before an agent's id: the keys of their copies in the index."""
+"""The keys of their copies in the index are these prefixes and the agent's id."""
 
 _EXPIRY_REQUEST = re.compile(r"expiry:(\d{1,18}):(\d{1,18})")
 _IDS = {KEEPS: DELETED, ERASES: ERASED}
@@ -35,19 +35,19 @@ _KEY_ENDS = tuple(f"\0{name}".encode() for name in _IDS.values())
 
 
 class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The place of a DELETE in its agent's chain. Lower versions are the deleted agent's, higher
-    ones its successor's. ``at`` is in milliseconds since 1970, by the deleting process's clock.
-    """
+    """The position of a DELETE in its agent's chain."""
 
     agent_id: str
     erases: bool
     version: int
+    """Lower versions belong to the deleted agent, and higher ones to its successor."""
     epoch: int
     sequence: int
     hash: bytes
     at: int
+    """In ms since 1970, by the clock of the deleting process."""
     request_id: str | None = None
-    """An inbox keeps the offsets of its sources there."""
+    """The DELETE of an inbox stores the offsets of its sources here."""
     policy: bytes = b""
     """The agent's own settings for checkpoints, encoded. An erasure keeps none."""
 
@@ -69,19 +69,29 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     @property
     def head(self) -> Head:
         """The head that a successor's first record extends."""
-        names = "version", "epoch", "sequence", "hash", "request_id"
-        place = {name: getattr(self, name) for name in names}
-        return msgspec.structs.replace(genesis(self.agent_id), deleted=True, **place)
+        return msgspec.structs.replace(
+            genesis(self.agent_id),
+            deleted=True,
+            version=self.version,
+            epoch=self.epoch,
+            sequence=self.sequence,
+            hash=self.hash,
+            request_id=self.request_id,
+        )
 
     def is_undone_by(self, checkpoint_id: str) -> bool:
-        """Whether this is the checkpoint that a restore has made of the deleted agent. Its id says
-        so, and stays the key of a record even if the checkpoint is deleted.
+        """Whether a restore made this checkpoint of the deleted agent.
+
+        Only the id is used, because the id remains as a record's key even if the checkpoint is
+        deleted.
         """
         return checkpoint_id.startswith(f"{CheckpointType.AUTOMATIC.value}-{self.version}-")
 
     def returning_policy(self, version: int, own: bytes) -> bytes:
-        """The policy of an id whose deletion is undone or repeated at ``version``: the one that
-        this deletion has kept, if there was no version since. The id's ``own`` settings win.
+        """The checkpoint policy of an id whose deletion is undone or repeated at ``version``.
+
+        The policy that this deletion has kept applies only if the id has had no version since. The
+        id's ``own`` settings override it.
         """
         if not self.policy or version != self.version:
             return own
@@ -89,22 +99,30 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         return json.dumps(settings, sort_keys=True).encode()
 
     def covers(self, change: StateChange) -> bool:
-        """Whether an event is the deleted agent's, even if it arrived late and was refused."""
-        if change.kind in OUTSIDE:
+        """Whether an event belongs to the deleted agent, even if it came late and was refused."""
+        if change.kind in OUTSIDE:  # such a record has no epoch or sequence
             return change.created_at <= self.at
         is_older = (change.epoch, change.sequence) <= (self.epoch, self.sequence)
-        return is_older and change.digest != self.hash
+        return is_older and change.digest != self.hash  # the DELETE itself is not covered
 
 
 def deletion_mark(head: Head, change: StateChange, policy: bytes = b"") -> Checkpoint | None:
-    """The record for ``checkpoints``, if ``change``, which has led to ``head``, needs one.
-    ``policy`` is the agent's own, if the caller knows it.
+    """The record for ``checkpoints`` that describes a DELETE; None if ``change`` needs none.
+
+    ``head`` is the head after ``change``. ``policy`` is the agent's own, if the caller knows it.
     """
     if change.kind != "DELETE" or change.patch not in _IDS:
         return None
-    kept = {"policy": policy.decode()} if policy and change.patch == KEEPS else {}
-    fields = {"metadata": pack_metadata({"epoch": head.epoch, **kept}), "deleted": True}
-    return mark(head, _IDS[change.patch], CheckpointType.AUTOMATIC.value, **fields)
+    details: dict[str, int | str] = {"epoch": head.epoch}
+    if policy and change.patch == KEEPS:
+        details["policy"] = policy.decode()
+    return mark(
+        head,
+        _IDS[change.patch],
+        CheckpointType.AUTOMATIC.value,
+        metadata=pack_metadata(details),
+        deleted=True,
+    )
 
 
 def expiry_request(head: Head) -> str:
@@ -113,24 +131,28 @@ def expiry_request(head: Head) -> str:
 
 
 def used_at(head: Head) -> int:
-    """The time of an agent's last record, but for those of expiries. Otherwise one that is killed
-    or called off would restart the keep time.
+    """The time of an agent's last record, ignoring the records of expiries.
+
+    Otherwise an expiry that is killed or called off would restart the agent's keep time.
     """
-    mark = _EXPIRY_REQUEST.fullmatch(head.request_id or "")
-    return int(mark[2]) if mark and int(mark[1]) == head.version else head.updated_at
+    request = _EXPIRY_REQUEST.fullmatch(head.request_id or "")
+    if request is None:
+        return head.updated_at
+    checked_version, last_used_at = map(int, request.groups())
+    return last_used_at if checked_version == head.version else head.updated_at
 
 
 def is_deletion_key(key: bytes) -> bool:
-    """Whether a key of ``checkpoints`` is that of a deletion."""
+    """Whether a key of ``checkpoints`` belongs to a deletion."""
     return key.endswith(_KEY_ENDS)
 
 
 def copy_key(key: bytes) -> bytes:
-    """The key in the index for that of a deletion in ``checkpoints``."""
+    """The key of a deletion's copy in the index, given its key in ``checkpoints``."""
     agent, _, name = key.rpartition(b"\0")
     return DELETION_KEYS[name.decode()] + agent
 
 
 def decode_deletion(value: bytes) -> Deletion:
-    """The deletion in the value of such a record."""
+    """Decode a deletion from its record in ``checkpoints``, or from its copy in the index."""
     return Deletion.of(decode_checkpoint(value))

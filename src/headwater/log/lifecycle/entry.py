@@ -29,9 +29,9 @@ from headwater.state.runtime.spawns import OUTBOX
 from headwater.state.values.codec import shallow
 
 LIFE_KEY = b"!life/"
-"""Before an agent's id: the key of its entry in the index."""
+"""The key of an agent's entry in the index is this prefix and the agent's id."""
 SLEEPER_KEY = b"!sleeper/"
-"""Before the id of an inbox: the key of its agent's id in the index, once that has slept."""
+"""Once an agent has slept, the index has its id under this prefix and the id of its inbox."""
 LIFE_HEADER = "headwater.life"
 """The header of an empty BARRIER that holds a note."""
 START_HEADER = "headwater.start"
@@ -40,26 +40,30 @@ RUNTIME_MARK = msgspec.msgpack.encode(RUNTIME)
 """A patch without these bytes has no act."""
 
 WAKE_AHEAD_MS = 1500
-"""A sleeping agent is woken so long before it is due, for a node to claim it."""
+"""A sleeping agent is woken this long before it is due, so that a node has time to claim it."""
 
 DONE, FAILED = "done", "failed"
 _RUNNING, _STOPPED, _QUARANTINED, _FINISHED = "RUNNING", "STOPPED", "QUARANTINED", "DONE"
 _STATUSES = (_RUNNING, "PAUSED", _STOPPED, _QUARANTINED, _FINISHED)
 _PATH = ["tool_contexts", RUNTIME]
+"""The path of the runtime entries in a state."""
 _NAMES = (START, NEXT, OUTBOX, REPORTED, CURSOR, REOPENED, CANCELLED, RETRY)
+"""The runtime entries that affect a life entry."""
 
 
 class Duty(StrEnum):
-    """What an act leaves to be done, besides the records in ``routes``."""
+    """Work that remains after an act, besides updating ``routes``. The reconciler completes it."""
 
     SPAWN = "spawn"
+    """The agent's outbox has children to start."""
     REPORT = "report"
+    """The agent has finished or is quarantined, and its parent needs a report."""
     REVIEW = "review"
-    """Whatever the state says: after a RESTORE."""
+    """Only the state says what remains to be done, as after a RESTORE."""
     REOPEN = "reopen"
     """The agent has finished, and a message that asks for a run may be unread."""
     INBOX = "inbox"
-    """The inbox of a deleted agent exists."""
+    """The agent is deleted, and its inbox has to be deleted too."""
     UNDO = "undo"
     """A deletion is being undone."""
     CANCEL = "cancel"
@@ -85,7 +89,7 @@ class IndexRepair(StrEnum):
     """What a note asks of the compactor."""
 
     PAGES = "pages"
-    """Build the partition's pages, lists and keys of sleepers anew, and compare ``routes``."""
+    """Rebuild the partition's pages, lists and keys of sleepers, and compare ``routes``."""
     ENTRY = "entry"
     """The same, and derive this agent's life entry again."""
     REPORTED = "reported"
@@ -93,9 +97,7 @@ class IndexRepair(StrEnum):
 
 
 class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Whether an agent should run, and as which kind; fields as in ``schemas/Route.avsc``. A note
-    ``by_owner`` is void once another process has claimed the agent.
-    """
+    """Whether an agent should run, and as which kind. Fields as in ``schemas/Route.avsc``."""
 
     kind: str
     status: str
@@ -103,74 +105,82 @@ class StatusNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     reason: str = ""
     cause: Cause | None = None
     by_owner: bool = False
+    """Whether the note is void once another process has claimed the agent."""
 
 
 class ExpirySeal(msgspec.Struct, frozen=True, kw_only=True):
-    """Names the expiry that has claimed the agent ``root`` in ``epoch``. An agent without
-    belongings loses nothing before its DELETE, and so expires only at ``version``.
-    """
+    """Identifies an expiry: the one that has claimed the agent ``root`` in ``epoch``."""
 
     root: str
     epoch: int
     version: int | None = None
+    """The only version at which the root may expire. It is set for an agent without belongings,
+    which loses nothing before its DELETE.
+    """
 
     def allows(self, version: int) -> bool:
         """Whether the root may be erased at this version."""
         return self.version in (None, version)
 
     def is_final(self, head: Head, life: LifeEntry) -> bool:
-        """Given the root: whether no message can call the expiry off any more."""
+        """Whether no message can call the expiry off any more, given the root's head and entry."""
         is_noted = Duty.EXPIRE in life.owed and life.deletion_epoch == self.epoch
         return is_noted and self.allows(head.version)
 
     def is_decided(self, head: Head, life: LifeEntry) -> bool:
-        """Given the root: whether a note of this expiry would change nothing."""
+        """Whether a note of this expiry would change nothing, given the root's head and entry."""
+        # An expiry ends with a later claim, with a new life, or when it is called off.
         ended_epoch = max(head.epoch - 1, life.born_epoch, life.spared_epoch)
         return ended_epoch >= self.epoch or self.is_final(head, life)
 
 
 class DeletionNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Deletes an agent with its relatives, if it is still at this version and epoch. ``how`` is of
-    `DELETIONS`. With a ``seal``, it deletes only the relatives whose inboxes have that.
-    """
+    """Deletes an agent with its relatives, if the agent is still at this version and epoch."""
 
     version: int
     epoch: int
     how: str
+    """One of `DELETIONS`."""
     seal: ExpirySeal | None = None
+    """If set, only the relatives whose inboxes have this seal are deleted."""
 
 
 class UndoNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Undoes a deletion, with the agent's belongings, by restoring the version ``target``, if the
-    agent is still at ``version``. If not, the belongings that have returned are deleted again.
-    The RESTORE gives the agent ``labels``, or else those of its start.
-    """
+    """Undoes the deletion of an agent and its belongings."""
 
     version: int
+    """The version of the deletion. If the id has moved past it, the undo is abandoned, and the
+    belongings that were already restored are deleted again.
+    """
     target: int
+    """The version to restore."""
     labels: dict[str, str] | None = None
+    """The labels that the RESTORE gives the agent. With None, it gets the labels of its start."""
 
 
 class CancelNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Asks to cancel the life that had ``version``, with its descendants. A second note with the
-    same ``id`` says that this ``is_done``.
+    """Asks to cancel an agent with its descendants.
 
-    A request for several agents has ``parts`` notes on ids without an agent, each with the versions
-    of some ``members``. The first is written last; without it, the others are void from
-    ``expires_at`` on, in ms since 1970.
+    A request for several agents is split into several notes, its *parts*, on ids without an agent.
+    The first part is written last, so its presence shows that the request is complete.
     """
 
     id: str = ""
     version: int = 0
+    """A version of the life to cancel. The note does not affect a later life of the id."""
     reason: str = ""
     cleans_up: bool = True
     is_done: bool = False
+    """Set in a second note with the same ``id``, once the cancellation is complete."""
     members: dict[str, int] = {}
+    """In a part: some of the agents to cancel, each with its version."""
     parts: int = 0
+    """In a part: the number of parts."""
     expires_at: int = 0
+    """In a part: when it becomes void if the first part is missing, in ms since 1970."""
 
     def part_id(self, number: int) -> str:
-        """The id whose life has one of the parts."""
+        """The id whose life entry stores the part with this number."""
         return f"headwater.cancellation:{self.id}:{number}"
 
 
@@ -190,46 +200,36 @@ class SleepNote(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LifeNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An act outside of the chain. ``at`` is in ms since 1970. A note that ``is_imported`` from
-    ``routes`` yields to those with a later time. Beside ``sleep``, ``status`` counts only if the
-    entry has none: the route that is removed may have been its only record. ``spared_epoch`` makes
-    later notes of expiries void, up to this epoch. ``repair`` is an `IndexRepair`.
-    """
+    """An act outside of the chain. It needs no owner, and changes no version."""
 
     at: int
+    """In ms since 1970."""
     status: StatusNote | None = None
+    """In a note with ``sleep``, this counts only if the entry has no status yet. The sleep removes
+    the agent's route, which may have been the only record of its status.
+    """
     labels: dict[str, str] | None = None
     deletion: DeletionNote | None = None
     undo: UndoNote | None = None
     sleep: SleepNote | None = None
     cancel: CancelNote | None = None
     is_imported: bool = False
+    """Whether the note was copied from ``routes``. If so, notes with a later time override it."""
     spared_epoch: int = 0
+    """Calls off the expiries up to this epoch: their later notes are void."""
     repair: str = ""
+    """A value of `IndexRepair`, or empty."""
 
 
 class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The present life of an id. It began after the deletion at ``born_version`` and
-    ``born_epoch``. ``kind`` is empty unless nodes run it; ``status``, ``reason`` and ``epoch`` are
-    those of the last note. ``outcome`` is `DONE`, `FAILED` or empty. ``owed`` has values of `Duty`;
-    a deletion among them was noted in ``deletion_epoch``, with ``seal``.
+    """The current life of an id, which is everything since its last deletion."""
 
-    ``status_at`` and ``labels_at`` are the latest times of such notes, counted or not. ``revision``
-    rises with each duty, so that two entries are equal only if none was added in between.
-
-    ``asked`` is the id of the newest message that asks for a run, until the agent has taken all up
-    to it. ``reopened`` and ``retry`` are the runtime entries. ``damage`` is a `LifeDamage`.
-
-    ``lists_set_aside`` repeats ``has_set_aside``, except in entries of releases that gave a
-    finished agent no row for it: the rows of a stored entry must never change.
-
-    ``waits_for`` names the topics of its stored wait, and is None if only the state tells. It can
-    be outdated if a compactor before 0.10.0 wrote the entry, until the compactor has reviewed it.
-    """
-
+    # The life began after the deletion at this version and epoch.
     born_version: int = 0
     born_epoch: int = 0
     kind: str = ""
+    """Empty unless nodes run the agent."""
+    # These four fields are taken from the last status note that counted.
     status: str = ""
     reason: str = ""
     cause: Cause | None = None
@@ -237,25 +237,42 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     has_start: bool = False
     is_child: bool = False
     outcome: str = ""
+    """`DONE`, `FAILED` or empty."""
     is_cancelled: bool = False
     has_set_aside: bool = False
+    """Whether one of the agent's messages is set aside."""
     labels: dict[str, str] = {}
+    # The latest times of notes with a status and with labels, whether or not they counted.
     status_at: int = 0
     labels_at: int = 0
     owed: tuple[str, ...] = ()
+    """The values of `Duty` that remain to be done."""
     deletion_epoch: int = 0
+    """The epoch in which the deletion in ``owed`` was noted."""
     undo: UndoNote | None = None
     sleep: SleepNote | None = None
     cancel: CancelNote | None = None
     revision: int = 0
+    """Rises with each duty, so two entries are equal only if no duty was added in between."""
     asked: int = 0
+    """The id of the newest message that asks for a run; 0 once all messages up to it are taken."""
+    # The highest values of the runtime entries `REOPENED` and `RETRY`.
     reopened: int = 0
     retry: int = 0
     seal: ExpirySeal | None = None
+    """The seal of the deletion in ``owed``."""
     spared_epoch: int = 0
+    """The expiries up to this epoch are called off."""
     lists_set_aside: bool = False
+    """Equals ``has_set_aside``, except in entries of older releases, which did not list a finished
+    agent for that. The field exists because the rows of a stored entry must never change.
+    """
     damage: str = ""
+    """A value of `LifeDamage`, or empty."""
     waits_for: WaitNames = ()
+    """The names of the agent's stored wait; None if they must be read from its state. If a
+    compactor before 0.10.0 wrote the entry, they can be outdated until the compactor reviews it.
+    """
 
     @property
     def has_status(self) -> bool:
@@ -264,13 +281,15 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
     @property
     def is_finished(self) -> bool:
-        """Whether nodes have run it to its end, and no restore has taken that back."""
-        is_done = self.status == _FINISHED and not self.has_start
-        return bool(self.kind and (self.outcome or is_done))
+        """Whether nodes have run the agent to its end, and no restore has undone that."""
+        if not self.kind:
+            return False
+        is_done_by_status = self.status == _FINISHED and not self.has_start
+        return bool(self.outcome) or is_done_by_status
 
     @property
     def needs_route(self) -> bool:
-        """Whether ``routes`` has to have it."""
+        """Whether the agent must have a record in ``routes``."""
         return bool(self.kind) and not self.is_finished and self.sleep is None
 
     @property
@@ -281,34 +300,34 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
     @property
     def deletion(self) -> Duty | None:
         """The most thorough of the deletions that it owes."""
-        return next((each for each in reversed(DELETIONS) if each in self.owed), None)
+        return next((duty for duty in reversed(DELETIONS) if duty in self.owed), None)
 
     @property
     def is_being_deleted(self) -> bool:
-        """Whether a deletion or an erasure of this life has begun. An expiry does not count: the
-        inbox's seal orders that against messages.
+        """Whether a deletion or an erasure of this life has begun. An expiry does not count,
+        because the inbox's seal orders an expiry against messages.
         """
         return self.deletion in (Duty.DELETE, Duty.ERASE) and self.has_epoch(self.deletion_epoch)
 
     def awake(self) -> LifeEntry:
-        """Without its sleep."""
+        """The entry without its sleep."""
         return self if self.sleep is None else replace(self, sleep=None)
 
     def owing(self, duty: str) -> LifeEntry:
-        """With one more duty."""
+        """The entry with one more duty."""
         owed = self.owed if duty in self.owed else (*self.owed, duty)
         return replace(self, owed=owed, revision=self.revision + 1)
 
     def without(self, *duties: str) -> LifeEntry:
-        """With these duties done."""
-        return replace(self, owed=tuple(each for each in self.owed if each not in duties))
+        """The entry with these duties done."""
+        return replace(self, owed=tuple(duty for duty in self.owed if duty not in duties))
 
     def lacks_labels(self, at: int, *, is_derived: bool) -> bool:
-        """Whether labels that ``routes`` has from the time ``at`` may be newer than its own.
+        """Whether labels that ``routes`` has from the time ``at`` may be newer than the entry's.
 
         A broker that has missed a tombstone brings an old record back. So no record outranks a
-        later note or deletion, and a derived one counts only for an entry that has seen neither,
-        and no start.
+        later note or deletion. A derived record counts only if the entry has seen no note with
+        labels, no deletion and no start.
         """
         if is_derived and (self.labels_at or self.has_start):
             return False
@@ -321,10 +340,11 @@ class LifeEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, g
 
 NO_LIFE = LifeEntry()
 LOST_LIFE = LifeEntry(damage=LifeDamage.FOUND).owing(Duty.REVIEW)
-"""Stands for an undecodable entry, until the reconciler has derived that again."""
+"""Replaces an undecodable entry, until the reconciler has derived the entry again."""
 
 _encode = msgspec.msgpack.Encoder().encode
-_entries, _notes = msgspec.msgpack.Decoder(LifeEntry), msgspec.msgpack.Decoder(LifeNote)
+_entry_decoder = msgspec.msgpack.Decoder(LifeEntry)
+_note_decoder = msgspec.msgpack.Decoder(LifeNote)
 
 
 def encode_life(record: LifeEntry | LifeNote) -> bytes:
@@ -335,13 +355,13 @@ def encode_life(record: LifeEntry | LifeNote) -> bytes:
 def decode_life(value: bytes) -> LifeEntry:
     """The entry in a value of the index. Raises :class:`UndecodableRecord`."""
     try:
-        return _entries.decode(shallow(value))
+        return _entry_decoder.decode(shallow(value))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UndecodableRecord(f"undecodable life entry: {error}") from error
 
 
 def life_in(value: bytes) -> LifeEntry:
-    """The entry in a value, which may be empty or undecodable."""
+    """The entry in a value: `NO_LIFE` if the value is empty, `LOST_LIFE` if it is undecodable."""
     try:
         return decode_life(value) if value else NO_LIFE
     except UndecodableRecord:
@@ -351,7 +371,7 @@ def life_in(value: bytes) -> LifeEntry:
 def decode_life_note(header: bytes) -> LifeNote:
     """The note in a header. Raises :class:`UndecodableRecord`."""
     try:
-        return _notes.decode(shallow(header))
+        return _note_decoder.decode(shallow(header))
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UndecodableRecord(f"undecodable life note: {error}") from error
 
@@ -397,7 +417,7 @@ def _with_status_note(
         # Beside a sleep, the status only saves that of a route which is about to be removed.
         return life
     is_outdated = note.is_imported and note.at <= life.status_at
-    if _counts(life, status, head, incarnation) and not is_outdated:
+    if _may_set_status(life, status, head, incarnation) and not is_outdated:
         life = _with_status(life, status)
     life = replace(life, status_at=max(life.status_at, note.at))
     comes_from_route = note.is_imported or note.sleep
@@ -415,8 +435,9 @@ def _with_undo(life: LifeEntry, note: UndoNote) -> LifeEntry:
 
 
 def _with_sleep(life: LifeEntry, note: SleepNote, head: Head) -> LifeEntry:
-    """A sleeping agent is woken, so one that is stopped, paused or finished must not sleep."""
-    if note.holds(head) and life.status == _RUNNING and not life.outcome:
+    """Every sleeping agent can be woken, so a stopped, paused or finished one must not sleep."""
+    is_running = life.status == _RUNNING and not life.outcome
+    if is_running and note.holds(head):
         return replace(life, sleep=note)
     return life
 
@@ -436,17 +457,16 @@ def _with_deletion(life: LifeEntry, note: DeletionNote, head: Head) -> LifeEntry
 
 
 def _with_cancel(life: LifeEntry, note: CancelNote) -> LifeEntry:
-    """The newest request stands for those before it."""
+    """The newest request replaces earlier ones, so only its completion ends the duty."""
     if note.is_done:
-        is_last = life.cancel is not None and life.cancel.id == note.id
-        return replace(life.without(Duty.CANCEL), cancel=None) if is_last else life
-    if note.version < life.born_version:
+        is_newest = life.cancel is not None and life.cancel.id == note.id
+        return replace(life.without(Duty.CANCEL), cancel=None) if is_newest else life
+    if note.version < life.born_version:  # it is meant for an earlier life
         return life
     return replace(life.owing(Duty.CANCEL), cancel=note)
 
 
-def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -> bool:
-    """Whether a note may set the status."""
+def _may_set_status(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -> bool:
     is_by_former_owner = (
         note.by_owner and note.epoch < head.epoch and incarnation != head.incarnation
     )
@@ -459,16 +479,25 @@ def _counts(life: LifeEntry, note: StatusNote, head: Head, incarnation: bytes) -
 
 
 def _with_status(life: LifeEntry, note: StatusNote) -> LifeEntry:
-    life = replace(life, kind=note.kind, status=note.status, reason=note.reason, epoch=note.epoch)
-    life = replace(life.awake(), cause=note.cause)
+    life = replace(
+        life.awake(),
+        kind=note.kind,
+        status=note.status,
+        reason=note.reason,
+        cause=note.cause,
+        epoch=note.epoch,
+    )
     if life.is_finished and life.asked > life.reopened:
         life = life.owing(Duty.REOPEN)
-    return life.owing(Duty.REPORT) if life.is_child and note.status == _QUARANTINED else life
+    if life.is_child and note.status == _QUARANTINED:
+        life = life.owing(Duty.REPORT)
+    return life
 
 
 def after_record(life: LifeEntry, head: Head, change: StateChange, patch: bytes) -> LifeEntry:
-    """The entry after an admitted record, which has led to ``head``. ``patch`` is its own, or that
-    of a large one.
+    """The entry after an admitted record, which has led to ``head``.
+
+    ``patch`` is the record's patch. For a large patch, its summary is enough.
     """
     if change.kind == "DELETE":
         erases = change.patch == ERASES
@@ -478,15 +507,21 @@ def after_record(life: LifeEntry, head: Head, change: StateChange, patch: bytes)
         return after_release(life)
     undo = life.undo
     if change.kind == "RESTORE" and undo is not None and undo.version + 1 == head.version:
-        restored = after_restore(life, ops_in(patch) if RUNTIME_MARK in patch else ())
-        if undo.labels is None:
-            return restored
-        return replace(restored, labels=life.labels or undo.labels)  # any since the deletion win
+        return _after_undo(life, undo, patch)
     if RUNTIME_MARK not in patch:
         return life
     if change.kind == "RESTORE":
         return after_restore(life, ops_in(patch))
     return after_patch(life, ops_in(patch))
+
+
+def _after_undo(life: LifeEntry, undo: UndoNote, patch: bytes) -> LifeEntry:
+    """The entry after the RESTORE that ``undo`` has announced."""
+    restored = after_restore(life, ops_in(patch) if RUNTIME_MARK in patch else ())
+    if undo.labels is None:
+        return restored
+    # Labels that were set since the deletion override the ones from before it.
+    return replace(restored, labels=life.labels or undo.labels)
 
 
 def ops_in(patch: bytes) -> list[Op]:
@@ -499,12 +534,15 @@ def ops_in(patch: bytes) -> list[Op]:
 def after_deletion(
     life: LifeEntry, version: int, epoch: int, at: int, *, erases: bool = True
 ) -> LifeEntry:
-    """The entry after a DELETE. It stays, so that late notes are known to be late. An erasure is
-    still owed if a plain deletion has come first.
+    """The entry after a DELETE. A deleted id keeps an entry, so that late notes are recognised.
+
+    If an erasure was owed and this is only a plain deletion, the erasure is still owed.
     """
     owed: list[str] = []
-    deletion_epoch, undo = 0, None
-    if Duty.ERASE in life.owed and not erases and life.has_epoch(life.deletion_epoch):
+    deletion_epoch = 0
+    undo = None
+    owes_erasure = Duty.ERASE in life.owed and life.has_epoch(life.deletion_epoch)
+    if owes_erasure and not erases:
         owed.append(Duty.ERASE)
         deletion_epoch = life.deletion_epoch
     if Duty.UNDO in life.owed:
@@ -523,38 +561,47 @@ def after_deletion(
 
 
 def after_missed_deletion(life: LifeEntry, version: int, epoch: int, at: int) -> LifeEntry:
-    """The entry with the id's last deletion, which a compactor of format 3 may have passed over."""
-    if version <= life.born_version:
+    """The entry after the id's last deletion, which a compactor of format 3 may have missed."""
+    if version <= life.born_version:  # the entry includes the deletion
         return life
-    if life.born_epoch >= epoch > 0 or life.epoch > epoch:  # a later start or note was seen
+    has_later_start = life.born_epoch >= epoch > 0
+    has_later_note = life.epoch > epoch
+    if has_later_start or has_later_note:  # the entry already describes the next life
         return replace(life, born_version=version, born_epoch=max(epoch, life.born_epoch))
-    labels = life.labels if life.labels_at > at else {}
-    after = after_deletion(life, version, epoch, at)
-    return replace(after, labels=labels, damage=life.damage).owing(Duty.INBOX)
+    later_labels = life.labels if life.labels_at > at else {}
+    deleted = after_deletion(life, version, epoch, at)
+    return replace(deleted, labels=later_labels, damage=life.damage).owing(Duty.INBOX)
 
 
 def after_release(life: LifeEntry) -> LifeEntry:
-    """The status of a finished agent stays DONE when a restore removes the outcome: it then waits
-    for a start.
+    """The entry after a RELEASE, which gives a finished agent the status DONE.
+
+    That status stays if a restore removes the outcome, so the restored agent waits for a start.
     """
     has_finished = life.outcome and life.kind
     return replace(life, status=_FINISHED, reason="", cause=None) if has_finished else life
 
 
 def after_restore(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
-    """The entry after a RESTORE. An agent whose deletion it undoes waits for a start, unless its
-    parent waits for it.
+    """The entry after a RESTORE.
+
+    If the RESTORE undoes a deletion, the agent is stopped until it is started again. A child is not
+    stopped, because its parent waits for it.
     """
-    restored = after_patch(replace(life, undo=None), ops).without(Duty.UNDO).owing(Duty.REVIEW)
-    is_undone = restored.kind and not life.kind and life.born_version and not restored.is_child
-    return replace(restored, status=_STOPPED) if is_undone else restored
+    restored = after_patch(replace(life, undo=None), ops)
+    restored = restored.without(Duty.UNDO).owing(Duty.REVIEW)
+    was_deleted = life.born_version and not life.kind
+    if was_deleted and restored.kind and not restored.is_child:
+        return replace(restored, status=_STOPPED)
+    return restored
 
 
 def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
     """The entry after an admitted patch."""
-    for _, (*_, name), value in acts_in(ops):
+    for _, path, value in acts_in(ops):
+        name = path[-1]
         if name == START and value is not None:
-            life = _started(life, value)
+            life = _with_start(life, value)
         elif name == NEXT:
             life = _with_next(life, value)
         elif name == OUTBOX:
@@ -565,11 +612,19 @@ def after_patch(life: LifeEntry, ops: Iterable[Op]) -> LifeEntry:
             life = replace(life, is_cancelled=True)
         elif name == CURSOR:
             life = _with_cursor(life, value)
-        elif name in (REOPENED, RETRY) and value and value > getattr(life, name):
-            life = replace(life, **{name: value})
-            if life.status == _FINISHED:
-                life = replace(life, status=_RUNNING)
+        elif name in (REOPENED, RETRY) and value:
+            life = _with_new_run(life, name, value)
     return life
+
+
+def _with_new_run(life: LifeEntry, name: str, value: int) -> LifeEntry:
+    """A higher `REOPENED` or `RETRY` makes a finished agent run again. ``name`` is the name of both
+    the runtime entry and the life entry's field.
+    """
+    if value <= getattr(life, name):
+        return life
+    life = replace(life, **{name: value})
+    return replace(life, status=_RUNNING) if life.status == _FINISHED else life
 
 
 def _with_cursor(life: LifeEntry, cursor: list[Any] | None) -> LifeEntry:
@@ -584,7 +639,9 @@ def _with_cursor(life: LifeEntry, cursor: list[Any] | None) -> LifeEntry:
 
 
 def may_hide_wait(summary: bytes) -> bool:
-    """Before 0.10.0, the summary of a large patch did not tell a new wait from a removed one."""
+    """Whether the summary of a large patch removes the entry `NEXT`. Before 0.10.0, a summary
+    looked the same if the patch stored a new wait.
+    """
     return (SET, [*_PATH, NEXT], None) in acts_in(ops_in(summary))
 
 
@@ -599,16 +656,16 @@ def with_runtime(life: LifeEntry, runtime: Mapping[str, Any]) -> LifeEntry:
     return after_patch(life, [(SET, _PATH, runtime)])
 
 
-def _started(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
+def _with_start(life: LifeEntry, start: Mapping[str, Any]) -> LifeEntry:
     if life.has_start:
         return life
     life = replace(life, has_start=True, is_child=start.get("parent") is not None)
-    if life.kind:  # notes have come first, and say more
+    if life.kind:  # a note has already set the kind and the status, and takes precedence
         return life
     life = replace(life, labels=start["labels"] or life.labels)
     # A start of an existing agent must not make its noted deletion look like an earlier life's.
-    is_doomed = life.has_epoch(life.deletion_epoch) and set(life.owed) & set(DELETIONS)
-    born_epoch = life.born_epoch if is_doomed else max(life.born_epoch, start.get("epoch", 0))
+    owes_deletion = life.has_epoch(life.deletion_epoch) and life.deletion is not None
+    born_epoch = life.born_epoch if owes_deletion else max(life.born_epoch, start.get("epoch", 0))
     return replace(life, kind=start["kind"], status=_RUNNING, born_epoch=born_epoch)
 
 
@@ -635,21 +692,23 @@ def _with_outcome(life: LifeEntry, entry: Mapping[str, Any] | None) -> LifeEntry
 
 
 def acts_in(ops: Iterable[Op]) -> Iterator[Op]:
-    """For each runtime entry that a patch sets or removes and that concerns the life, a SET without
-    the agent's content. Ignores operations of another shape, which no writer of ours makes.
+    """The acts in a patch: one SET for each entry of `_NAMES` that the patch sets or removes.
+
+    The values are reduced, so they have none of the agent's content. Malformed operations are
+    ignored; Headwater's writers make none.
     """
     for op in ops:
         try:
-            found = [
-                (SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)
-            ]
+            acts = [(SET, [*_PATH, name], _reduced(name, value)) for name, value in _entries_in(op)]
         except TypeError, ValueError, LookupError, AttributeError:
             continue
-        yield from found
+        yield from acts
 
 
 def _entries_in(op: Op) -> Iterator[tuple[str, Any]]:
-    """Name and value of the entries of `_NAMES` that an operation sets; None if it removes one."""
+    """The name and value of each entry of `_NAMES` that an operation sets. A removed entry has the
+    value None.
+    """
     code, path, *rest = op
     touches_runtime = bool(path) and list(path[:2]) == _PATH[: len(path)]
     if code not in (SET, REMOVE) or not touches_runtime:
@@ -676,7 +735,7 @@ def _reduced(name: str, value: Any) -> Any:
     if value is None:
         return None
     if name == START:
-        return msgspec.to_builtins(msgspec.convert(value, _Start))
+        return msgspec.to_builtins(msgspec.convert(value, _ReducedStart))
     if name == NEXT and "topics" in value:
         topics = value["topics"]
         return {"topics": topics if fits_entry(topics) else False}
@@ -698,7 +757,9 @@ def _reduced_cursor(cursor: Any) -> list[Any]:
     return [taken_up_to, [], [], [0] if aside else []]
 
 
-class _Start(msgspec.Struct):
+class _ReducedStart(msgspec.Struct):
+    """The fields of the runtime entry `START` that a life entry needs."""
+
     kind: str
     labels: dict[str, str]
     parent: str | None = None

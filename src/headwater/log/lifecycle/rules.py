@@ -6,7 +6,6 @@ new situation or event fails until each of its cells is filled in.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from enum import StrEnum, auto
 
 from headwater.state.model import Document
@@ -26,7 +25,7 @@ class Situation(StrEnum):
     QUEUED = auto()
     """Waits for a place within ``max_running``, without a node."""
     LIMITED = auto()
-    """Waits on its node: for a permit, or for a moment for a place."""
+    """Waits on its node, either for a permit or briefly for a place."""
     RUNNING = auto()
     WAITING = auto()
     SLEEPING = auto()
@@ -167,24 +166,32 @@ cancelled    ignore  refuse  ignore  copy    restore  delete  delete
 """
 
 
-def _cells(table: str) -> Iterator[tuple[tuple[Situation, LifeEvent], Reaction]]:
-    (_, *events), *rows = map(str.split, table.strip().splitlines())
+def _rows(table: str) -> list[list[str]]:
+    return [line.split() for line in table.strip().splitlines()]
+
+
+def _reactions_in(table: str) -> dict[tuple[Situation, LifeEvent], Reaction]:
+    heading, *rows = _rows(table)
+    events = heading[1:]
+    cells = {}
     for situation, *reactions in rows:
-        for event, each in zip(events, reactions, strict=True):
-            yield (Situation(situation), LifeEvent(event)), Reaction(each)
+        for event, reaction in zip(events, reactions, strict=True):
+            cells[Situation(situation), LifeEvent(event)] = Reaction(reaction)
+    return cells
 
 
-RULES = dict([*_cells(_WORK), *_cells(_CONTROL)])
+RULES = _reactions_in(_WORK) | _reactions_in(_CONTROL)
 AWAITED = {
     Situation(situation): Awaited(awaited)
-    for awaited, *situations in map(str.split, _AWAITED.strip().splitlines())
+    for awaited, *situations in _rows(_AWAITED)
     for situation in situations
 }
 
 
 def situation_in(document: Document, otherwise: Situation = Situation.RUNNING) -> Situation:
-    """The situation of an agent whose state says that it has finished or was cancelled. For any
-    other, ``otherwise`` is what the caller knows from its route.
+    """The situation of an agent whose state says that it has finished or was cancelled.
+
+    For any other agent this returns ``otherwise``, which the caller knows from the agent's route.
     """
     outcome = outcome_of(document)
     if cancel_reason(document) is not None:

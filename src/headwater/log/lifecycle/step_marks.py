@@ -1,7 +1,7 @@
 """Steps as the log holds them, in headers of records. No state depends on them.
 
-A step's first record says when it began, and the session's next record after its end how long it
-took. So a step that writes nothing leaves nothing, unless it fails.
+A step's first record says when the step began. The session's first record after the step says how
+long it took. So a step that writes nothing leaves no trace, unless it fails.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ FAILURE_HEADER = "headwater.failure"
 
 
 class StepMark(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The session's step ``number`` began at ``began_at``; number 0 is no step.
-    ``took_ms`` is the duration of the step that was marked before. A mark may be repeated.
-    """
+    """Marks the beginning of a step, the end of the previous one, or both. It may be repeated."""
 
     number: int
+    """The step's number within its session; 0 if no step is running."""
     began_at: int
+    """When the step began, in ms since 1970."""
     took_ms: int | None
+    """The duration of the previously marked step."""
 
 
 class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -37,56 +38,70 @@ class StepFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 encode_step = msgspec.msgpack.Encoder().encode
-_marks, _failures = msgspec.msgpack.Decoder(StepMark), msgspec.msgpack.Decoder(StepFailure)
+_mark_decoder = msgspec.msgpack.Decoder(StepMark)
+_failure_decoder = msgspec.msgpack.Decoder(StepFailure)
 
 
 def decode_mark(header: object) -> StepMark | None:
     """The mark in a header; None if there is none, or it is undecodable."""
     try:
-        return _marks.decode(shallow(header)) if isinstance(header, bytes) else None
+        return _mark_decoder.decode(shallow(header)) if isinstance(header, bytes) else None
     except msgspec.DecodeError:
         return None
 
 
 def decode_failure(header: object) -> StepFailure | None:
-    """As :func:`decode_mark`."""
+    """The failure in a header; None if there is none, or it is undecodable."""
     try:
-        return _failures.decode(shallow(header)) if isinstance(header, bytes) else None
+        return _failure_decoder.decode(shallow(header)) if isinstance(header, bytes) else None
     except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 
 class StepMarks:
-    """What one session's records have yet to say about its steps. Times are in ms since 1970."""
+    """Tracks which `StepMark` a session's next record must carry. Times are in ms since 1970."""
 
     __slots__ = ("_is_marked", "_is_running", "_took_ms", "began_at", "is_due", "number")
 
     def __init__(self) -> None:
-        self.number = self.began_at = 0
+        self.number = 0
+        self.began_at = 0
         self.is_due = False
-        """Whether the next record has :meth:`headers`."""
-        self._is_running = self._is_marked = False
+        """Whether the next record must carry :meth:`headers`."""
+        self._is_running = False
+        self._is_marked = False
+        """Whether a record has marked the step's beginning. Only then is its duration written."""
         self._took_ms: int | None = None
+        """The duration of the last marked step, until a record has carried it."""
 
     def begin(self, now_ms: int) -> None:
-        """A step begins."""
-        self.number, self.began_at = self.number + 1, now_ms
-        self._is_marked, self._is_running, self.is_due = False, True, True
+        """Record that a step begins."""
+        self.number += 1
+        self.began_at = now_ms
+        self._is_marked = False
+        self._is_running = True
+        self.is_due = True
 
     def end(self, now_ms: int) -> None:
-        """The step has returned."""
+        """Record that the step has returned."""
         if self._is_marked:
             self._took_ms = max(0, now_ms - self.began_at)
-        self._is_running, self.is_due = False, self._took_ms is not None
+        self._is_running = False
+        self.is_due = self._took_ms is not None
 
     def headers(self) -> list[tuple[str, bytes]]:
-        """Those of the next record."""
+        """The headers for the session's next record."""
         if not self.is_due:
             return []
-        self._is_marked = is_running = self._is_running
-        number, began_at = (self.number, self.began_at) if is_running else (0, 0)
-        return [(STEP_HEADER, encode_step(StepMark(number, began_at, self._took_ms)))]
+        is_running = self._is_running
+        self._is_marked = is_running
+        if is_running:
+            mark = StepMark(self.number, self.began_at, self._took_ms)
+        else:
+            mark = StepMark(0, 0, self._took_ms)
+        return [(STEP_HEADER, encode_step(mark))]
 
     def sent(self) -> None:
-        """A record with the header is on its way, and no abort can take it back."""
-        self.is_due, self._took_ms = False, None
+        """Record that the header is on its way, in a record that no abort can take back."""
+        self.is_due = False
+        self._took_ms = None

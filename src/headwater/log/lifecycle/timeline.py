@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from headwater.diagnostics.text import counted, duration, utc
 from headwater.errors import InvalidState, UndecodableRecord
@@ -27,6 +27,7 @@ from headwater.log.lifecycle.entry import (
 from headwater.log.lifecycle.step_marks import (
     FAILURE_HEADER,
     STEP_HEADER,
+    StepFailure,
     decode_failure,
     decode_mark,
 )
@@ -39,50 +40,58 @@ from headwater.state.runtime.entries import NEXT, RUNTIME, runtime_of
 from headwater.state.runtime.inbox import InboxCursor, StoredMessage
 from headwater.state.runtime.journal import ERRORS, JOURNAL, KEPT, is_refusal, journal_of
 from headwater.state.runtime.ledger import LEDGER, NOTE, LedgerEntries, RecordedEffect
-from headwater.state.runtime.lifecycle import CANCELLED, outcome_of, start_of, wait_of
+from headwater.state.runtime.lifecycle import CANCELLED, StoredWait, outcome_of, start_of, wait_of
 from headwater.state.runtime.spawns import spawns_of
 from headwater.state.values.previews import clipped, preview
 
-_OWN_PATHS = [["tool_contexts", each] for each in (RUNTIME, LEDGER, JOURNAL)]
-_OWN_PATHS += [["session_id"], ["request_id"]]
-_LONGEST_RESULT = 300
-_MOST_FIELDS = 5
+_INTERNAL_PATHS = [
+    ["tool_contexts", RUNTIME],
+    ["tool_contexts", LEDGER],
+    ["tool_contexts", JOURNAL],
+    ["session_id"],
+    ["request_id"],
+]
+"""The parts of a state that Headwater maintains. A timeline does not list them as changed."""
+_MAX_RESULT_CHARACTERS = 300
+_MAX_FIELDS = 5
+"""The most changed fields that the text of one activity names."""
 _REMEMBERED_STEPS = 8
-"""A failure is written by another producer than the steps after it, so it may follow them."""
+"""A step's failure is written by another producer, so it may reach the log after later steps."""
 _CALL = re.compile(r"^((?:check of )?[^\s#~/]+)[#~][\w.~%-]+(?=$|[/,])")
-"""The function of a call, and then its digest and count, or its key."""
-_STATUSES = {"RUNNING": "resumed", "DONE": "done"}
+"""Matches a call's function, followed by the call's digest and count, or by its key."""
+_STATUS_ACTIVITIES = {"RUNNING": "resumed", "DONE": "done"}
 
 
 @dataclass(slots=True, kw_only=True)
 class Activity:
-    """One entry of a timeline. ``at`` is in ms since 1970, by the clock of the process ``node_id``,
-    and ``version`` is the agent's after it.
-
-    While it ``is_open``, the log has no end for it, and ``duration_ms`` is a lower bound. That of a
-    message is the time until it was taken. A failed step has an ``error``.
-
-    An effect's ``outcome`` is returned, refused, failed, unknown or withdrawn, and ``result`` is
-    the text of what it returned or raised. ``where`` is the file and line of a function's wait.
-    """
+    """One entry of a timeline."""
 
     kind: str
+    """The type of the activity, such as ``step``, ``effect``, ``message`` or ``wait``."""
     at: int
+    """In ms since 1970, by the clock of the process ``node_id``."""
     text: str = ""
     version: int = 0
+    """The agent's version after the activity."""
     node_id: str = ""
     duration_ms: int | None = None
+    """For a message, this is the time until the agent took it."""
     is_open: bool = False
+    """Whether the log has no end for the activity. If so, ``duration_ms`` is a lower bound."""
     sender: str = ""
     error: str = ""
+    """The error of a failed step."""
     traceback: str = ""
     outcome: str = ""
+    """For an effect: returned, refused, failed, unknown or withdrawn."""
     result: str = ""
+    """For an effect: the text of what it returned or raised."""
     where: str = ""
+    """For a function's wait: the file and line."""
 
     @property
     def title(self) -> str:
-        """The kind, for people."""
+        """The type of the activity, for people."""
         if self.outcome in ("refused", "failed", "unknown"):
             return f"{self.outcome} effect"
         return "failed step" if self.error else self.kind
@@ -93,65 +102,88 @@ class Activity:
         text = "" if self.duration_ms is None else duration(self.duration_ms)
         if not self.is_open:
             return text
-        return f"{text}+" if text else "unread" if self.kind == "message" else "open"
+        if text:
+            return f"{text}+"
+        return "unread" if self.kind == "message" else "open"
 
     def _close(self, at: int) -> None:
-        self.duration_ms, self.is_open = max(0, at - self.at), False
+        self.duration_ms = max(0, at - self.at)
+        self.is_open = False
 
 
-class _Changes:
-    """What the changes of one activity did."""
+class _StepIdentity(NamedTuple):
+    """Identifies a step in both its `StepMark` and its `StepFailure`."""
+
+    epoch: int
+    number: int
+    began_at: int
+
+
+class _ChangeTally:
+    """Sums up the changes of one activity in that activity's text."""
 
     def __init__(self, activity: Activity) -> None:
         self.activity = activity
         self.taken = 0
+        """The number of messages that the changes took."""
         self._fields: dict[str, None] = {}
+        """The changed fields, as an ordered set. It stops growing once it exceeds `_MAX_FIELDS`."""
 
     def add(self, ops: Iterable[Op]) -> None:
-        found = describe([op for op in ops if not _is_own(op)])
-        if len(self._fields) <= _MOST_FIELDS:
-            self._fields |= dict.fromkeys(found.changed_fields + found.removed_fields)
-        names = list(self._fields)[:_MOST_FIELDS]
-        if len(self._fields) > _MOST_FIELDS:
+        summary = describe([op for op in ops if not _is_internal(op)])
+        if len(self._fields) <= _MAX_FIELDS:
+            self._fields |= dict.fromkeys(summary.changed_fields + summary.removed_fields)
+        self.activity.text = self._text()
+
+    def _text(self) -> str:
+        names = list(self._fields)[:_MAX_FIELDS]
+        if len(self._fields) > _MAX_FIELDS:
             names.append("more")
         parts = []
         if self.taken:
             parts.append(f"took {counted(self.taken, 'message')}")
         if names:
             parts.append(f"changed {', '.join(names)}")
-        self.activity.text = "; ".join(parts) or "changed no field"
+        return "; ".join(parts) or "changed no field"
 
 
 class Timeline:
-    """Takes records in the order of the log, from ``agent`` on, and keeps the ``most`` newest
-    activities. An erasure removes those before it.
+    """Turns the records that follow ``agent`` into activities, and keeps the ``most`` newest ones.
+
+    Records must be passed in the order of the log. An erasure removes all earlier activities.
     """
 
     def __init__(self, agent: FoldedAgent, most: int | None = None) -> None:
         self._activities: deque[Activity] = deque(maxlen=most)
         self._head = agent.head
         self._life = with_runtime(NO_LIFE, runtime_of(agent.document))
-        self._remember(agent.document)
-        self._forget()
+        self._remember_state(agent.document)
+        self._reset_tracking()
 
-    def _forget(self) -> None:
-        self._steps: dict[tuple[int, int, int], Activity] = {}
-        """The last ones, by epoch, number and beginning."""
-        self._step: _Changes | None = None
-        self._changes: _Changes | None = None
+    def _reset_tracking(self) -> None:
+        """Stop tracking the activities that later records could still change."""
+        self._steps: dict[_StepIdentity, Activity] = {}
+        """The last `_REMEMBERED_STEPS` steps."""
+        self._step: _ChangeTally | None = None
+        """The changes of the current step."""
+        self._changes: _ChangeTally | None = None
+        """The latest changes outside of a step."""
         self._node_id = ""
-        """Where the last step ran."""
+        """The node on which the last step ran."""
         self._claim: Activity | None = None
         self._wait: Activity | None = None
         self._effects: dict[str, Activity] = {}
+        """By key, the effects that have no end in the ledger."""
         self._refused: dict[str, Activity] = {}
-        """The refused effects of a class's step whose error the ledger has yet to show."""
+        """By key, the refused effects of a class's step whose error the ledger has yet to show."""
         self._unread: dict[int, Activity] = {}
+        """By id, the messages that the agent has not taken."""
 
-    def _remember(self, document: Document) -> None:
+    def _remember_state(self, document: Document) -> None:
+        """Copy the parts of a state that the next change is compared with."""
         runtime = runtime_of(document)
         self._next = dict(runtime.get(NEXT, ()))
-        self._errors = [*map(tuple, journal_of(document).get(ERRORS, ()))]
+        self._errors = _call_errors(document)
         self._kept = list(journal_of(document).get(KEPT, ()))
         self._is_cancelled = CANCELLED in runtime
         self._outbox = set(spawns_of(document))
@@ -159,58 +191,83 @@ class Timeline:
         self._was_finished = outcome_of(document) is not None
 
     def activities(self) -> list[Activity]:
-        """Copies of all, oldest first."""
-        return [replace(each) for each in self._activities]
+        """Copies of the activities, oldest first."""
+        return [replace(activity) for activity in self._activities]
 
-    def _add(self, kind: str, change: StateChange, text: str = "", **more: Any) -> Activity:
-        more = {"at": change.created_at, "version": self._head.version, **more}
-        activity = Activity(kind=kind, text=text, node_id=change.node_id, **more)
+    def _add(self, kind: str, change: StateChange, text: str = "", **fields: Any) -> Activity:
+        """Append an activity. Its time is the record's, unless ``fields`` has another."""
+        fields = {"at": change.created_at, "version": self._head.version, **fields}
+        activity = Activity(kind=kind, text=text, node_id=change.node_id, **fields)
         self._activities.append(activity)
         return activity
 
     def take_messages(self, ops: Iterable[Op], node_id: str = "") -> None:
-        """An admitted change of the inbox."""
-        for op in ops if self._head.exists else ():
+        """Add the messages in an admitted change of the inbox, which ``node_id`` has written."""
+        if not self._head.exists:
+            return
+        for op in ops:
             if op[0] == APPEND and list(op[1]) == ["messages"]:
-                message = StoredMessage(*op[2])
-                topic = f" on {message.topic}" if message.topic else ""
-                topic = ", an answer" if message.topic.startswith(QUESTION) else topic
-                self._unread[message.id] = activity = Activity(
-                    kind="message", at=message.sent_at, version=self._head.version,
-                    text=f"from {message.sender or node_id or 'a program'}{topic}",
-                    node_id=node_id, sender=message.sender, is_open=True,
-                )  # fmt: skip
-                self._activities.append(activity)
+                self._add_message(StoredMessage(*op[2]), node_id)
+
+    def _add_message(self, message: StoredMessage, node_id: str) -> None:
+        text = f"from {message.sender or node_id or 'a program'}"
+        if message.topic.startswith(QUESTION):
+            text += ", an answer"
+        elif message.topic:
+            text += f" on {message.topic}"
+        activity = Activity(
+            kind="message",
+            at=message.sent_at,
+            text=text,
+            version=self._head.version,
+            node_id=node_id,
+            sender=message.sender,
+            is_open=True,
+        )
+        self._unread[message.id] = activity
+        self._activities.append(activity)
 
     def take_barrier(self, change: StateChange, headers: Mapping[str, Any]) -> None:
-        """A record with the agent's key that is outside of its chain."""
+        """Process a record outside of the agent's chain. It may hold a failure or a life note."""
         failure = decode_failure(headers.get(FAILURE_HEADER))
-        if failure is not None and self._head.exists and self._life.has_epoch(failure.epoch):
-            step = self._steps.get((failure.epoch, failure.number, failure.began_at))
-            step = step or self._add_step(change, failure.began_at)
-            step.error, step.traceback = failure.error, failure.traceback
-            step._close(change.created_at)
-            if self._step is not None and self._step.activity is step:
-                self._leave_effects()
-        if isinstance(header := headers.get(LIFE_HEADER), bytes):
+        if failure is not None:
+            self._take_failure(change, failure)
+        note = headers.get(LIFE_HEADER)
+        if isinstance(note, bytes):
             with suppress(UndecodableRecord):
-                self._take_note(change, header)
+                self._take_note(change, note)
+
+    def _take_failure(self, change: StateChange, failure: StepFailure) -> None:
+        is_of_this_life = self._head.exists and self._life.has_epoch(failure.epoch)
+        if not is_of_this_life:
+            return
+        step = self._steps.get(_StepIdentity(failure.epoch, failure.number, failure.began_at))
+        if step is None:  # a step that wrote no record has no mark
+            step = self._add_step(change, failure.began_at)
+        step.error = failure.error
+        step.traceback = failure.traceback
+        step._close(change.created_at)
+        if self._step is not None and self._step.activity is step:
+            self._abandon_effects()
 
     def _take_note(self, change: StateChange, header: bytes) -> None:
         before = self._life
-        self._life = life = after_note(
-            before, decode_life_note(header), self._head, change.incarnation
-        )
-        if life.status != before.status and (before.status or life.status != "RUNNING"):
-            self._add(_STATUSES.get(life.status, life.status.lower()), change, life.reason)
+        life = after_note(before, decode_life_note(header), self._head, change.incarnation)
+        self._life = life
+        # An agent that had no status is not "resumed".
+        is_first_run = not before.status and life.status == "RUNNING"
+        if life.status != before.status and not is_first_run:
+            name = _STATUS_ACTIVITIES.get(life.status, life.status.lower())
+            self._add(name, change, life.reason)
         if life.sleep is not None and before.sleep is None:
             self._add("asleep", change)
 
     def take_record(
         self, change: StateChange, headers: Mapping[str, Any], agent: FoldedAgent
     ) -> None:
-        """An admitted record, with its whole patch, which has led to ``agent``."""
-        before, self._head = self._head, agent.head
+        """Process an admitted record with its whole patch. ``agent`` is the agent after it."""
+        before = self._head
+        self._head = agent.head
         self._life = after_record(self._life, agent.head, change, change.patch)
         self._take_mark(change, headers)
         if change.kind == "CHANGE":
@@ -218,8 +275,7 @@ class Timeline:
             return
         if change.kind == "CHECKPOINT":
             return
-        self._step = self._changes = None
-        self._leave_effects()
+        self._end_step()
         if change.kind == "CLAIM":
             self._take_claim(change, before)
         elif change.kind == "RELEASE":
@@ -230,53 +286,70 @@ class Timeline:
             self._end_wait(change)
             self._add("restored", change, "its whole state was replaced")
         if change.kind in (*PATCHING, "DELETE"):
-            self._remember(agent.document)
+            self._remember_state(agent.document)
 
     def _take_mark(self, change: StateChange, headers: Mapping[str, Any]) -> None:
-        if (mark := decode_mark(headers.get(STEP_HEADER))) is None:
+        """If a record has a `StepMark`, end the current step and begin the marked one."""
+        mark = decode_mark(headers.get(STEP_HEADER))
+        if mark is None:
             return
-        if (key := (change.epoch, mark.number, mark.began_at)) in self._steps:
+        identity = _StepIdentity(change.epoch, mark.number, mark.began_at)
+        if identity in self._steps:  # a repeated mark
             return
         if self._step is not None and mark.took_ms is not None:
-            self._step.activity._close(self._step.activity.at + mark.took_ms)
-        self._step = self._changes = None
-        self._leave_effects()
+            previous = self._step.activity
+            previous._close(previous.at + mark.took_ms)
+        self._end_step()
         if mark.number:
-            self._steps[key] = self._add_step(change, mark.began_at)
-            self._step = _Changes(self._steps[key])
-            self._steps = dict([*self._steps.items()][-_REMEMBERED_STEPS:])
+            step = self._add_step(change, mark.began_at)
+            self._steps[identity] = step
+            self._step = _ChangeTally(step)
+            self._steps = dict(list(self._steps.items())[-_REMEMBERED_STEPS:])
+
+    def _end_step(self) -> None:
+        self._step = self._changes = None
+        self._abandon_effects()
 
     def _take_claim(self, change: StateChange, before: Head) -> None:
         if before.owned and before.node_id != change.node_id:
             text = f"to {change.node_id} from {before.node_id}, which had not released it"
-            self._claim, self._node_id = self._add("moved", change, text), change.node_id
+            self._claim = self._add("moved", change, text)
+            self._node_id = change.node_id
         else:
             text = f"again by {change.node_id}" if before.owned else f"by {change.node_id}"
             self._claim = self._add("claimed", change, text)
 
     def _add_step(self, change: StateChange, began_at: int) -> Activity:
-        """Only a step tells a node's claim from that of a program."""
-        claim, last = self._claim, self._node_id
+        """Add a step, and turn the claim before it into a move if the node has changed.
+
+        Programs claim agents too, so only a step shows that a claim was a node's.
+        """
+        claim = self._claim
         if claim is not None and claim.node_id == change.node_id:
+            previous_node = self._node_id
             self._node_id = change.node_id
-            if last not in ("", change.node_id):
-                claim.kind, claim.text = "moved", f"to {change.node_id} from {last}"
+            if previous_node not in ("", change.node_id):
+                claim.kind = "moved"
+                claim.text = f"to {change.node_id} from {previous_node}"
         return self._add("step", change, at=began_at, is_open=True)
 
     def _take_deletion(self, change: StateChange) -> None:
         self._end_wait(change)
-        self._forget()
+        self._reset_tracking()
         if change.patch == ERASES:
             self._activities.clear()
         self._add("erased" if change.patch == ERASES else "deleted", change)
 
     def _take_change(self, change: StateChange, document: Document) -> None:
-        ops, has_runtime = ops_in(change.patch), RUNTIME_MARK in change.patch
+        ops = ops_in(change.patch)
+        has_runtime = RUNTIME_MARK in change.patch
         taken = self._take_cursor(change, document) if has_runtime else 0
         is_start = has_runtime and not self._is_started and start_of(document) is not None
-        if self._step is not None or (not is_start and (taken or not all(map(_is_own, ops)))):
+        # Every change of a step counts. Outside of a step, a start gets its own activity below.
+        if self._step is not None or (not is_start and _is_visible(ops, taken)):
             self._count_change(change, ops, taken)
-        with suppress(InvalidState, LookupError, TypeError, ValueError):  # a program can edit them
+        # A program can edit the ledger and the journal, so their entries may have any shape.
+        with suppress(InvalidState, LookupError, TypeError, ValueError):
             self._take_effects(change, ops)
             self._take_errors(change, document)
             self._explain_refusals(document)
@@ -285,19 +358,25 @@ class Timeline:
             self._take_runtime(change, document)
 
     def _count_change(self, change: StateChange, ops: Sequence[Op], taken: int) -> None:
-        """Changes outside of steps are one activity while nothing comes between them."""
-        changes = self._step or self._changes
-        if changes is None or not (self._step or changes.activity is self._activities[-1]):
-            changes = self._changes = _Changes(self._add("change", change))
-        changes.taken += taken
-        changes.add(ops)
-        activity = changes.activity
+        """Add a change to the current step. Consecutive changes outside of steps share one
+        activity.
+        """
+        if self._step is not None:
+            tally = self._step
+        elif self._changes is not None and self._changes.activity is self._activities[-1]:
+            tally = self._changes
+        else:
+            tally = self._changes = _ChangeTally(self._add("change", change))
+        tally.taken += taken
+        tally.add(ops)
+        activity = tally.activity
         activity.version = self._head.version
         activity.duration_ms = max(activity.duration_ms or 0, change.created_at - activity.at)
 
     def _take_cursor(self, change: StateChange, document: Document) -> int:
+        """Close the activities of the messages that a change has taken. Returns their number."""
         cursor = InboxCursor.of(runtime_of(document))
-        taken = [each for each in self._unread if not cursor.is_unread(each)]
+        taken = [message_id for message_id in self._unread if not cursor.is_unread(message_id)]
         for message_id in taken:
             self._unread.pop(message_id)._close(change.created_at)
         return len(taken)
@@ -305,23 +384,31 @@ class Timeline:
     def _take_effects(self, change: StateChange, ops: Iterable[Op]) -> None:
         for key, entry in _ledger_entries(ops):
             if entry is None:
-                if (activity := self._effects.pop(key, None)) is not None:
-                    activity.text += ", withdrawn"
-                    activity.is_open = False
-                    if not activity.outcome:  # by the step that made the call, so it has raised
-                        activity.outcome, self._refused[key] = "refused", activity
-                        activity._close(change.created_at)
-                    elif activity.outcome == "unknown":
-                        activity.outcome = "withdrawn"
+                self._withdraw_effect(change, key)
                 continue
             with suppress(InvalidState):
                 self._take_effect(change, RecordedEffect.of(key, entry))
+
+    def _withdraw_effect(self, change: StateChange, key: str) -> None:
+        """Process the removal of an open effect from the ledger."""
+        activity = self._effects.pop(key, None)
+        if activity is None:
+            return
+        activity.text += ", withdrawn"
+        activity.is_open = False
+        if not activity.outcome:
+            # The step that made the call has withdrawn it, so the call has raised.
+            activity.outcome = "refused"
+            self._refused[key] = activity
+            activity._close(change.created_at)
+        elif activity.outcome == "unknown":
+            activity.outcome = "withdrawn"
 
     def _take_effect(self, change: StateChange, effect: RecordedEffect) -> None:
         if not is_call(effect):
             return
         activity = self._effects.pop(effect.key, None)
-        if activity is None or activity.at != effect.began_at:
+        if activity is None or activity.at != effect.began_at:  # a new attempt
             text = effect.name if effect.step is not None else f"{effect.name} ({effect.key})"
             activity = self._add("effect", change, text, at=effect.began_at, is_open=True)
         elif activity.outcome == "failed" and effect.finished:
@@ -332,87 +419,108 @@ class Timeline:
         else:
             activity.version = self._head.version
             activity.outcome = "refused" if is_refusal(effect.result) else "returned"
-            activity.result = (
-                result_text(effect) if effect.result is not None or effect.lost else ""
-            )
+            has_result = effect.result is not None or effect.lost
+            activity.result = result_text(effect) if has_result else ""
             activity._close(effect.ended_at)
 
-    def _leave_effects(self) -> None:
-        """A step or a session is over, so its open effects need a decision."""
+    def _abandon_effects(self) -> None:
+        """Mark the open effects as unknown, because their step or session is over."""
         self._refused.clear()
-        for each in self._effects.values():
-            each.outcome = each.outcome or "unknown"
+        for activity in self._effects.values():
+            if not activity.outcome:
+                activity.outcome = "unknown"
 
     def _take_errors(self, change: StateChange, document: Document) -> None:
-        """A function's calls that raised. An idempotent one has no intent, and so no activity."""
-        known, self._errors = self._errors, [*map(tuple, journal_of(document).get(ERRORS, ()))]
-        for key, began_at, ended_at, error in self._errors if self._errors != known else ():
-            if (activity := self._effects.get(key)) is None or activity.outcome:
+        """Mark a function's calls that raised as failed.
+
+        An idempotent call has no intent in the ledger, so its activity is added only here.
+        """
+        known = self._errors
+        self._errors = _call_errors(document)
+        if self._errors == known:
+            return
+        for key, began_at, ended_at, error in self._errors:
+            activity = self._effects.get(key)
+            if activity is None or activity.outcome:
                 call = key.rpartition("@")[0]
                 text = call if activity is None else f"check of {call}"
                 activity = self._add("effect", change, text, at=began_at)
-            activity.outcome, activity.result = "failed", error
+            activity.outcome = "failed"
+            activity.result = error
             activity._close(ended_at)
 
     def _take_kept(self, change: StateChange, document: Document) -> None:
-        """The calls that a function's sagas have not undone."""
-        known, self._kept = self._kept, list(journal_of(document).get(KEPT, ()))
-        for text in self._kept[1:] if self._kept != known else ():
+        """Add an activity for each of a function's sagas that has left calls in effect."""
+        known = self._kept
+        self._kept = list(journal_of(document).get(KEPT, ()))
+        if self._kept == known:
+            return
+        for text in self._kept[1:]:  # the first item is the number of the turn
             self._add("kept", change, str(text))
 
     def _explain_refusals(self, document: Document) -> None:
-        """The ledger gets the error of a class's call only when the step makes another call."""
-        for key, activity in [*self._refused.items()]:
+        """Give the refused effects their errors, once the ledger has them.
+
+        The ledger gets the error of a class's call only when the step makes another call.
+        """
+        for key, activity in list(self._refused.items()):
             note = LedgerEntries(document["tool_contexts"]).attempt_note(key)
-            if note and note.failures and note.failures[-1].version == activity.version:
-                error = json.loads(note.failures[-1].error)
-                parts = error["classes"][0].rpartition(":")[2], *map(str, error["args"])
-                self._refused.pop(key).result = clipped(": ".join(parts), _LONGEST_RESULT)
+            if not note or not note.failures:
+                continue
+            failure = note.failures[-1]
+            if failure.version == activity.version:
+                activity.result = _stored_error_text(failure.error)
+                del self._refused[key]
 
     def _take_runtime(self, change: StateChange, document: Document) -> None:
+        """Add the activities that a change of the runtime entries stands for."""
         if not self._is_started and (start := start_of(document)) is not None:
-            by = start.parent or change.node_id
-            self._add("started", change, f"as {start.kind} by {by}", sender=start.parent or "")
+            starter = start.parent or change.node_id
+            self._add("started", change, f"as {start.kind} by {starter}", sender=start.parent or "")
         for child, spawn in spawns_of(document).items():
             if child not in self._outbox:
                 self._add("spawned", change, f"{child} as {spawn.start['kind']}")
-        if CANCELLED in runtime_of(document) and not (self._is_cancelled or outcome_of(document)):
-            self._add("cancelling", change, runtime_of(document)[CANCELLED])
-        if runtime_of(document).get(NEXT, {}) != self._next:
+        runtime = runtime_of(document)
+        is_newly_cancelled = CANCELLED in runtime and not self._is_cancelled
+        if is_newly_cancelled and outcome_of(document) is None:
+            self._add("cancelling", change, runtime[CANCELLED])
+        if runtime.get(NEXT, {}) != self._next:
             self._end_wait(change)
             self._take_next(change, document)
-        self._remember(document)
+        self._remember_state(document)
 
     def _end_wait(self, change: StateChange) -> None:
-        wait, self._wait = self._wait, None
-        if wait is not None:
-            wait._close(self._step.activity.at if self._step else change.created_at)
+        """Close the open wait: at the beginning of the current step, or else at this record."""
+        if self._wait is not None:
+            self._wait._close(self._step.activity.at if self._step else change.created_at)
+            self._wait = None
 
     def _take_next(self, change: StateChange, document: Document) -> None:
-        wait, outcome = wait_of(document), outcome_of(document)
-        if self._step is not None:  # unless a later mark says more, this was its end
+        """Add the activities for a changed entry `NEXT`, which holds a wait or an outcome."""
+        wait = wait_of(document)
+        outcome = outcome_of(document)
+        if self._step is not None:
+            # A wait or an outcome ends the step. A later mark may give its exact duration.
             self._step.activity.is_open = wait is None and outcome is None
         if self._was_finished and outcome is None:
             self._add("reopened", change)
         if wait is not None:
-            named = ", ".join(map(repr, shown_topics(wait.topics or ())))
-            topics = "any message" if wait.topics is None else named
-            topics = f"an answer on {topics}" if open_question(document) else topics
-            parts = [topics and f"for {topics}", wait.due_at and f"until {utc(wait.due_at)}"]
-            text = " ".join(part for part in parts if isinstance(part, str) and part)
+            text = _wait_text(wait, document)
             self._wait = self._add("wait", change, text, is_open=True, where=wait_site(document))
+        elif outcome is not None and outcome.error is None:
+            self._add("done", change)
         elif outcome is not None:
-            failed = "cancelled" if CANCELLED in runtime_of(document) else "failed"
-            self._add("done" if outcome.error is None else failed, change, outcome.error or "")
+            name = "cancelled" if CANCELLED in runtime_of(document) else "failed"
+            self._add(name, change, outcome.error or "")
 
 
 def is_call(effect: RecordedEffect) -> bool:
-    """False for the values that a function records in the ledger, such as ``ctx.now()``."""
+    """Whether an effect is a call, and not a recorded value such as that of ``ctx.now()``."""
     return not effect.name.startswith(("ctx.now~", "ctx.uuid~", "ctx.random~"))
 
 
 def short_text(activity: Activity) -> str:
-    """For a function's timeline: the text, with ``charge`` in place of ``charge~0bdde56c.1``."""
+    """An activity's text with short call names: ``charge`` for ``charge~0bdde56c.1``."""
     return _CALL.sub(r"\1", activity.text) if activity.kind == "effect" else activity.text
 
 
@@ -422,19 +530,61 @@ def result_text(effect: RecordedEffect) -> str:
         return str(effect.result.get("text"))
     if effect.lost:
         return f"not stored: {effect.lost}"
-    return preview(effect.result, _LONGEST_RESULT, None)
+    return preview(effect.result, _MAX_RESULT_CHARACTERS, None)
 
 
-def _is_own(op: Op) -> bool:
-    """Whether an operation changes what Headwater keeps in a state."""
-    return list(op[1][:2]) in _OWN_PATHS
+def _wait_text(wait: StoredWait, document: Document) -> str:
+    """What an agent waits for, and until when."""
+    if wait.topics is None:
+        awaited = "any message"
+    else:
+        awaited = ", ".join(map(repr, shown_topics(wait.topics)))
+    if open_question(document):
+        awaited = f"an answer on {awaited}"
+    parts = []
+    if awaited:
+        parts.append(f"for {awaited}")
+    if wait.due_at:
+        parts.append(f"until {utc(wait.due_at)}")
+    return " ".join(parts)
+
+
+def _stored_error_text(stored: str) -> str:
+    """The class name and the arguments of an error that the ledger has stored as JSON."""
+    error = json.loads(stored)
+    class_name = error["classes"][0].rpartition(":")[2]  # without its module
+    text = ": ".join([class_name, *map(str, error["args"])])
+    return clipped(text, _MAX_RESULT_CHARACTERS)
+
+
+def _call_errors(document: Document) -> list[tuple[Any, ...]]:
+    """A copy of the journal's entry `ERRORS`."""
+    return [tuple(error) for error in journal_of(document).get(ERRORS, ())]
+
+
+def _is_visible(ops: Iterable[Op], taken: int) -> bool:
+    """Whether a change has taken messages, or has changed any of the agent's own content."""
+    return taken > 0 or not all(map(_is_internal, ops))
+
+
+def _is_internal(op: Op) -> bool:
+    """Whether an operation changes a part of the state that Headwater maintains."""
+    path = op[1]
+    return list(path[:2]) in _INTERNAL_PATHS
 
 
 def _ledger_entries(ops: Iterable[Op]) -> Iterator[tuple[str, Any]]:
-    """Key and entry of each effect that is set; None for one that is removed."""
-    for code, path, *value in ops:
-        if list(path[:2]) == ["tool_contexts", LEDGER] and code in (SET, REMOVE):
-            entry = value[0] if code == SET else None
-            entries = {path[2]: entry} if len(path) == 3 else entry if len(path) == 2 else None
-            if type(entries) is dict:
-                yield from (each for each in entries.items() if not each[0].startswith(NOTE))
+    """The key and entry of each effect that a patch sets. A removed effect has the entry None."""
+    for code, path, *operands in ops:
+        if list(path[:2]) != ["tool_contexts", LEDGER] or code not in (SET, REMOVE):
+            continue
+        value = operands[0] if code == SET else None
+        if len(path) == 3:  # one entry
+            entries = {path[2]: value}
+        elif len(path) == 2 and type(value) is dict:  # the whole ledger
+            entries = value
+        else:
+            continue
+        for key, entry in entries.items():
+            if not key.startswith(NOTE):
+                yield key, entry
