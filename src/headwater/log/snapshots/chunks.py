@@ -14,33 +14,36 @@ from headwater.wire import Record, codec
 from headwater.wire.compression import LIMIT_BYTES, compressed, decompress
 
 CHUNK_BYTES = PART_BYTES
-# Smaller payloads are compressed together with the rest of their producer batch.
 _COMPRESS_BYTES = 256 << 10
-# Few requests, and little in memory beside the payload.
+"""Smaller payloads are compressed together with the rest of their producer batch."""
 _CHUNKS_AT_ONCE = 8
+"""Chunks are fetched in groups, to need few requests and little memory beside the payload."""
 
 Fetch = Callable[[Sequence[int]], Mapping[int, bytes]]
-"""Returns the values at offsets of one partition of snapshots, without those that do not exist."""
+"""Reads records by their offsets in one partition of snapshots. The result omits missing ones."""
 
 
 class Sealed(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot ready to be written. ``chunks`` are keys and values of records to write before
-    :meth:`value`, which refers to their offsets.
-    """
+    """A snapshot that is ready to be written."""
 
     snapshot: Snapshot
     codec: str
     stored: bytes
+    """The payload, compressed with ``codec``."""
     chunks: tuple[tuple[str, bytes], ...] = ()
+    """The keys and values of the records that hold a large payload. They must be written first,
+    because :meth:`value` refers to their offsets.
+    """
 
     def value(self, offsets: Sequence[int] = (), previous: Sequence[Pointer] = ()) -> bytes:
         """The value of the snapshots record, whose key is the snapshot's id."""
-        snapshot, compressed = self.snapshot, self.codec != "none"
+        snapshot = self.snapshot
+        is_compressed = self.codec != "none"
         return encoding.snapshot(
             snapshot,
             how=self.codec,
-            original_size=len(snapshot.payload) if compressed else 0,
-            compressed_size=len(self.stored) if compressed else 0,
+            original_size=len(snapshot.payload) if is_compressed else 0,
+            compressed_size=len(self.stored) if is_compressed else 0,
             chunks=offsets,
             previous=previous or snapshot.previous,
             payload=b"" if self.chunks else self.stored,
@@ -61,19 +64,21 @@ def seal(
             f"snapshot {snapshot.snapshot_id!r} has {len(snapshot.payload):,} bytes of payload; "
             f"the limit is {LIMIT_BYTES:,}", "size",
         )  # fmt: skip
-    how, stored = "none", snapshot.payload
+    codec_name = "none"
+    stored = snapshot.payload
     if len(stored) >= compress_bytes:
         packed = compressed(stored, compression)
         if len(packed.data) < len(stored):
-            how, stored = packed.codec.value, packed.data
+            codec_name = packed.codec.value
+            stored = packed.data
     chunks: tuple[tuple[str, bytes], ...] = ()
     if len(stored) > CHUNK_BYTES:
         starts = range(0, len(stored), CHUNK_BYTES)
         chunks = tuple(
-            _chunk(snapshot.snapshot_id, number, stored[start : start + CHUNK_BYTES])
+            _chunk_record(snapshot.snapshot_id, number, stored[start : start + CHUNK_BYTES])
             for number, start in enumerate(starts)
         )
-    return Sealed(snapshot=snapshot, codec=how, stored=stored, chunks=chunks)
+    return Sealed(snapshot=snapshot, codec=codec_name, stored=stored, chunks=chunks)
 
 
 def is_chunk_key(key: bytes) -> bool:
@@ -81,7 +86,7 @@ def is_chunk_key(key: bytes) -> bool:
     return key.rsplit(b"\0", 1)[-1].isdigit()
 
 
-def _chunk(snapshot_id: str, number: int, data: bytes) -> tuple[str, bytes]:
+def _chunk_record(snapshot_id: str, number: int, data: bytes) -> tuple[str, bytes]:
     record: Record = {"snapshot_id": snapshot_id, "number": number, "data": data}
     return f"{snapshot_id}\x00{number}", codec("SnapshotChunk").encode(record)
 
@@ -93,23 +98,29 @@ def _no_chunks(offsets: Sequence[int]) -> Mapping[int, bytes]:
 def decode_snapshot(value: bytes, fetch: Fetch = _no_chunks) -> Snapshot:
     """Decode a snapshots record, and fetch its chunks if it has any. Does not verify the checksum.
 
-    Raises one of :data:`~.snapshots.PROOF_ERRORS` if bytes are missing or corrupt.
+    Raises one of :data:`~.integrity.PROOF_ERRORS` if bytes are missing or corrupt.
     """
-    *fields, how, original, stored, chunks, previous, payload = encoding.read_snapshot(value)
+    # `fields` are the fields of a `Snapshot` up to its checksum. The others describe the storage.
+    *fields, codec_name, original_size, compressed_size, chunks, previous, payload = (
+        encoding.read_snapshot(value)
+    )
+    snapshot_id = fields[0]
     if chunks:
-        payload = _join(fields[0], chunks, fetch)
-    if how != "none":
-        if len(payload) != stored:
+        payload = _fetch_payload(snapshot_id, chunks, fetch)
+    if codec_name != "none":
+        if len(payload) != compressed_size:
             raise CorruptData(
-                f"snapshot {fields[0]!r}: payload has {len(payload)} bytes instead of {stored}",
+                f"snapshot {snapshot_id!r}: payload has {len(payload)} bytes "
+                f"instead of {compressed_size}",
                 "size",
             )
-        payload = decompress(payload, how, original)
+        payload = decompress(payload, codec_name, original_size)
     fields += payload, tuple([Pointer(*pointer) for pointer in previous])
     return Snapshot(*fields)
 
 
-def _join(snapshot_id: str, offsets: Sequence[int], fetch: Fetch) -> bytes:
+def _fetch_payload(snapshot_id: str, offsets: Sequence[int], fetch: Fetch) -> bytes:
+    """Fetch the chunks at ``offsets``, check that they belong to the snapshot, and join them."""
     pieces: list[bytes] = []
     values: Mapping[int, bytes] = {}
     for number, offset in enumerate(offsets):

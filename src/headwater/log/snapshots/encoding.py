@@ -1,8 +1,8 @@
-"""Snapshots and index entries with their bytes: fast Avro encoders, decoders and field offsets.
+"""Snapshots and index entries, with fast Avro encoders and decoders and the positions of fields.
 
-Commits write one of each for every changed agent. These encoders take a sixth of fastavro's time;
-the bytes are equal, which a test verifies field by field. Another one compares what the decoders
-and fastavro make of damaged bytes.
+A commit writes one of each for every changed agent. These encoders take a sixth of fastavro's time.
+One test verifies, field by field, that they produce the same bytes. Another compares how these
+decoders and fastavro handle damaged bytes.
 """
 
 from __future__ import annotations
@@ -15,15 +15,27 @@ from typing import Any
 
 import msgspec
 
+from headwater.log.chain import HASH_BYTES
 from headwater.log.fold import Head
 from headwater.log.records import encode_long as _long
 from headwater.wire import HEADER_BYTES, codec
 
+# The two branches of an Avro union with null. A zero byte also ends an array.
 _NULL, _SOME = b"\x00", b"\x02"
-_BOOLEAN = (b"\x00", b"\x01")
-_KINDS = {"FULL": b"\x00", "INCREMENTAL": b"\x02"}
-_CODECS = {"none": b"\x00", "gzip": b"\x02", "lz4": b"\x04", "snappy": b"\x06"}
+_IS_SOME = {_NULL[0]: False, _SOME[0]: True}
+"""By the first byte of an optional field, whether it has a value. Other bytes raise KeyError."""
+_FALSE, _TRUE = b"\x00", b"\x01"
 
+# The symbols of the schema's two enums.
+_TYPES = {"FULL": b"\x00", "INCREMENTAL": b"\x02"}
+_TYPE_NAMES = {encoded[0]: name for name, encoded in _TYPES.items()}
+_CODECS = {"none": b"\x00", "gzip": b"\x02", "lz4": b"\x04", "snappy": b"\x06"}
+_CODEC_NAMES = {encoded[0]: name for name, encoded in _CODECS.items()}
+
+_MAX_UNSIGNED_LONG = 2**64 - 1
+_NONCE_BYTES = _INCARNATION_BYTES = 16
+
+# Patterns that skip several fields at once. The comment on each lists the fields that it matches.
 _LONG = rb"[\x80-\xff]*[\x00-\x7f]"
 # from and to version, size
 _REST_OF_POINTER = re.compile(_LONG * 3)
@@ -37,7 +49,8 @@ _TO_CHUNKS = re.compile(
 )
 # sequence, version, hash, record, deleted, updated_at, snapshot hash
 _TO_POINTERS = re.compile(rb"%b%b.{64}[\x00\x01]%b.{32}" % ((_LONG,) * 3), re.DOTALL)
-_NONCE = re.compile(rb"%b(?:\x00|\x02.{16})" % _LONG, re.DOTALL)
+# epoch, nonce
+_EPOCH_AND_NONCE = re.compile(rb"%b(?:\x00|\x02.{16})" % _LONG, re.DOTALL)
 
 
 class Pointer(msgspec.Struct, frozen=True):
@@ -66,7 +79,7 @@ class IndexEntry(msgspec.Struct, frozen=True):
 class Snapshot(msgspec.Struct, frozen=True, dict=True):
     """A snapshot; fields as in ``schemas/Snapshot.avsc``. The payload is whole and uncompressed.
 
-    Its ``__dict__`` notes whether the checksum is known to match, see ``snapshots.check_payload``.
+    Its ``__dict__`` notes whether the checksum is known to match, see ``integrity.check_payload``.
     """
 
     snapshot_id: str
@@ -103,7 +116,7 @@ def _text(value: str) -> bytes:
 
 
 # Times and offsets repeat within a commit.
-_known = lru_cache(8192)(_long)
+_cached_long = lru_cache(8192)(_long)
 
 
 def _optional(value: bytes | None) -> bytes:
@@ -115,7 +128,7 @@ def _optional_text(value: str | None) -> bytes:
 
 
 def pointers(items: Sequence[Pointer]) -> bytes:
-    """An array of pointers."""
+    """Encode an array of pointers."""
     if not items:
         return _NULL
     parts = [_long(len(items))]
@@ -147,19 +160,19 @@ def index_entry(entry: IndexEntry) -> bytes:
             _optional(head.nonce),
             _text(head.node_id),
             head.incarnation,
-            _known(head.lease_ms),
+            _cached_long(head.lease_ms),
             _text(head.session_id),
             _optional_text(head.request_id),
             _long(head.sequence),
             _long(head.version),
             head.hash,
             head.record,
-            _BOOLEAN[head.deleted],
+            _TRUE if head.deleted else _FALSE,
             _long(head.updated_at),
             entry.snapshot_hash,
             pointers(entry.snapshots),
             _long(entry.checkpoint_version),
-            _known(entry.checkpoint_at),
+            _cached_long(entry.checkpoint_at),
             _optional(entry.prev),
             _longs(entry.changed_fields),
         )
@@ -167,7 +180,7 @@ def index_entry(entry: IndexEntry) -> bytes:
 
 
 def snapshot(
-    found: Snapshot,
+    source: Snapshot,
     *,
     how: str,
     original_size: int,
@@ -176,29 +189,33 @@ def snapshot(
     previous: Sequence[Pointer],
     payload: bytes,
 ) -> bytes:
-    """The value of a snapshots record."""
+    """The value of a snapshots record.
+
+    ``how`` names the compression codec. The keyword arguments describe the stored form, and replace
+    the ``payload`` and ``previous`` of ``source``.
+    """
     return b"".join(
         (
             codec("Snapshot").header,
-            _bytes(found.snapshot_id.encode()),
-            _text(found.agent_id),
-            _KINDS[found.kind],
-            _long(found.from_version),
-            _long(found.to_version),
-            found.from_hash,
-            found.to_hash,
-            _long(found.sequence),
-            _long(found.epoch),
-            _optional(found.nonce),
-            _known(found.events_offset),
-            _text(found.session_id),
-            _optional_text(found.request_id),
-            _text(found.node_id),
-            _known(found.created_at),
-            _long(found.change_count),
-            _long(found.inapplicable),
-            _optional(found.state_hash),
-            found.checksum,
+            _bytes(source.snapshot_id.encode()),
+            _text(source.agent_id),
+            _TYPES[source.kind],
+            _long(source.from_version),
+            _long(source.to_version),
+            source.from_hash,
+            source.to_hash,
+            _long(source.sequence),
+            _long(source.epoch),
+            _optional(source.nonce),
+            _cached_long(source.events_offset),
+            _text(source.session_id),
+            _optional_text(source.request_id),
+            _text(source.node_id),
+            _cached_long(source.created_at),
+            _long(source.change_count),
+            _long(source.inapplicable),
+            _optional(source.state_hash),
+            source.checksum,
             _CODECS[how],
             _long(original_size),
             _long(compressed_size),
@@ -217,8 +234,8 @@ def read_snapshot(value: bytes) -> tuple[Any, ...]:
     """
     schema = codec("Snapshot")
     if value.startswith(schema.header):
-        # Other writers may encode the same record in other bytes. Of a broken one, fastavro says
-        # what is wrong.
+        # If this fails, fastavro decodes the record. It accepts the other encodings that Avro
+        # allows, and explains what is wrong with a broken record.
         with suppress(LookupError, ValueError):
             return snapshot_fields(value)
     record = schema.decode(value)
@@ -227,70 +244,99 @@ def read_snapshot(value: bytes) -> tuple[Any, ...]:
 
 
 def hashes_at(value: bytes) -> int:
-    """Where a snapshots record has ``from_hash`` and ``to_hash``. Raises LookupError or ValueError
-    for some of the other bytes.
+    """The position of ``from_hash`` in a snapshots record. ``to_hash`` follows it.
+
+    Raises LookupError or ValueError for some malformed records, but does not detect all.
     """
-    at = _after_text(value, _after_text(value, HEADER_BYTES))
-    return _after_longs(value, at + 1, 2)
+    at = _after_text(value, HEADER_BYTES)  # snapshot_id
+    at = _after_text(value, at) + 1  # agent_id, kind
+    return _after_longs(value, at, 2)  # from_version, to_version
 
 
 def made_at(value: bytes, hashes: int) -> tuple[int, int]:
-    """``created_at`` and ``inapplicable`` of a snapshots record with its hashes there. Raises as
-    :func:`hashes_at`.
+    """The ``created_at`` and ``inapplicable`` of a snapshots record.
+
+    ``hashes`` is the result of :func:`hashes_at`, and the errors are the same.
     """
-    at = _after_longs(value, hashes + 64, 2)  # sequence, epoch
-    at = _after_longs(value, at + (17 if _IS_SOME[value[at]] else 1), 1)  # nonce, events_offset
-    created_at, at = _long_at(value, _after_text(value, _after_request(value, at)))  # node_id
-    return created_at, _long_at(value, _after_longs(value, at, 1))[0]  # change_count
+    at = _after_longs(value, hashes + 2 * HASH_BYTES, 2)  # both hashes, sequence, epoch
+    at += (1 + _NONCE_BYTES) if _IS_SOME[value[at]] else 1  # nonce
+    at = _after_longs(value, at, 1)  # events_offset
+    at = _after_session_and_request(value, at)
+    at = _after_text(value, at)  # node_id
+    created_at, at = _long_at(value, at)
+    at = _after_longs(value, at, 1)  # change_count
+    inapplicable, _ = _long_at(value, at)
+    return created_at, inapplicable
 
 
 def offsets_in_snapshot(value: bytes) -> tuple[int, int, int]:
-    """Where ``events_offset`` begins and ends in a snapshots record, and where ``chunks`` begin,
-    which ``previous`` follows. Raises as :func:`hashes_at`.
+    """Locate the Kafka offsets in a snapshots record. Raises like :func:`hashes_at`.
+
+    Returns where ``events_offset`` begins, where it ends, and where ``chunks`` begins. The field
+    ``previous`` follows ``chunks``.
     """
-    at = _after_text(value, _after_text(value, _after_header(value, "Snapshot")))
-    begin = _after(_TO_EVENTS_OFFSET, value, at)
+    at = _after_header(value, "Snapshot")
+    at = _after_text(value, at)  # snapshot_id
+    at = _after_text(value, at)  # agent_id
+    begin = _after_pattern(_TO_EVENTS_OFFSET, value, at)
     end = _after_longs(value, begin, 1)
-    at = _after_text(value, _after_request(value, end))  # node_id
-    return begin, end, _after(_TO_CHUNKS, value, at)
+    at = _after_session_and_request(value, end)
+    at = _after_text(value, at)  # node_id
+    return begin, end, _after_pattern(_TO_CHUNKS, value, at)
 
 
 def offsets_in_entry(value: bytes) -> int:
-    """Where the pointers of an index record begin. Raises as :func:`hashes_at`."""
-    at = _after(_NONCE, value, _after_text(value, _after_header(value, "SnapshotIndex")))
-    at = _after_longs(value, _after_text(value, at) + 16, 1)  # node_id, incarnation, lease_ms
-    return _after(_TO_POINTERS, value, _after_request(value, at))
+    """Where the pointers of an index record begin. Raises like :func:`hashes_at`."""
+    at = _after_header(value, "SnapshotIndex")
+    at = _after_text(value, at)  # agent_id
+    at = _after_pattern(_EPOCH_AND_NONCE, value, at)
+    at = _after_text(value, at) + _INCARNATION_BYTES  # node_id, incarnation
+    at = _after_longs(value, at, 1)  # lease_ms
+    at = _after_session_and_request(value, at)
+    return _after_pattern(_TO_POINTERS, value, at)
 
 
 def entry_offsets(value: bytes) -> list[int]:
-    """The offsets of the snapshots that an index record lists. Raises as :func:`hashes_at`."""
-    return [offset for offset, _ in _split_pointers(value, offsets_in_entry(value))[0]]
+    """The offsets of the snapshots that an index record lists. Raises like :func:`hashes_at`."""
+    split, _ = _split_pointers(value, offsets_in_entry(value))
+    return [offset for offset, _ in split]
 
 
 def moved_chunks(value: bytes, at: int, move: Callable[[int], int]) -> tuple[bytes, int]:
-    """The array of offsets at ``at`` with each one moved, and where it ends in ``value``."""
+    """Encode the array of offsets at ``at`` again, with ``move`` applied to each offset.
+
+    Also returns where the original array ends in ``value``.
+    """
     offsets, end = _longs_at(value, at)
     return _longs([move(offset) for offset in offsets]), end
 
 
 def moved_pointers(value: bytes, at: int, move: Callable[[int], int]) -> tuple[bytes, int]:
     """Like :func:`moved_chunks`, for an array of pointers."""
-    found, end = _split_pointers(value, at)
-    items = [_long(move(offset)) + rest for offset, rest in found]
-    return b"".join((_long(len(items)), *items, _NULL)) if items else _NULL, end
+    split, end = _split_pointers(value, at)
+    if not split:
+        return _NULL, end
+    items = [_long(move(offset)) + other_fields for offset, other_fields in split]
+    return b"".join((_long(len(items)), *items, _NULL)), end
 
 
 def _split_pointers(value: bytes, at: int) -> tuple[list[tuple[int, bytes]], int]:
     """Each pointer's offset with its other fields undecoded, and where the array ends."""
     count, at = _long_at(value, at)
-    found = []
+    if count == 0:
+        return [], at
+    split = []
     for _ in range(count):
-        offset, rest = _long_at(value, at)
-        at = _after(_REST_OF_POINTER, value, rest)
-        found.append((offset, value[rest:at]))
-    if count < 0 or (count and value[at]):
+        offset, other_fields_at = _long_at(value, at)
+        at = _after_pattern(_REST_OF_POINTER, value, other_fields_at)
+        split.append((offset, value[other_fields_at:at]))
+    # Our encoder writes one block without a size, followed by the zero that ends the array.
+    if count < 0 or value[at] != 0:
         raise ValueError("a block with a size, or several blocks")
-    return found, at + 1 if count else at
+    return split, at + 1
+
+
+# Each of these skips fields, and returns where the next field begins.
 
 
 def _after_header(value: bytes, schema: str) -> int:
@@ -299,14 +345,14 @@ def _after_header(value: bytes, schema: str) -> int:
     return HEADER_BYTES
 
 
-def _after(fields: re.Pattern[bytes], value: bytes, at: int) -> int:
-    found = fields.match(value, at)
-    if found is None:
+def _after_pattern(fields: re.Pattern[bytes], value: bytes, at: int) -> int:
+    match = fields.match(value, at)
+    if match is None:
         raise ValueError("other fields")
-    return found.end()
+    return match.end()
 
 
-def _after_request(value: bytes, at: int) -> int:
+def _after_session_and_request(value: bytes, at: int) -> int:
     at = _after_text(value, at)  # session_id
     return _after_text(value, at + 1) if _IS_SOME[value[at]] else at + 1  # request_id
 
@@ -330,9 +376,10 @@ def snapshot_fields(value: bytes) -> tuple[Any, ...]:
     """Like :func:`read_snapshot`, but only for the bytes that :func:`snapshot` makes: raises
     LookupError or ValueError for others.
     """
+    # The sizes are inlined for speed: a hash has 32 bytes, a nonce 16, and an enum's symbol one.
     snapshot_id, at = _text_at(value, HEADER_BYTES)
     agent_id, at = _text_at(value, at)
-    kind = _KIND_NAMES[value[at]]
+    kind = _TYPE_NAMES[value[at]]
     from_version, at = _long_at(value, at + 1)
     to_version, at = _long_at(value, at)
     from_hash, to_hash = value[at : at + 32], value[at + 32 : at + 64]
@@ -347,7 +394,8 @@ def snapshot_fields(value: bytes) -> tuple[Any, ...]:
     change_count, at = _long_at(value, at)
     inapplicable, at = _long_at(value, at)
     state_hash, at = _optional_at(value, at, 32)
-    checksum, how = value[at : at + 32], _CODEC_NAMES[value[at + 32]]
+    checksum = value[at : at + 32]
+    how = _CODEC_NAMES[value[at + 32]]
     original_size, at = _long_at(value, at + 33)
     compressed_size, at = _long_at(value, at)
     chunks, at = _longs_at(value, at)
@@ -377,9 +425,9 @@ def _long_at(value: bytes, at: int) -> tuple[int, int]:
             shift += 7
         raw |= byte << shift
         at += 1
-        if raw > _LARGEST:
+        if raw > _MAX_UNSIGNED_LONG:
             raise ValueError("more than 64 bits")
-    return raw >> 1 ^ -(raw & 1), at
+    return (raw >> 1) ^ -(raw & 1), at  # zig-zag
 
 
 def _text_at(value: bytes, at: int) -> tuple[str, int]:
@@ -400,33 +448,27 @@ def _optional_at(value: bytes, at: int, size: int) -> tuple[bytes | None, int]:
     return value[at + 1 : at + 1 + size], at + 1 + size
 
 
-def _longs_at(value: bytes, at: int, each: int = 1) -> tuple[list[int], int]:
+def _longs_at(value: bytes, at: int, longs_per_item: int = 1) -> tuple[list[int], int]:
     count, at = _long_at(value, at)
     if count < 0:
         raise ValueError("a negative size")
-    found: list[int] = []
+    numbers: list[int] = []
     if not count:
-        return found, at
-    for _ in range(count * each):
+        return numbers, at
+    for _ in range(count * longs_per_item):
         number, at = _long_at(value, at)
-        found.append(number)
+        numbers.append(number)
     if value[at]:
         raise ValueError("several blocks")
-    return found, at + 1
+    return numbers, at + 1
 
 
 def _pointers_at(value: bytes, at: int) -> tuple[list[tuple[int, int, int, int]], int]:
-    numbers, at = _longs_at(value, at, 4)
-    each = iter(numbers)
-    return list(zip(each, each, each, each, strict=True)), at
+    numbers, at = _longs_at(value, at, longs_per_item=4)
+    fields = iter(numbers)  # each pointer takes the next four
+    return list(zip(fields, fields, fields, fields, strict=True)), at
 
 
 def _check_end(value: bytes, end: int) -> None:
     if end != len(value):
         raise ValueError("another size")
-
-
-_KIND_NAMES = {encoded[0]: name for name, encoded in _KINDS.items()}
-_CODEC_NAMES = {encoded[0]: name for name, encoded in _CODECS.items()}
-_IS_SOME = {_NULL[0]: False, _SOME[0]: True}
-_LARGEST = 2**64 - 1

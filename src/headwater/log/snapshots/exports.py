@@ -29,7 +29,8 @@ from headwater.wire import check_not_newer
 from headwater.wire.compression import compressed
 
 _NAME = b"HWCKPT"
-_MAGIC = _NAME + b"03"  # the last format that changed the content, so that its release reads it
+_MAGIC = _NAME + b"03"
+"""Names the last format that changed the file, so that every release since then can read it."""
 _DIGEST_BYTES = 32
 _LENGTH_BYTES = 4
 
@@ -45,7 +46,7 @@ def encode_export(checkpoint: Checkpoint, document: Document, codec: str = "by-s
         agent, events_offset=0, node_id=checkpoint.node_id, created_at=checkpoint.created_at
     )
     if checkpoint.state_hash not in (None, snapshot.state_hash):
-        raise _wrong("state_hash", "the state is not that of the checkpoint")
+        raise _invalid_file("state_hash", "the state is not that of the checkpoint")
     packed = compressed(snapshot.payload, codec)
     value = Sealed(snapshot=snapshot, codec=packed.codec.value, stored=packed.data).value()
     parts = [_MAGIC]
@@ -62,56 +63,60 @@ def decode_export(data: bytes) -> tuple[Checkpoint, Document]:
     :class:`~headwater.errors.DecompressionBomb` for a state larger than declared, and
     :class:`UnsupportedFormat` for a file from a newer release.
     """
-    record, value = split_export(data)
+    checkpoint_record, snapshot_record = split_export(data)
     try:
-        return _prove(decode_checkpoint(record), value)
+        return _verify(decode_checkpoint(checkpoint_record), snapshot_record)
     except UndecodableRecord as error:
-        raise _wrong("record", str(error)) from error
+        raise _invalid_file("record", str(error)) from error
 
 
 def split_export(data: bytes) -> tuple[bytes, bytes]:
     """The Checkpoint and the Snapshot record of a file whose checksum matches."""
-    if data[: len(_NAME)] != _NAME[: len(data)] or not data:
-        raise _wrong("magic", "not a checkpoint file")
+    # A file that ends within the name counts as truncated.
+    begins_with_name = data[: len(_NAME)] == _NAME[: len(data)]
+    if not data or not begins_with_name:
+        raise _invalid_file("magic", "not a checkpoint file")
     if len(data) < len(_MAGIC) + _DIGEST_BYTES:
-        raise _wrong("truncated", f"the file ends after {len(data)} bytes")
+        raise _invalid_file("truncated", f"the file ends after {len(data)} bytes")
     number = data[len(_NAME) : len(_MAGIC)]
     if not number.isdigit():
-        raise _wrong("magic", "not a checkpoint file")
+        raise _invalid_file("magic", "not a checkpoint file")
     check_not_newer("checkpoint file", int(number))
     body, digest = data[:-_DIGEST_BYTES], data[-_DIGEST_BYTES:]
-    record, rest = _cut(body[len(_MAGIC) :])
-    value, rest = _cut(rest)
+    checkpoint_record, rest = _split_record(body[len(_MAGIC) :])
+    snapshot_record, rest = _split_record(rest)
     if rest:
-        raise _wrong("trailing", f"{len(rest)} unexpected bytes at the end")
+        raise _invalid_file("trailing", f"{len(rest)} unexpected bytes at the end")
     if sha256(body).digest() != digest:
-        raise _wrong("checksum", "the content does not match the checksum")
-    return record, value
+        raise _invalid_file("checksum", "the content does not match the checksum")
+    return checkpoint_record, snapshot_record
 
 
-def _prove(checkpoint: Checkpoint, value: bytes) -> tuple[Checkpoint, Document]:
-    snapshot = decode_snapshot(value)
+def _verify(checkpoint: Checkpoint, snapshot_record: bytes) -> tuple[Checkpoint, Document]:
+    """Check that a snapshot holds the checkpoint's state, and return both checkpoint and state."""
+    snapshot = decode_snapshot(snapshot_record)
     expected = (checkpoint.agent_id, checkpoint.version, checkpoint.hash)
     if (snapshot.agent_id, snapshot.to_version, snapshot.to_hash) != expected:
-        raise _wrong("pointer", "its snapshot belongs to another agent or version")
+        raise _invalid_file("pointer", "its snapshot belongs to another agent or version")
     if snapshot.kind != FULL:
-        raise _wrong("kind", "its snapshot is not a full one")
+        raise _invalid_file("kind", "its snapshot is not a full one")
     document = start_agent(snapshot).document
-    found = state_hash(checkpoint.agent_id, document)
-    if found != snapshot.state_hash or checkpoint.state_hash not in (None, found):
-        raise _wrong("state_hash", "its state is not that of the checkpoint")
+    actual_hash = state_hash(checkpoint.agent_id, document)
+    if actual_hash != snapshot.state_hash or checkpoint.state_hash not in (None, actual_hash):
+        raise _invalid_file("state_hash", "its state is not that of the checkpoint")
     return checkpoint, document
 
 
-def _cut(data: bytes) -> tuple[bytes, bytes]:
+def _split_record(data: bytes) -> tuple[bytes, bytes]:
+    """Split off one record with its length prefix. Returns the record and the remaining bytes."""
     size = int.from_bytes(data[:_LENGTH_BYTES], "big")
     end = _LENGTH_BYTES + size
     if len(data) < _LENGTH_BYTES or len(data) < end:
-        raise _wrong("truncated", f"expected {end:,} bytes, found {len(data):,}")
+        raise _invalid_file("truncated", f"expected {end:,} bytes, found {len(data):,}")
     return data[_LENGTH_BYTES:end], data[end:]
 
 
-def _wrong(check: str, why: str) -> CorruptData:
+def _invalid_file(check: str, why: str) -> CorruptData:
     return CorruptData(f"invalid checkpoint file: {why}", check)
 
 

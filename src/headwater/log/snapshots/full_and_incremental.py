@@ -14,11 +14,18 @@ from headwater.state.values.codec import pack
 from headwater.wire import codec
 
 POSITION_KEY = b"!partition"
+"""The key of the compactor's position in each partition of the index."""
 OWNER_KEY = b"!owner"
 FULL = "FULL"
 INCREMENTAL = "INCREMENTAL"
 CHECKSUM_MATCHES = "matches"
 """The key in a snapshot's ``__dict__`` that says that its payload need not be hashed again."""
+
+_ARRAY_32 = b"\xdd"
+"""Begins a MessagePack array with a length of four bytes. Every increment uses this form, so its
+patches always begin at the same index.
+"""
+_PATCHES_AT = 5
 
 
 def encode_entry(entry: IndexEntry) -> bytes:
@@ -29,11 +36,16 @@ def encode_entry(entry: IndexEntry) -> bytes:
 def decode_entry(value: bytes) -> IndexEntry:
     """The entry in an index record's value."""
     record = codec("SnapshotIndex").decode(value)
-    pointers = tuple([Pointer(*p.values()) for p in record.pop("snapshots")])
+    pointers = tuple([Pointer(*fields.values()) for fields in record.pop("snapshots")])
     snapshot_hash = record.pop("snapshot_hash")
-    checkpoint = record.pop("checkpoint_version"), record.pop("checkpoint_at")
-    prev, changed = record.pop("prev"), tuple(record.pop("changed_fields"))
-    return IndexEntry(Head(**record), snapshot_hash, pointers, *checkpoint, prev, changed)
+    checkpoint_version = record.pop("checkpoint_version")
+    checkpoint_at = record.pop("checkpoint_at")
+    prev = record.pop("prev")
+    changed_fields = tuple(record.pop("changed_fields"))
+    head = Head(**record)  # the remaining fields
+    return IndexEntry(
+        head, snapshot_hash, pointers, checkpoint_version, checkpoint_at, prev, changed_fields
+    )
 
 
 def snapshot_key(agent_id: str, from_version: int, to_version: int) -> str:
@@ -42,23 +54,26 @@ def snapshot_key(agent_id: str, from_version: int, to_version: int) -> str:
 
 
 def version_in(key: bytes) -> int:
-    """The newest version in a record of snapshots, by its key; -1 for a foreign key."""
+    """The ``to_version`` in a key that begins with a `snapshot_key`; -1 for any other key."""
     try:
-        return int(key.split(b"\0")[1].partition(b"-")[2])
+        versions = key.split(b"\0")[1]
+        _, _, to_version = versions.partition(b"-")
+        return int(to_version)
     except IndexError, ValueError:
         return -1
 
 
 def pack_patches(patches: Sequence[bytes]) -> bytes:
     """The payload of an increment: a MessagePack array of patches in order."""
-    return b"".join((b"\xdd", len(patches).to_bytes(4, "big"), *patches))
+    return b"".join((_ARRAY_32, len(patches).to_bytes(4, "big"), *patches))
 
 
 def merge_payloads(payloads: Iterable[bytes]) -> tuple[int, bytes]:
-    """Merge the payloads of consecutive increments; returns the number of patches, too."""
+    """Merge the payloads of consecutive increments. Returns the number of patches, too."""
     parts = list(payloads)
-    count = sum(int.from_bytes(p[1:5], "big") for p in parts)
-    return count, b"\xdd" + count.to_bytes(4, "big") + b"".join(p[5:] for p in parts)
+    count = sum(int.from_bytes(part[1:_PATCHES_AT], "big") for part in parts)
+    patches = b"".join(part[_PATCHES_AT:] for part in parts)
+    return count, _ARRAY_32 + count.to_bytes(4, "big") + patches
 
 
 def full_snapshot(
@@ -109,7 +124,7 @@ def increment(
 
 
 def _snapshot(head: Head, *, from_version: int, payload: bytes, **fields: Any) -> Snapshot:
-    made = Snapshot(
+    snapshot = Snapshot(
         snapshot_id=snapshot_key(head.agent_id, from_version, head.version),
         agent_id=head.agent_id,
         from_version=from_version,
@@ -124,5 +139,5 @@ def _snapshot(head: Head, *, from_version: int, payload: bytes, **fields: Any) -
         payload=payload,
         **fields,
     )
-    made.__dict__[CHECKSUM_MATCHES] = True
-    return made
+    snapshot.__dict__[CHECKSUM_MATCHES] = True
+    return snapshot

@@ -1,9 +1,10 @@
-"""Pages: where an index partition has the newest record of each key, so that a look-up reads few.
+"""Pages: a directory of each key's newest record in an index partition, so look-ups read little.
 
-A *row* is 16 bytes of a key's SHA-256 and an offset. A *run* is sorted rows, cut into pages by the
-first bits of their hashes. The *root* lists the runs, newest first, and covers every record before
-it. Each position record names the root's offset in a header. Readers that know nothing of this
-ignore these records, whose keys begin with ``!``.
+A *row* is 16 bytes of a key's SHA-256, followed by an offset. A *run* is a sorted sequence of rows,
+cut into pages by the first bits of their hashes. The *root* lists the runs, newest first, and
+covers every record before it. Each position record names the root's offset in a header.
+
+The keys of pages and roots begin with ``!``, so readers that do not use pages ignore them.
 """
 
 from __future__ import annotations
@@ -22,46 +23,61 @@ from headwater.log.snapshots.index_lists import ListRun
 from headwater.state.values.codec import shallow
 
 USUAL_TAIL = 1024
-"""The root is usually among so many of the last offsets of an index partition."""
+"""The root is usually within this many offsets of the end of an index partition."""
 ROOT_KEY, ROOT_HEADER = b"!pages", "pages"
 NO_ROOT = -1
-"""In the header: the partition is small, and has no root yet."""
+"""The root's offset in the header while the partition is small, and has no root yet."""
 REMOVED = 2**48 - 1
 """The offset in the row of a key whose newest record is a tombstone."""
 
 ROWS_A_PAGE = 256
-_HASH_BYTES, _ROW_BYTES = 16, 22
+_HASH_BYTES = 16
+"""Long enough never to collide. A collision would hide an agent."""
+_OFFSET_BYTES = 6
+_ROW_BYTES = _HASH_BYTES + _OFFSET_BYTES
+_ROWS_A_MERGE = 1 << 14
+"""About the most rows that :func:`merged` handles at once."""
 _PREFIXES = (LIFE_KEY, POLICY_KEY, SLEEPER_KEY, *DELETION_KEYS.values())
+"""The prefixes of the other keys of an agent. Stored hashes depend on their order."""
+
+# The last number in the header of a position record. Each level includes the one before.
+_INCOMPLETE, _COMPLETE, _WITH_WAITS = range(3)
 
 
 class RootPointer(NamedTuple):
-    """The header of a position record: the root's offset, and how many ``commits`` have changed
-    the lists since. ``is_complete``: the life entries have all that only ``routes`` had.
-    ``has_waits``: they also have all waits. A compactor before 0.10.0 does not pass that on.
-    """
+    """The header of a position record."""
 
     offset: int
+    """The root's offset, or `NO_ROOT`."""
     commits: int
+    """The number of commits that have changed the lists since that root."""
     is_complete: bool
+    """Whether the life entries have all the information that only ``routes`` used to have."""
     has_waits: bool = False
+    """Whether they also have all waits. A compactor before 0.10.0 does not preserve this flag."""
 
 
 def encode_pointer(pointer: RootPointer) -> bytes:
     """The value of the header."""
-    level = 0
+    level = _INCOMPLETE
     if pointer.is_complete:
-        level = 2 if pointer.has_waits else 1
+        level = _WITH_WAITS if pointer.has_waits else _COMPLETE
     return b"%d %d %d" % (pointer.offset, pointer.commits, level)
 
 
 def decode_pointer(value: bytes) -> RootPointer:
-    """Raises `ValueError`."""
+    """Decode the value of the header. Raises `ValueError`."""
     offset, commits, level = map(int, value.split())
-    return RootPointer(offset, commits, bool(level), level > 1)
+    return RootPointer(
+        offset, commits, is_complete=level != _INCOMPLETE, has_waits=level >= _WITH_WAITS
+    )
 
 
 class PageRun(msgspec.Struct, frozen=True, array_like=True):
-    """``2 ** bits`` pages at consecutive offsets from ``first`` on; none without ``rows``."""
+    """The location of one run: ``2 ** bits`` pages at consecutive offsets from ``first`` on.
+
+    A run without ``rows`` has no pages.
+    """
 
     first: int = 0
     bits: int = 0
@@ -69,20 +85,22 @@ class PageRun(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def offsets(self) -> range:
-        """Those of its pages."""
-        return range(self.first, self.first + (2**self.bits if self.rows else 0))
+        """The offsets of its pages."""
+        pages = 2**self.bits if self.rows else 0
+        return range(self.first, self.first + pages)
 
 
 class PageRoot(msgspec.Struct, frozen=True):
-    """``skips`` are operators' encoded decisions to skip events. ``lists`` are the runs of
-    :mod:`headwater.log.snapshots.index_lists`, newest first; ``counts`` the numbers of their agents
-    by stage.
-    """
+    """The record from which a reader finds all pages and lists of an index partition."""
 
     runs: tuple[PageRun, ...] = ()
+    """The runs of pages, newest first."""
     skips: tuple[bytes, ...] = ()
+    """Operators' decisions to skip events, encoded."""
     lists: tuple[ListRun, ...] = ()
+    """The runs of :mod:`headwater.log.snapshots.index_lists`, newest first."""
     counts: dict[bytes, int] = {}
+    """The numbers of agents in these lists, by stage."""
 
 
 def encode_root(root: PageRoot) -> bytes:
@@ -91,7 +109,7 @@ def encode_root(root: PageRoot) -> bytes:
 
 
 def decode_root(value: bytes) -> PageRoot:
-    """Raises :class:`UndecodableRecord`."""
+    """Decode the root's record. Raises :class:`UndecodableRecord`."""
     try:
         return msgspec.msgpack.decode(shallow(value), type=PageRoot)
     except msgspec.DecodeError as error:
@@ -99,79 +117,87 @@ def decode_root(value: bytes) -> PageRoot:
 
 
 def is_paged(key: bytes) -> bool:
-    """Whether pages have this key: that of an agent's entry, or of another record about it."""
+    """Whether pages cover this key: an agent's id, or the key of another record about an agent."""
     return not key.startswith(b"!") or key.startswith(_PREFIXES)
 
 
 def key_hash(key: bytes) -> bytes:
-    """Long enough never to collide: a collision would hide an agent. The keys of one agent differ
-    in the last bits, and so share a page.
+    """The hash in a key's row. All keys of one agent differ only in the last byte of their hashes,
+    and so share a page.
     """
     if key.startswith(b"!"):
         for number, prefix in enumerate(_PREFIXES, 1):
             if key.startswith(prefix):
                 hashed = sha256(key.removeprefix(prefix)).digest()
-                return hashed[: _HASH_BYTES - 1] + bytes([hashed[_HASH_BYTES - 1] ^ number])
+                last_byte = hashed[_HASH_BYTES - 1] ^ number
+                return hashed[: _HASH_BYTES - 1] + bytes([last_byte])
     return sha256(key).digest()[:_HASH_BYTES]
 
 
 def page_key(level: int, number: int) -> bytes:
-    """Keys are used again, so that the brokers' compaction removes old pages."""
+    """The key of a page. Keys are used again, so that the brokers' compaction removes old pages."""
     return b"!page/%d/%d" % (level, number)
 
 
 def page_number(hashed: bytes, bits: int) -> int:
-    """Which of ``2 ** bits`` pages has the row."""
+    """Which of ``2 ** bits`` pages has the row with this hash."""
     return int.from_bytes(hashed[:4], "big") >> (32 - bits)
 
 
 def offset_in(page: bytes, hashed: bytes) -> int | None:
     """The offset in a key's row, if the page has one."""
     at = page.find(hashed)
-    while at > 0 and at % _ROW_BYTES:
+    while at > 0 and at % _ROW_BYTES:  # a match counts only at the beginning of a row
         at = page.find(hashed, at + 1)
-    return None if at < 0 else int.from_bytes(page[at + _HASH_BYTES : at + _ROW_BYTES], "big")
+    if at < 0:
+        return None
+    return int.from_bytes(page[at + _HASH_BYTES : at + _ROW_BYTES], "big")
 
 
 def rows_of(offsets: Mapping[bytes, int]) -> bytes:
     """The sorted rows of keys with these offsets."""
-    size = _ROW_BYTES - _HASH_BYTES
-    return b"".join(sorted(key_hash(key) + at.to_bytes(size, "big") for key, at in offsets.items()))
+    rows = (
+        key_hash(key) + offset.to_bytes(_OFFSET_BYTES, "big") for key, offset in offsets.items()
+    )
+    return b"".join(sorted(rows))
 
 
 def count_rows(rows: bytes) -> int:
-    """How many there are."""
+    """The number of rows in these bytes."""
     return len(rows) // _ROW_BYTES
 
 
 def merged(newer: bytes, older: bytes) -> bytes:
-    """The sorted rows of both, with the newer one of each key. Works on a part at a time, so that
-    it takes little more memory than the rows themselves.
+    """Merge two sorted sequences of rows. For a key that is in both, the newer row wins.
+
+    This works on one range of hashes at a time, so it takes little more memory than the rows.
     """
-    bits = (count_rows(newer) + count_rows(older) >> 14).bit_length()
+    total_rows = count_rows(newer) + count_rows(older)
+    bits = (total_rows // _ROWS_A_MERGE).bit_length()
     parts = []
     for new, old in zip(cut(newer, bits), cut(older, bits), strict=True):
-        by_hash = {row[:_HASH_BYTES]: row for row in (*_each(old), *_each(new))}
+        by_hash = {row[:_HASH_BYTES]: row for row in (*_split_rows(old), *_split_rows(new))}
         parts.append(b"".join(sorted(by_hash.values())))
     return b"".join(parts)
 
 
 def cut(rows: bytes, bits: int) -> Iterator[bytes]:
-    """Sorted rows as ``2 ** bits`` pages."""
-    start, count = 0, count_rows(rows)
-    for number in range(1, 2**bits + 1):
+    """Cut sorted rows into ``2 ** bits`` pages."""
+    count = count_rows(rows)
+    start = 0
+    for next_page in range(1, 2**bits + 1):
+        # A binary search for the first row that belongs to the next page, or to a later one.
         low, high = start, count
         while low < high:
             middle = (low + high) // 2
             at = middle * _ROW_BYTES
-            low, high = (
-                (middle + 1, high)
-                if page_number(rows[at : at + 4], bits) < number
-                else (low, middle)
-            )
+            if page_number(rows[at : at + 4], bits) < next_page:
+                low = middle + 1
+            else:
+                high = middle
         yield rows[start * _ROW_BYTES : low * _ROW_BYTES]
         start = low
 
 
-def _each(rows: bytes) -> Iterable[bytes]:
+def _split_rows(rows: bytes) -> Iterable[bytes]:
     return [rows[at : at + _ROW_BYTES] for at in range(0, len(rows), _ROW_BYTES)]

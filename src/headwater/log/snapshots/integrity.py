@@ -20,6 +20,13 @@ from headwater.log.snapshots.encoding import IndexEntry, Pointer, Snapshot
 from headwater.log.snapshots.full_and_incremental import CHECKSUM_MATCHES, INCREMENTAL
 from headwater.state.values.codec import decode, split_array
 
+PROOF_ERRORS: tuple[type[HeadwaterError], ...] = (InvalidState, UndecodableRecord)
+"""The errors that a missing or damaged snapshot causes."""
+
+_MAX_SKEW_MS = 10 * 60_000
+_OLD_MS = 7 * 86_400_000
+_UNKNOWN_INCARNATION = bytes(16)
+
 
 def check_payload(snapshot: Snapshot) -> None:
     """Raise :class:`InvalidState` if the payload does not match its checksum. Does not hash the
@@ -34,16 +41,12 @@ def check_payload(snapshot: Snapshot) -> None:
     snapshot.__dict__[CHECKSUM_MATCHES] = True
 
 
-_SKEW_MS = 10 * 60_000
-_OLD_MS = 7 * 86_400_000
-
-
 def check_time(snapshot_id: str, created_at: int, now_ms: int) -> str | None:
     """A warning if a snapshot is older than a week at ``now_ms`` (ms since 1970), or from the
     future by more than clocks may differ; else None.
     """
     age_ms = now_ms - created_at
-    if age_ms < -_SKEW_MS:
+    if age_ms < -_MAX_SKEW_MS:
         ahead = f"{-age_ms / 60_000:,.0f} minutes in the future"
         return f"snapshot {snapshot_id!r} has a time {ahead}: check the clocks"
     if age_ms > _OLD_MS:
@@ -54,16 +57,17 @@ def check_time(snapshot_id: str, created_at: int, now_ms: int) -> str | None:
 def check_pointer(snapshot: Snapshot, agent_id: str, pointer: Pointer) -> None:
     """Raise :class:`InvalidState` if ``snapshot`` is not the one that ``pointer`` refers to."""
     expected = (agent_id, pointer.from_version, pointer.to_version)
-    found = (snapshot.agent_id, snapshot.from_version, snapshot.to_version)
-    if expected != found:
+    actual = (snapshot.agent_id, snapshot.from_version, snapshot.to_version)
+    if expected != actual:
         raise InvalidState(
-            f"snapshots offset {pointer.offset} holds {found} instead of {expected}", "pointer"
+            f"snapshots offset {pointer.offset} holds {actual} instead of {expected}", "pointer"
         )
 
 
 def start_agent(full: Snapshot) -> FoldedAgent:
-    """The agent at a full snapshot, whose checksum is verified. Its head has only the fields that
-    admission needs.
+    """The agent at a full snapshot. Verifies the snapshot's checksum.
+
+    The agent's head has only the fields that admission needs.
     """
     check_payload(full)
     document = decode(full.payload)  # validated before it was written
@@ -78,19 +82,21 @@ def extend_agent(agent: FoldedAgent, snapshot: Snapshot) -> None:
     agent.head = _head_at(snapshot)
 
 
-def _extend(agent: FoldedAgent, snapshot: Snapshot, version: int, reached: bytes) -> None:
-    _check_start(snapshot, version, reached)
+def _extend(agent: FoldedAgent, snapshot: Snapshot, version: int, chain_hash: bytes) -> None:
+    """Apply an increment that must start at this version and hash. The head is left unchanged."""
+    _check_start(snapshot, version, chain_hash)
     _apply_payload(agent, snapshot.payload)
 
 
 def _apply_payload(agent: FoldedAgent, payload: bytes | memoryview) -> None:
     try:
-        patches = decode(payload)  # together: that takes half the time
+        patches = decode(payload)  # decoding all patches at once takes half the time
     except UndecodableRecord:
         patches = None
     if type(patches) is list:
         apply_all(agent, patches)
     else:
+        # One by one, a corrupt patch counts as inapplicable and the others still apply.
         for patch in split_patches(payload):
             apply_stored(agent, patch)
 
@@ -98,8 +104,8 @@ def _apply_payload(agent: FoldedAgent, payload: bytes | memoryview) -> None:
 def extend_partly(agent: FoldedAgent, snapshot: Snapshot, version: int) -> None:
     """Apply an increment up to ``version``, which must be one of its versions.
 
-    Of the agent's head only the version is then right: chain hash, sequence and record remain those
-    of the increment's start. Raises :class:`InvalidState` if the increment does not have one patch
+    Only the version in the agent's head is updated. Its chain hash, sequence and record remain as
+    at the increment's start. Raises :class:`InvalidState` if the increment does not have one patch
     for each version.
     """
     _check_start(snapshot, agent.head.version, agent.head.hash)
@@ -113,9 +119,10 @@ def extend_partly(agent: FoldedAgent, snapshot: Snapshot, version: int) -> None:
     agent.head = msgspec.structs.replace(agent.head, version=version)
 
 
-def _check_start(snapshot: Snapshot, version: int, reached: bytes) -> None:
+def _check_start(snapshot: Snapshot, version: int, chain_hash: bytes) -> None:
+    """Raise :class:`InvalidState` unless an increment is intact and starts at this position."""
     check_payload(snapshot)
-    if snapshot.from_hash != reached or snapshot.from_version != version:
+    if snapshot.from_hash != chain_hash or snapshot.from_version != version:
         raise InvalidState(
             f"snapshot {snapshot.snapshot_id!r} does not start where the one before it ends",
             "chain",
@@ -131,14 +138,23 @@ def split_patches(payload: bytes | memoryview) -> list[bytes]:
 
 
 def _head_at(snapshot: Snapshot) -> Head:
+    """The head at the end of a snapshot. Fields that a snapshot does not determine are empty."""
     return Head(
-        snapshot.agent_id, snapshot.epoch, snapshot.nonce, "", _UNKNOWN, 0, snapshot.session_id,
-        snapshot.request_id, snapshot.sequence, snapshot.to_version, snapshot.to_hash, NO_RECORD,
-        False, snapshot.created_at,
-    )  # fmt: skip
-
-
-_UNKNOWN = bytes(16)
+        agent_id=snapshot.agent_id,
+        epoch=snapshot.epoch,
+        nonce=snapshot.nonce,
+        node_id="",
+        incarnation=_UNKNOWN_INCARNATION,
+        lease_ms=0,
+        session_id=snapshot.session_id,
+        request_id=snapshot.request_id,
+        sequence=snapshot.sequence,
+        version=snapshot.to_version,
+        hash=snapshot.to_hash,
+        record=NO_RECORD,
+        deleted=False,
+        updated_at=snapshot.created_at,
+    )
 
 
 def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[FoldedAgent, Snapshot]]:
@@ -156,8 +172,10 @@ def fold_chain(chain: Iterable[Snapshot]) -> Iterator[tuple[FoldedAgent, Snapsho
 
 
 def fold_to_version(chain: Sequence[Snapshot], version: int) -> tuple[FoldedAgent, Snapshot]:
-    """The agent at a version of a chain's last snapshot, and the last snapshot that it includes
-    whole. See :func:`extend_partly` for its head. Raises one of ``PROOF_ERRORS``.
+    """The agent at ``version``, which must be one of the versions of a chain's last snapshot.
+
+    Also returns the last snapshot that was applied completely. See :func:`extend_partly` for the
+    agent's head. Raises one of ``PROOF_ERRORS``.
     """
     is_inside = version < chain[-1].to_version
     *_, (agent, last) = fold_chain(chain[:-1] if is_inside else chain)
@@ -175,15 +193,15 @@ def _begin_chain(snapshot: Snapshot) -> FoldedAgent:
 def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
     """The agent at the indexed head, from the snapshots that the entry lists.
 
-    Raises one of ``PROOF_ERRORS`` if they do not prove it.
+    Raises one of ``PROOF_ERRORS`` if the snapshots are invalid, or do not lead to that head.
     """
     first, *increments = chain
     agent = _begin_chain(first)
-    version, reached = first.to_version, first.to_hash
+    last = first
     for snapshot in increments:
-        _extend(agent, snapshot, version, reached)
-        version, reached = snapshot.to_version, snapshot.to_hash
-    if reached != entry.snapshot_hash:
+        _extend(agent, snapshot, last.to_version, last.to_hash)
+        last = snapshot
+    if last.to_hash != entry.snapshot_hash:
         raise InvalidState(
             f"agent {entry.head.agent_id!r}: its snapshots do not lead to the indexed head", "chain"
         )
@@ -192,34 +210,39 @@ def prove_chain(chain: Iterable[Snapshot], entry: IndexEntry) -> FoldedAgent:
 
 
 def prove_records(records: Sequence[bytes], entry: IndexEntry) -> tuple[FoldedAgent, int] | None:
-    """As :func:`prove_chain`, for a chain's records as they are stored, in two thirds of the time.
-    Returns the ``created_at`` of the last one, too.
+    """Like :func:`prove_chain`, but for undecoded records, in two thirds of the time. Also returns
+    the ``created_at`` of the last record.
 
-    Decodes only what the proof needs. The index has the size of each payload, whose checksum the
-    record must contain; and an increment must contain the hash at which the record before it ends.
-
-    None, or one of ``PROOF_ERRORS``, LookupError or ValueError, if the records have another form or
-    prove nothing; ``prove_chain`` then says why.
+    If the records have another form or fail a check, this returns None, or raises one of
+    ``PROOF_ERRORS``, LookupError or ValueError. Call ``prove_chain`` then, to learn the reason.
     """
-    agent, reached, record, hashes = None, b"", b"", 0
+    agent = None
+    chain_hash = b""
+    record = b""
+    hashes_at = 0  # where `record` has its `from_hash`, which its `to_hash` follows
+    # For speed, this searches the bytes for the expected hashes instead of decoding the fields.
     for record, pointer in zip(records, entry.snapshots, strict=True):
-        start = len(record) - pointer.size
-        payload = memoryview(record)[start:]
-        if start < 0 or sha256(payload).digest() not in record:
+        # The payload is the last field, and the index has its size.
+        payload_at = len(record) - pointer.size
+        payload = memoryview(record)[payload_at:]
+        if payload_at < 0 or sha256(payload).digest() not in record:  # the checksum
             return None
-        if agent is not None:
-            hashes = record.index(reached)
-            _apply_payload(agent, payload)
-        else:
-            hashes = encoding.hashes_at(record)
+        if agent is None:  # the full snapshot
+            hashes_at = encoding.hashes_at(record)
             document = decode(payload)
             if type(document) is not dict:
                 return None
-            agent = FoldedAgent(entry.head, document, encoding.made_at(record, hashes)[1])
-        reached = record[hashes + HASH_BYTES : hashes + 2 * HASH_BYTES]
-    if agent is None or reached != entry.snapshot_hash:
+            _, inapplicable = encoding.made_at(record, hashes_at)
+            agent = FoldedAgent(entry.head, document, inapplicable)
+        else:
+            # An increment must contain the hash at which the previous record ends.
+            hashes_at = record.index(chain_hash)
+            _apply_payload(agent, payload)
+        chain_hash = record[hashes_at + HASH_BYTES : hashes_at + 2 * HASH_BYTES]
+    if agent is None or chain_hash != entry.snapshot_hash:
         return None
-    return agent, encoding.made_at(record, hashes)[0]
+    created_at, _ = encoding.made_at(record, hashes_at)
+    return agent, created_at
 
 
 def check_head(entry: IndexEntry) -> None:
@@ -231,13 +254,10 @@ def check_head(entry: IndexEntry) -> None:
     head = entry.head
     if head.hash == entry.snapshot_hash:
         return
-    claimed = entry.prev
-    reached = head.record if claimed is None else hash_after_claim(claimed, head.record)
-    if reached != head.hash:
+    # The entry has a `prev` only if the last record is a claim.
+    expected = head.record if entry.prev is None else hash_after_claim(entry.prev, head.record)
+    if expected != head.hash:
         raise InvalidState(
             f"agent {head.agent_id!r}: neither its snapshots nor its last record lead to the "
             "indexed head", "head",
         )  # fmt: skip
-
-
-PROOF_ERRORS: tuple[type[HeadwaterError], ...] = (InvalidState, UndecodableRecord)
