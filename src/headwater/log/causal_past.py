@@ -19,24 +19,28 @@ PAST_HEADER = "past"
 """The name of the header, whose value is :meth:`CausalPast.encode`."""
 
 _OPEN = -1
+"""A key that is no partition. It marks an encoded past as open."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
 @dataclass(frozen=True, slots=True)
 class CausalPast:
-    """``offsets`` has, for each partition of events, the offset after the records that were seen,
-    or that these depend on.
+    """The records that a process has seen, together with the records that they depend on.
 
-    A state that was recovered from snapshots does not say what it depends on, but all of that was
-    acknowledged before the recovery ended. ``until_s`` is the last such moment, on the clock of the
-    process that holds this past; ``complete`` are the partitions whose offset includes everything
-    acknowledged before it.
+    A state that was recovered from snapshots does not say which records it depends on. However, all
+    of them were acknowledged before the recovery ended. So a past can also include "everything that
+    was acknowledged before a moment", and is then called *open*.
     """
 
     offsets: Mapping[int, int] = field(default_factory=dict)
+    """For each partition of events, the offset after the last included record."""
     until_s: float = -inf
+    """Every record that was acknowledged before this moment is included. The time is on the clock
+    of the process that holds this past.
+    """
     complete: frozenset[int] = frozenset()
+    """The partitions whose offset covers every record that was acknowledged before ``until_s``."""
 
     @property
     def is_open(self) -> bool:
@@ -44,87 +48,104 @@ class CausalPast:
         return self.until_s > -inf
 
     def is_known(self, partition: int) -> bool:
-        """Whether the partition's offset says all that a read of this partition must include."""
+        """Whether the partition's offset covers all that a read of the partition must include."""
         return not self.is_open or partition in self.complete
 
     def merged(self, other: CausalPast) -> CausalPast:
-        """The past of who has seen both."""
+        """The past that includes both this one and ``other``."""
         offsets = {**self.offsets}
         for partition, offset in other.offsets.items():
             if offset > offsets.get(partition, 0):
                 offsets[partition] = offset
-        both = self.complete | other.complete
-        complete = frozenset(p for p in both if self.is_known(p) and other.is_known(p))
+        candidates = self.complete | other.complete
+        complete = frozenset(p for p in candidates if self.is_known(p) and other.is_known(p))
         return CausalPast(offsets, max(self.until_s, other.until_s), complete)
 
     def after_record(self, partition: int, next_offset: int) -> CausalPast:
-        """The same, with a record that depends on nothing else."""
+        """This past plus one record, which depends on nothing else."""
         offset = max(next_offset, self.offsets.get(partition, 0))
         return CausalPast({**self.offsets, partition: offset}, self.until_s, self.complete)
 
     def after_barrier(self, partition: int, next_offset: int, sent_s: float) -> CausalPast:
-        """The same, where ``next_offset`` is behind all that was acknowledged before ``sent_s``."""
-        if sent_s < self.until_s:
+        """This past with a partition completed by a barrier that was sent at ``sent_s``. Every
+        record that was acknowledged before that moment is below ``next_offset``.
+        """
+        if sent_s < self.until_s:  # records of this past may follow the barrier
             return self
         offsets = {**self.offsets, partition: max(next_offset, self.offsets.get(partition, 0))}
         return CausalPast(offsets, self.until_s, self.complete | {partition})
 
     def within(self, ends: Mapping[int, int], now_s: float) -> CausalPast:
-        """The same without offsets beyond ``ends``, which may be those of another log. All that is
-        acknowledged by ``now_s`` takes their place.
+        """This past without the offsets beyond ``ends``, which may come from another log. In their
+        place, it includes every record that was acknowledged before ``now_s``.
         """
         if all(offset <= ends.get(p, 0) for p, offset in self.offsets.items()):
             return self
-        offsets = {p: at for p, end in ends.items() if (at := self.offsets.get(p, 0)) <= end}
-        return CausalPast(offsets, now_s, frozenset(filter(self.is_known, offsets)))
+        offsets = {}
+        for partition, end in ends.items():
+            offset = self.offsets.get(partition, 0)
+            if offset <= end:
+                offsets[partition] = offset
+        complete = frozenset(filter(self.is_known, offsets))
+        return CausalPast(offsets, now_s, complete)
 
     def since(self, carried: CausalPast, partition: int) -> CausalPast | None:
-        """What a record of ``partition`` has to carry if an earlier one there carried ``carried``;
-        None for nothing. What a record depends on in its own partition precedes it anyway.
+        """The part of this past that a record of ``partition`` must carry, if an earlier record
+        there has carried ``carried``. None if the record need not carry anything.
+
+        The record's own partition is left out, since its dependencies there precede it anyway.
         """
-        opened = self.until_s > carried.until_s or not carried.complete <= self.complete
-        offsets = {
+        must_be_open = self.until_s > carried.until_s or not carried.complete <= self.complete
+        if must_be_open:
+            complete_offsets = {
+                p: offset
+                for p, offset in self.offsets.items()
+                if p != partition and p in self.complete
+            }
+            return CausalPast(complete_offsets, self.until_s, frozenset(complete_offsets))
+        higher_offsets = {
             p: offset
             for p, offset in self.offsets.items()
-            if p != partition
-            and (p in self.complete if opened else offset > carried.offsets.get(p, 0))
+            if p != partition and offset > carried.offsets.get(p, 0)
         }
-        if not (opened or offsets):
-            return None
-        complete = frozenset(offsets) if opened else frozenset[int]()
-        return CausalPast(offsets, self.until_s if opened else -inf, complete)
+        return CausalPast(higher_offsets) if higher_offsets else None
 
     def encode(self) -> bytes:
-        """As bytes, for a process whose clock is another one."""
+        """Encode it for another process. ``until_s`` is left out, since the clocks differ."""
         if not self.is_open:
             return _encode(self.offsets)
-        # The receiver includes everything that is acknowledged by then, which covers the partitions
-        # that are not complete here.
-        return _encode({_OPEN: 0, **{p: self.offsets.get(p, 0) for p in sorted(self.complete)}})
+        # The receiver includes everything that was acknowledged before it received these bytes.
+        # That covers the partitions that are not complete here.
+        complete_offsets = {p: self.offsets.get(p, 0) for p in sorted(self.complete)}
+        return _encode({_OPEN: 0, **complete_offsets})
 
     @property
     def token(self) -> str:
-        """As text, for another process."""
+        """The encoded past as URL-safe text."""
         return urlsafe_b64encode(self.encode()).decode().rstrip("=")
 
 
 def decode_past(data: bytes, now_s: float, own: Mapping[int, int] | None = None) -> CausalPast:
-    """The past in a header that is received now; ``own`` has the partition of its record, and the
-    offset after it. Raises :class:`UndecodableRecord`.
+    """Decode the past in a header that is received at ``now_s``.
+
+    ``own`` maps the partition of the header's record to the offset after that record. Raises
+    :class:`UndecodableRecord`.
     """
     try:
         offsets = _decode(data) | dict(own or {})
     except msgspec.DecodeError as error:
         raise UndecodableRecord(f"undecodable causal past: {error}") from error
-    if offsets.pop(_OPEN, None) is None:
+    is_open = offsets.pop(_OPEN, None) is not None
+    if not is_open:
         return CausalPast(offsets)
     return CausalPast(offsets, now_s, frozenset(offsets))
 
 
 def parse_token(token: str, now_s: float) -> CausalPast:
-    """The past in a token that is received now. Raises :class:`ConfigError`."""
+    """Decode the past in a token that is received at ``now_s``. Raises :class:`ConfigError`."""
     try:
-        return decode_past(urlsafe_b64decode(token + "=" * (-len(token) % 4)), now_s)
+        padded = token + "=" * (-len(token) % 4)
+        return decode_past(urlsafe_b64decode(padded), now_s)
     except (UndecodableRecord, binascii.Error, TypeError, ValueError) as error:
         problem = f"{describe(token)} is not a token of a read or a connection: {error}"
         raise ConfigError(problem) from error

@@ -1,7 +1,7 @@
 """The hash chain over each agent's records, and the partition that holds it.
 
 A record's digest is ``SHA-256(schema fingerprint, Avro body)`` over stored bytes, never re-encoded
-ones. Excludes framing, key, headers and timestamps, so copies have the same hashes.
+ones. It excludes the framing, key, headers and timestamps, so copies have the same hashes.
 
 - The chain hash after a record with ``prev`` is the record's digest. It covers ``prev``, the hash
   before the record, and so all records before it.
@@ -19,6 +19,7 @@ _GENESIS = b"headwater.genesis.v1\0"
 
 HASH_BYTES = 32
 NO_RECORD = bytes(HASH_BYTES)
+"""The ``record`` of a head whose last record does not exist, or is not known."""
 
 
 def genesis_hash(agent_id: str) -> bytes:
@@ -27,8 +28,8 @@ def genesis_hash(agent_id: str) -> bytes:
 
 
 def record_digest(value: bytes) -> bytes:
-    """Digest of a stored value without Avro's two marker bytes: the chain hash after the record,
-    unless it is a claim.
+    """The digest of a stored value, without Avro's two marker bytes. Unless the record is a claim,
+    this is also the chain hash after it.
     """
     return sha256(value[2:]).digest()
 
@@ -48,9 +49,11 @@ def partition_of(key: bytes, partitions: int) -> int:
 
 
 def _murmur2(data: bytes) -> int:
+    """32-bit MurmurHash2. The names ``m``, ``h`` and ``k`` are those of Kafka's implementation."""
     m, mask = 0x5BD1E995, 0xFFFFFFFF
-    whole = len(data) & ~3
-    h, rest = _mix_words(data[:whole], len(data)), data[whole:]
+    words_end = len(data) & ~3
+    h = _mix_words(data[:words_end], len(data))
+    rest = data[words_end:]
     if rest:
         h = (h ^ int.from_bytes(rest, "little")) * m & mask
     h = (h ^ (h >> 13)) * m & mask

@@ -13,7 +13,7 @@ from headwater.wire import codec
 
 _STATE = b"state"
 POLICY_KEY = b"!policy\0"
-"""In the index, before an agent's id: the key of its own settings for checkpoints."""
+"""The key of an agent's own checkpoint settings in the index is this prefix and the agent's id."""
 
 
 class Checkpoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,10 +58,10 @@ class CheckpointState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def mark(head: Head, checkpoint_id: str, type_: str, **fields: Any) -> Checkpoint:
-    """A checkpoint at ``head``."""
-    given: dict[str, Any] = {
+    """A checkpoint at ``head``. ``fields`` replace the defaults, most of which are the head's."""
+    optional_fields: dict[str, Any] = {
         "label": "",
-        "metadata": b"\x80",
+        "metadata": b"\x80",  # the empty map
         "state_hash": None,
         "session_id": head.session_id,
         "request_id": head.request_id,
@@ -76,7 +76,7 @@ def mark(head: Head, checkpoint_id: str, type_: str, **fields: Any) -> Checkpoin
         version=head.version,
         sequence=head.sequence,
         hash=head.hash,
-        **given,
+        **optional_fields,
     )
 
 
@@ -88,8 +88,9 @@ def noted(note: Note) -> dict[str, Any]:
 
 
 def id_by_policy(type_: str, version: int) -> str:
-    """The id of a checkpoint that the compactor makes by a policy, in every release. A requested
-    checkpoint's id ends with a random part, and its caller cannot choose it.
+    """The id of a checkpoint that the compactor makes by a policy. Every release uses this form.
+
+    The id of a requested checkpoint ends with a random part, which its caller cannot choose.
     """
     return f"{type_}-{version}"
 
@@ -105,18 +106,18 @@ def state_key(agent_id: str, checkpoint_id: str) -> bytes:
 
 
 def split_key(key: bytes) -> tuple[str, str, bool]:
-    """Agent id, checkpoint id, and whether it is the key of a CheckpointState."""
+    """Split a key into the agent's id, the checkpoint's id, and whether it is a `state_key`."""
     agent_id, checkpoint_id, *rest = key.split(b"\0")
     return agent_id.decode(), checkpoint_id.decode(), rest == [_STATE]
 
 
 def is_state_key(key: bytes) -> bool:
-    """Whether a key of checkpoints is that of a CheckpointState record."""
+    """Whether a key in the checkpoints topic belongs to a CheckpointState record."""
     return key.endswith(b"\0" + _STATE)
 
 
 def is_held_key(key: bytes) -> bool:
-    """Whether a key of snapshots is that of a checkpoint's own snapshot."""
+    """Whether a key in the snapshots topic belongs to a checkpoint's own snapshot."""
     return key.endswith(b"\0c")
 
 

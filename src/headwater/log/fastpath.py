@@ -17,10 +17,13 @@ from headwater.log.records import StateChange, encode_long
 from headwater.wire import codec
 
 _HAS_PREV = 0x02
+"""The byte before ``prev``: the branch of Avro's union that is not null."""
 _MAP = 0x80
 """The first byte of a patch in parts, see :func:`~headwater.log.fold.is_in_parts`."""
-_LONGEST = 9  # bytes of a varint; a longer one might not fit into 64 bits
-_TOP_BITS = {n: int.from_bytes(b"\x80" * n, "little") for n in range(1, _LONGEST + 1)}
+_MAX_VARINT_BYTES = 9
+"""A longer varint might not fit into 64 bits, so its record is left to the full decoder."""
+_TOP_BITS = {n: int.from_bytes(b"\x80" * n, "little") for n in range(1, _MAX_VARINT_BYTES + 1)}
+"""By the length of a varint, a mask with the top bit of each of its bytes."""
 
 
 class MovingHead:
@@ -32,26 +35,44 @@ class MovingHead:
     __slots__ = ("_created", "_head", "_moved", "_prefix", "_prefix_bytes", "hash")
 
     def __init__(self, head: Head) -> None:
-        self._settle(head, None)
+        self._reset(head, None)
 
-    def _settle(self, head: Head, prefix: bytes | None) -> None:
+    def _reset(self, head: Head, prefix: bytes | None) -> None:
         self._head = head
+        """The head without the last ``_moved`` changes. A new one is built only on demand."""
         self.hash = head.hash
+        """The chain hash. Unlike ``_head``, it is always current."""
         self._moved = 0
+        """The number of changes that :meth:`extend` has admitted since ``_head``."""
         self._created = b"\0"
+        """The undecoded ``created_at`` of the last of these changes."""
         self._prefix = prefix
+        """The bytes before ``prev`` in the last admitted CHANGE. None disables the fast path."""
         self._prefix_bytes = len(prefix) if prefix is not None else 0
 
     @property
     def head(self) -> Head:
         """The current head."""
         if self._moved:
-            old, count = self._head, self._moved
+            old = self._head
+            moved = self._moved
+            # The arguments are positional for speed.
             self._head = Head(
-                old.agent_id, old.epoch, old.nonce, old.node_id, old.incarnation, old.lease_ms,
-                old.session_id, old.request_id, old.sequence + count, old.version + count,
-                self.hash, self.hash, False, _read_long(self._created),
-            )  # fmt: skip
+                old.agent_id,
+                old.epoch,
+                old.nonce,
+                old.node_id,
+                old.incarnation,
+                old.lease_ms,
+                old.session_id,
+                old.request_id,
+                old.sequence + moved,
+                old.version + moved,
+                self.hash,
+                self.hash,  # record
+                False,  # deleted
+                _read_long(self._created),  # updated_at
+            )
             self._moved = 0
         return self._head
 
@@ -61,54 +82,61 @@ class MovingHead:
         return self._head.version + self._moved
 
     def refuse_next(self) -> None:
-        """Have :meth:`extend` leave the next record to :meth:`take`."""
-        self._settle(self.head, None)
+        """Make :meth:`extend` return None until :meth:`take` has admitted another CHANGE."""
+        self._reset(self.head, None)
 
     def extend(self, value: bytes) -> bytes | None:
         """Admit ``value`` if it is the same owner's next CHANGE, and return its patch.
 
         Returns None, and changes nothing, for every other record.
         """
-        prefix, start = self._prefix, self._prefix_bytes
-        if prefix is None or not value.startswith(prefix) or not value.startswith(self.hash, start):
+        # This runs for each event, so the parsing is inlined for speed. A record consists of the
+        # prefix, `prev`, the sequence, the patch's size, the patch, and `created_at`. The three
+        # numbers are varints.
+        prefix = self._prefix
+        prev_at = self._prefix_bytes
+        if prefix is None or not value.startswith(prefix):
+            return None
+        if not value.startswith(self.hash, prev_at):
             return None
         try:
-            at = start + HASH_BYTES
+            # Move `at` to the last byte of the sequence. Admission does not need its value.
+            at = prev_at + HASH_BYTES
             while value[at] & 0x80:
                 at += 1
-            if at >= start + HASH_BYTES + _LONGEST:
+            if at >= prev_at + HASH_BYTES + _MAX_VARINT_BYTES:
                 return None
-            body = at + 2
             size = value[at + 1]
-            if size & 0x80:
-                while value[body] & 0x80:
-                    body += 1
-                body += 1
-                size = _known_size(value[at + 1 : body])
+            patch_at = at + 2
+            if size & 0x80:  # the size has more than one byte
+                while value[patch_at] & 0x80:
+                    patch_at += 1
+                patch_at += 1
+                size = _cached_size(value[at + 1 : patch_at])
             else:
-                size = size >> 1 ^ -(size & 1)
-            if value[body] & 0xF0 == _MAP:
+                size = (size >> 1) ^ -(size & 1)  # zig-zag
+            if value[patch_at] & 0xF0 == _MAP:
                 return None
-        except IndexError:
+        except IndexError:  # the record is truncated
             return None
-        if size < 0 or body - at > _LONGEST + 1:
+        if size < 0 or patch_at - at > _MAX_VARINT_BYTES + 1:
             return None
-        created = value[body + size :]
-        # It must be exactly one varint: the top bit is set in all bytes but the last.
+        created = value[patch_at + size :]
+        # The rest must be exactly one varint: the top bit is set in all bytes but the last.
         mask = _TOP_BITS.get(len(created))
         if mask is None or int.from_bytes(created, "little") & mask != mask >> 8:
             return None
         self.hash = record_digest(value)
         self._created = created
         self._moved += 1
-        return value[body : body + size]
+        return value[patch_at : patch_at + size]
 
     def take(self, change: StateChange, value: bytes) -> Admission:
         """Admit any record, or say why not. ``change`` is the decoded ``value``."""
         admission = admit(self.head, change)
         if admission is Admission.ADMITTED:
             prefix = _prefix_of(value, change) if change.kind == "CHANGE" else None
-            self._settle(advance(self.head, change), prefix)
+            self._reset(advance(self.head, change), prefix)
         return admission
 
 
@@ -126,21 +154,22 @@ def _prefix_of(value: bytes, change: StateChange) -> bytes | None:
         )
     )
     prefix = value[: -len(tail)]
-    # This layout is the current schema's. Only canonical bytes can end with this tail and have the
-    # mark of the union's branch before it.
-    canonical = (
+    # `extend` assumes the current schema's layout. Only canonical bytes can end with this tail and
+    # have the mark of the union's branch before it.
+    is_canonical = (
         value.startswith(codec("StateChange").header)
         and value.endswith(tail)
         and prefix[-1] == _HAS_PREV
     )
-    return prefix if canonical else None
+    return prefix if is_canonical else None
 
 
 def _read_long(data: bytes) -> int:
+    """Decode exactly one of Avro's zig-zag varints."""
     raw = 0
-    for shift, byte in enumerate(data):
-        raw |= (byte & 0x7F) << 7 * shift
+    for index, byte in enumerate(data):
+        raw |= (byte & 0x7F) << (7 * index)
     return (raw >> 1) ^ -(raw & 1)
 
 
-_known_size = lru_cache(8192)(_read_long)
+_cached_size = lru_cache(8192)(_read_long)

@@ -36,35 +36,42 @@ class Admission(Enum):
 
     ADMITTED = "admitted"
     REPEAT = "repeat"
+    """A duplicate of the last admitted record."""
     STALE = "stale"
+    """A record from an earlier epoch, or for an earlier position in the chain."""
     CONFLICT = "conflict"
+    """Any other record that does not extend the head, such as a rival's claim."""
     BARRIER = "barrier"
+    """A record that is `OUTSIDE` of the chain."""
     SKIPPED = "skipped"
+    """A record that an operator has skipped, and that does not contain the head's hash."""
 
 
 class Head(msgspec.Struct, frozen=True):
-    """The end of an agent's chain, which is all that admission depends on.
-
-    ``epoch`` and ``nonce`` are the owner's; ``nonce`` is None while the agent has no owner.
-    ``node_id``, ``incarnation``, ``lease_ms``, ``session_id`` and ``updated_at`` (ms since 1970,
-    by the writer's clock) are those of the last admitted record. ``hash`` is the chain's,
-    ``record`` the digest of the record that made it.
-    """
+    """The end of an agent's chain, which is all that admission depends on."""
 
     agent_id: str
     epoch: int
+    """The owner's fencing token. Each admitted claim raises it by one."""
     nonce: bytes | None
+    """Distinguishes the owner from a rival with the same epoch. None while there is no owner."""
+    # These five fields are copied from the last admitted record.
     node_id: str
     incarnation: bytes
     lease_ms: int
     session_id: str
     request_id: str | None
     sequence: int
+    """The number of admitted records."""
     version: int
+    """The number of admitted records of a `VERSIONED` type."""
     hash: bytes
+    """The chain hash, which the next record names as its ``prev``."""
     record: bytes
+    """The digest of the last admitted record. After a claim, it differs from ``hash``."""
     deleted: bool
     updated_at: int
+    """The time of the last admitted record, in ms since 1970 by its writer's clock."""
 
     @property
     def owned(self) -> bool:
@@ -80,9 +87,21 @@ class Head(msgspec.Struct, frozen=True):
 def genesis(agent_id: str) -> Head:
     """The head before an agent's first record."""
     return Head(
-        agent_id, 0, None, "", bytes(16), 0, "", None, 0, 0,
-        genesis_hash(agent_id), NO_RECORD, False, 0,
-    )  # fmt: skip
+        agent_id=agent_id,
+        epoch=0,
+        nonce=None,
+        node_id="",
+        incarnation=bytes(16),
+        lease_ms=0,
+        session_id="",
+        request_id=None,
+        sequence=0,
+        version=0,
+        hash=genesis_hash(agent_id),
+        record=NO_RECORD,
+        deleted=False,
+        updated_at=0,
+    )
 
 
 def admit(head: Head, change: StateChange) -> Admission:
@@ -103,6 +122,7 @@ def admit(head: Head, change: StateChange) -> Admission:
 
 
 def _is_older(head: Head, change: StateChange) -> bool:
+    """Whether a refused record was written for an earlier epoch or position than the head's."""
     if change.kind == "CLAIM":
         return change.epoch < head.epoch or change.nonce == head.nonce
     return change.epoch < head.epoch or change.sequence < head.sequence
@@ -114,6 +134,7 @@ def advance(head: Head, change: StateChange) -> Head:
     if kind == SKIPPED:
         return _advance_past(head, change)
     keeps_owner = kind not in ("RELEASE", "DELETE")
+    # This runs for each event, so the arguments are positional for speed.
     return Head(
         head.agent_id,
         change.epoch,
@@ -125,14 +146,15 @@ def advance(head: Head, change: StateChange) -> Head:
         change.request_id,
         head.sequence + 1,
         head.version + 1 if kind in VERSIONED else head.version,
-        hash_after_claim(head.hash, change.digest) if kind == "CLAIM" else change.digest,
-        change.digest,
-        kind == "DELETE" or (head.deleted and kind not in _REVIVING),
-        change.created_at,
+        hash_after_claim(head.hash, change.digest) if kind == "CLAIM" else change.digest,  # hash
+        change.digest,  # record
+        kind == "DELETE" or (head.deleted and kind not in _REVIVING),  # deleted
+        change.created_at,  # updated_at
     )
 
 
 def _advance_past(head: Head, skipped: StateChange) -> Head:
+    """The head after a skipped record. Its fields are unknown, so the owner stays the same."""
     return msgspec.structs.replace(
         head,
         sequence=head.sequence + 1,
@@ -146,10 +168,13 @@ def _advance_past(head: Head, skipped: StateChange) -> Head:
 OUTSIDE = frozenset({"BARRIER", "PART"})
 """Records with an agent's key that are not part of its chain, and do not change the agent."""
 PATCHING = frozenset({"CHANGE", "RESTORE", SKIPPED})
+"""Records whose ``patch`` is applied to the state."""
 VERSIONED = frozenset({"CHANGE", "RESTORE", "DELETE", SKIPPED})
+"""Records that raise the version."""
 RESETTING = frozenset({"RESTORE", "DELETE"})
 """Records that replace the state, whatever it was before."""
 _REVIVING = frozenset({"CLAIM", "CHANGE", "RESTORE"})
+"""Records after which a deleted agent exists again."""
 
 
 @dataclass(slots=True)
@@ -165,9 +190,11 @@ class FoldedAgent:
     """After :meth:`share`: the ids of the containers that no other agent has."""
 
     def share(self) -> FoldedAgent:
-        """The agent as it is now, in constant time. Folding either of the two leaves the other as
-        it is, and copies only the containers on the paths of the patch. Anything else that changes
-        a document, as a draft does, needs a deep copy if :attr:`is_shared`.
+        """A copy of the agent, made in constant time.
+
+        Folding a record into either agent leaves the other unchanged, and copies only the
+        containers on the patch's paths. Any other code that changes a document, such as a draft,
+        needs a deep copy if :attr:`is_shared`.
         """
         twin = FoldedAgent(self.head, self.document.copy(), self.inapplicable)
         self.own, twin.own = set(), set()
@@ -193,10 +220,11 @@ def restored_agent(head: Head, patch: bytes) -> FoldedAgent:
 
 
 def is_in_parts(patch: bytes) -> bool:
-    """Whether this is no patch, which is an array, but a map that refers to its parts in other
-    records; see :mod:`headwater.log.large_patches`.
+    """Whether ``patch`` only refers to parts in other records; see
+    :mod:`headwater.log.large_patches`. A real patch is a MessagePack array, and a reference is a
+    map.
     """
-    return bool(patch) and patch[0] & 0xF0 == 0x80
+    return bool(patch) and patch[0] & 0xF0 == 0x80  # the marker of a small map
 
 
 def fold(agent: FoldedAgent, change: StateChange) -> Admission:
@@ -213,8 +241,8 @@ def fold(agent: FoldedAgent, change: StateChange) -> Admission:
             raise Unprovable(f"agent {change.agent_id!r}: the parts of a change were not read")
         head = advance(agent.head, change)
         if kind in RESETTING:
-            found = restored_agent(head, patch if kind in PATCHING else b"")
-            agent.document, agent.inapplicable = found.document, found.inapplicable
+            restored = restored_agent(head, patch if kind in PATCHING else b"")
+            agent.document, agent.inapplicable = restored.document, restored.inapplicable
         elif patch and kind in PATCHING:
             apply_stored(agent, patch)
         agent.head = head
@@ -224,14 +252,14 @@ def fold(agent: FoldedAgent, change: StateChange) -> Admission:
 def apply_stored(agent: FoldedAgent, patch: bytes) -> None:
     """Apply an admitted patch, or count it if it does not apply.
 
-    That depends only on patch and document: if memory or stack runs out, this raises and leaves
-    ``agent`` unchanged.
+    Whether it applies depends only on the patch and the document. If memory or stack runs out, this
+    raises and leaves ``agent`` unchanged.
     """
     apply_all(agent, (decode_stored(patch),))
 
 
 def decode_stored(patch: bytes) -> Any:
-    """The value that an admitted patch contains; None, which does not apply, if it is corrupt."""
+    """Decode an admitted patch. A corrupt one yields None, which applies to no state."""
     try:
         return decode_shallow(patch)
     except UndecodableRecord:
@@ -239,7 +267,7 @@ def decode_stored(patch: bytes) -> Any:
 
 
 def apply_all(agent: FoldedAgent, patches: Iterable[Any]) -> None:
-    """As :func:`apply_stored` for each of several patches, which are decoded already."""
+    """Like :func:`apply_stored`, for several patches that are already decoded."""
     document = agent.document
     for ops in patches:
         try:

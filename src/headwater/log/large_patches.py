@@ -3,7 +3,7 @@
 Such a patch is split into parts. Each part is the ``patch`` of a PART record with the agent's key,
 outside of its chain. When the brokers have acknowledged all parts, one CHANGE or RESTORE refers to
 their offsets and has the SHA-256 of the whole patch. So a change of any size is one atomic event
-whose content the chain proves. If a writer dies before that, nothing refers to its parts.
+whose content the chain hash covers. If a writer dies before that, nothing refers to its parts.
 """
 
 from __future__ import annotations
@@ -33,21 +33,22 @@ _NO_OPERATIONS = b"\x90"
 
 
 class LargePatch(msgspec.Struct, frozen=True, kw_only=True):
-    """The reference that a record has in place of a patch in parts.
-
-    ``parts`` are the offsets of the parts, in order; ``size`` (bytes) and ``digest`` (SHA-256) are
-    those of the whole patch. ``summary`` has its operations that set status or step, and its
-    acts, so that the compactor need not read the parts for checkpoint policies and lives.
-    """
+    """The reference that a record has in place of a patch in parts."""
 
     parts: tuple[int, ...]
+    """The offsets of the parts, in order."""
     size: int
+    """The size of the whole patch, in bytes."""
     digest: bytes
+    """The SHA-256 of the whole patch."""
     summary: bytes = _NO_OPERATIONS
+    """A small patch with the operations that set the status or the step, and with the acts. The
+    compactor reads it instead of the parts, for checkpoint policies and life entries.
+    """
 
 
 ReadEvents = Callable[[str, Sequence[int]], Mapping[int, bytes]]
-"""Returns the values of events at offsets of an agent's partition, without deleted ones."""
+"""Reads events by their offsets in an agent's partition. The result omits deleted events."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LargePatch).decode
@@ -70,25 +71,31 @@ def encode_large(patch: bytes, offsets: Sequence[int]) -> bytes:
 
 
 def _summary(patch: bytes) -> bytes:
+    """The `LargePatch.summary` of a patch."""
     ops = decode_patch(patch)
-    fields = [op for op in ops if op[0] == SET and op[1] in _SUMMARY_FIELDS]
-    acts = {op[1][-1]: op for op in acts_in(ops)}
-    fits = len(encode_patch(fields)) <= _SUMMARY_BYTES
-    asks = [op for op in ops if op[0] == SET and op[1] == RUN_REQUEST]
-    return encode_patch([*(fields if fits else ()), *acts.values(), *asks])
+    field_ops = [op for op in ops if op[0] == SET and op[1] in _SUMMARY_FIELDS]
+    last_acts = {}  # by the name of the runtime entry
+    for act in acts_in(ops):
+        _, path, _ = act
+        last_acts[path[-1]] = act
+    if len(encode_patch(field_ops)) > _SUMMARY_BYTES:
+        field_ops = []
+    run_requests = [op for op in ops if op[0] == SET and op[1] == RUN_REQUEST]
+    return encode_patch([*field_ops, *last_acts.values(), *run_requests])
 
 
 def decode_large(patch: bytes, offset: int) -> LargePatch | None:
-    """The reference to parts in the record at ``offset``; None if it has a patch, or neither."""
+    """The reference to parts in ``patch``, which belongs to the record at ``offset``. None for an
+    ordinary patch, and for an invalid reference.
+    """
     if not is_in_parts(patch):
         return None
     try:
         large = _decode(shallow(patch))
     except msgspec.DecodeError:
         return None
-    # Parts precede the record that refers to them.
-    written = all(0 <= part < offset for part in large.parts)
-    return large if written and large.size <= MAX_PATCH_BYTES else None
+    parts_precede_record = all(0 <= part < offset for part in large.parts)
+    return large if parts_precede_record and large.size <= MAX_PATCH_BYTES else None
 
 
 def join(large: LargePatch, agent_id: str, read: ReadEvents) -> bytes:
@@ -98,7 +105,8 @@ def join(large: LargePatch, agent_id: str, read: ReadEvents) -> bytes:
     Raises :class:`Unprovable` if a part was deleted.
     """
     values = read(agent_id, large.parts)
-    key, pieces = agent_id.encode(), []
+    key = agent_id.encode()
+    pieces = []
     for offset in large.parts:
         value = values.get(offset)
         if value is None:
@@ -116,16 +124,13 @@ def join(large: LargePatch, agent_id: str, read: ReadEvents) -> bytes:
 
 
 def joined(head: Head, change: StateChange, offset: int, read: ReadEvents) -> StateChange:
-    """``change``, the record at ``offset``, with its whole patch, as
-    :func:`~headwater.log.fold.fold` needs it. Reads the parts only if it extends ``head``.
+    """The record ``change`` with its whole patch, as :func:`~headwater.log.fold.fold` needs it.
 
-    Raises :class:`Unprovable` if a part was deleted.
+    ``offset`` is the record's. The parts are read only if the record extends ``head``. Raises
+    :class:`Unprovable` if a part was deleted.
     """
-    if (
-        not is_in_parts(change.patch)
-        or change.kind not in PATCHING
-        or admit(head, change) is not Admission.ADMITTED
-    ):
+    has_parts = is_in_parts(change.patch) and change.kind in PATCHING
+    if not has_parts or admit(head, change) is not Admission.ADMITTED:
         return change
     large = decode_large(change.patch, offset)
     patch = NO_PATCH if large is None else join(large, change.agent_id, read)

@@ -1,4 +1,8 @@
-"""The outcomes of races between writers without a claim, as the log shows them."""
+"""The outcomes of races between writers without a claim, as the log shows them.
+
+Refused records stay in the log, so all writers see the losers in the same order. They use that
+order as a queue.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +12,13 @@ from headwater.log.fold import Admission, Head
 from headwater.log.records import StateChange
 
 NO_OPS = b"\x90"
+"""An empty patch, which only raises the version. Its refusal does not count as a lost race."""
 CONNECTION_BYTES = 8
-"""How much of the incarnation in such a writer's record is its connection's; the rest is random."""
-_SPARE_TURNS, _MOST_LOSERS = 4, 256
+"""So many bytes of a record's incarnation identify the writer's connection. The rest is random."""
+_SPARE_RECORDS = 4
+"""A loser is awaited for one admitted record per loser that is already waiting, and for these."""
+_MAX_LOSERS = 256
+"""A loser that has disconnected never wins, so only this limit removes its entry."""
 
 
 class LostRaces(NamedTuple):
@@ -18,8 +26,8 @@ class LostRaces(NamedTuple):
 
     losses: int
     due_sequence: int
-    """A loser that still waits has written again by then. One that has left must not delay every
-    new writer.
+    """A loser that still waits writes again before the head reaches this sequence. After that it
+    is ignored, so that a loser that has left does not delay every new writer.
     """
 
 
@@ -29,25 +37,35 @@ Losers = dict[bytes, LostRaces]
 
 def racer_of(change: StateChange, admission: Admission) -> bytes | None:
     """The connection that has won or lost a race with this record, if any."""
+    if change.nonce is not None:  # an owner's record, or a claim
+        return None
     is_refused = admission in (Admission.CONFLICT, Admission.STALE)
     has_lost = is_refused and change.kind == "CHANGE" and change.patch != NO_OPS
-    has_raced = change.nonce is None and (has_lost or admission is Admission.ADMITTED)
-    return change.incarnation[:CONNECTION_BYTES] if has_raced else None
+    if has_lost or admission is Admission.ADMITTED:
+        return change.incarnation[:CONNECTION_BYTES]
+    return None
 
 
 def note_race(losers: Losers, head: Head, change: StateChange, admission: Admission) -> None:
     """Update ``losers`` with the next record of the log, which follows ``head``."""
-    if (who := racer_of(change, admission)) is None:
+    connection = racer_of(change, admission)
+    if connection is None:
         return
     if admission is Admission.ADMITTED:
-        losers.pop(who, None)
+        losers.pop(connection, None)
         return
-    losses = losers[who].losses + 1 if who in losers else 1
-    losers[who] = LostRaces(losses, head.sequence + len(still_waiting(losers, head)) + _SPARE_TURNS)
-    if len(losers) > _MOST_LOSERS:
-        del losers[next(iter(losers))]
+    losses = losers[connection].losses + 1 if connection in losers else 1
+    due_sequence = head.sequence + len(still_waiting(losers, head)) + _SPARE_RECORDS
+    losers[connection] = LostRaces(losses, due_sequence)
+    if len(losers) > _MAX_LOSERS:
+        oldest = next(iter(losers))
+        del losers[oldest]
 
 
 def still_waiting(losers: Losers, head: Head) -> dict[bytes, int]:
-    """The losers that may still wait for their turns at ``head``, each with its losses."""
-    return {who: losses for who, (losses, due) in losers.items() if head.sequence < due}
+    """The connections that may still be waiting to write at ``head``, each with its losses."""
+    return {
+        connection: losses
+        for connection, (losses, due_sequence) in losers.items()
+        if head.sequence < due_sequence
+    }

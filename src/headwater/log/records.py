@@ -20,11 +20,11 @@ FOLD_VERSION = 3
 """Version of the rules by which records become state. Every record names its own."""
 
 SKIPPED = "SKIPPED"
-"""The kind that readers give to a record which an operator decided to skip. Never written."""
+"""The type that readers give to a record which an operator decided to skip. Never written."""
 READERS = "!readers"
 """The key and agent id of barriers that reads append. They belong to no agent, and are empty."""
 NO_PATCH = b"\xc0"
-"""Nil, which applies to no state: replaces a patch that cannot be read."""
+"""MessagePack's nil, which applies to no state. It replaces a patch that cannot be read."""
 
 
 class RecordKind(StrEnum):
@@ -41,10 +41,7 @@ class RecordKind(StrEnum):
 
 
 class StateChange(msgspec.Struct, frozen=True, kw_only=True):
-    """One record of the events topic.
-
-    ``digest`` (32 bytes) is hashed into the chain. ``skipped`` are the bytes of a skipped record.
-    """
+    """One record of the events topic, with the fields of ``schemas/StateChange.avsc``."""
 
     agent_id: str
     fold: int
@@ -60,8 +57,11 @@ class StateChange(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int
     patch: bytes
     created_at: int
+    # `parse` adds these two fields. They are not stored.
     digest: bytes
+    """The SHA-256 of the stored record, which goes into the chain hash."""
     skipped: bytes = b""
+    """The undecoded value of a record that an operator has skipped."""
 
 
 def parse(
@@ -79,10 +79,10 @@ def parse(
         return _skipped(key, value)
     fields = codec("StateChange").decode(value)
     if fields["fold"] != FOLD_VERSION:
-        newer = fields["fold"] > FOLD_VERSION
+        is_newer = fields["fold"] > FOLD_VERSION
+        advice = "upgrade headwater" if is_newer else "an unreleased version wrote it"
         raise UnsupportedFormat(
-            f"record for fold version {fields['fold']}; this release reads {FOLD_VERSION}: "
-            + ("upgrade headwater" if newer else "an unreleased version wrote it")
+            f"record for fold version {fields['fold']}; this release reads {FOLD_VERSION}: {advice}"
         )
     change = StateChange(**fields, digest=record_digest(value))
     _check(key, change)
@@ -118,6 +118,7 @@ def _skipped(key: bytes, value: bytes) -> StateChange:
 
 
 def _check(key: bytes, change: StateChange) -> None:
+    """Raise :class:`UndecodableRecord` if a record breaks a rule that Avro cannot express."""
     if change.agent_id.encode() != key:
         raise UndecodableRecord(
             f"key {key!r} differs from the record's agent id {change.agent_id!r}"
@@ -147,7 +148,7 @@ def encode_outside(
     prev: bytes | None = None,
     request_id: str | None = None,
 ) -> bytes:
-    """A barrier or a part: a record that is outside of every chain. Readers ignore ``prev``."""
+    """Encode a barrier or a part, which is outside of every chain. Readers ignore its ``prev``."""
     return codec("StateChange").encode(
         {
             "agent_id": agent_id,
@@ -170,7 +171,7 @@ def encode_outside(
 
 def encode_long(value: int) -> bytes:
     """Avro's encoding of a 64-bit int: zig-zag, variable length."""
-    value = value << 1 ^ value >> 63
+    value = (value << 1) ^ (value >> 63)
     out = b""
     while value > 0x7F:
         out += _CONTINUED[value & 0x7F]
@@ -179,29 +180,32 @@ def encode_long(value: int) -> bytes:
 
 
 # Lengths and times repeat from one record to the next.
-_known_long = lru_cache(4096)(encode_long)
+_cached_long = lru_cache(4096)(encode_long)
+# A varint has seven bits in each byte. The top bit is set in all bytes but the last.
 _LAST = [bytes((i,)) for i in range(0x80)]
 _CONTINUED = [bytes((i | 0x80,)) for i in range(0x80)]
+# The two branches of an Avro union with null, which is how an optional field is stored.
 _NULL, _SOME = b"\x00", b"\x02"
-_KINDS = {kind.value: encode_long(number) for number, kind in enumerate(RecordKind)}
+_ENCODED_TYPES = {kind.value: encode_long(number) for number, kind in enumerate(RecordKind)}
 _NONCE_BYTES = 16
 
 
 def _text(value: str) -> bytes:
     encoded = value.encode()
-    return _known_long(len(encoded)) + encoded
+    return _cached_long(len(encoded)) + encoded
 
 
-def _nonce(value: bytes) -> bytes:
+def _checked_nonce(value: bytes) -> bytes:
     if len(value) != _NONCE_BYTES:
         raise ValueError(f"a nonce has {_NONCE_BYTES} bytes, not {len(value)}")
     return value
 
 
 class Encoder:
-    """Encodes the records of one session. Encodes the fields that are constant for it only once.
+    """Encodes the records of one session. The session's constant fields are encoded only once.
 
-    Avro is concatenative, so the bytes are equal to fastavro's, which a test verifies.
+    An Avro record is the concatenation of its fields, so the bytes equal fastavro's. A test
+    verifies that.
     """
 
     __slots__ = ("_agent", "_prefixes", "_session")
@@ -218,39 +222,42 @@ class Encoder:
         incarnation: bytes,
         lease_ms: int,
     ) -> None:
-        self._agent = codec("StateChange").header + _text(agent_id) + _known_long(FOLD_VERSION)
+        self._agent = codec("StateChange").header + _text(agent_id) + _cached_long(FOLD_VERSION)
         self._session = b"".join(
             (
-                _known_long(epoch),
-                _NULL if nonce is None else _SOME + _nonce(nonce),
+                _cached_long(epoch),
+                _NULL if nonce is None else _SOME + _checked_nonce(nonce),
                 _text(session_id),
                 _NULL if request_id is None else _SOME + _text(request_id),
                 _text(node_id),
-                _nonce(incarnation),
-                _known_long(lease_ms),
+                _checked_nonce(incarnation),
+                _cached_long(lease_ms),
             )
         )
         self._prefixes: dict[str, bytes] = {}
+        """By record type, all bytes before the value of ``prev``."""
 
     def claim(self, created_at: int) -> bytes:
-        """A claim of the session's epoch and nonce."""
+        """Encode a claim with the session's epoch and nonce."""
         empty = _NULL * 3  # prev, sequence and patch
-        return self._agent + _KINDS["CLAIM"] + self._session + empty + _known_long(created_at)
+        return (
+            self._agent + _ENCODED_TYPES["CLAIM"] + self._session + empty + _cached_long(created_at)
+        )
 
     def record(self, kind: str, prev: bytes, sequence: int, patch: bytes, created_at: int) -> bytes:
-        """A record that extends chain hash ``prev``."""
-        prefix = self._prefixes.get(kind) or self._prefix(kind)
+        """Encode a record that extends the chain hash ``prev``."""
+        prefix = self._prefixes.get(kind) or self._cache_prefix(kind)
         return b"".join(
             (
                 prefix,
                 prev,
                 encode_long(sequence),
-                _known_long(len(patch)),
+                _cached_long(len(patch)),
                 patch,
-                _known_long(created_at),
+                _cached_long(created_at),
             )
         )
 
-    def _prefix(self, kind: str) -> bytes:
-        prefix = self._prefixes[kind] = self._agent + _KINDS[kind] + self._session + _SOME
+    def _cache_prefix(self, kind: str) -> bytes:
+        prefix = self._prefixes[kind] = self._agent + _ENCODED_TYPES[kind] + self._session + _SOME
         return prefix
