@@ -14,7 +14,9 @@ from headwater.log.records import StateChange
 NO_OPS = b"\x90"
 """An empty patch, which only raises the version. Its refusal does not count as a lost race."""
 CONNECTION_BYTES = 8
-"""So many bytes of a record's incarnation identify the writer's connection. The rest is random."""
+"""In the record of a writer without a claim, this many bytes of the incarnation identify the
+writer's connection. The rest is random.
+"""
 _SPARE_RECORDS = 4
 """A loser is awaited for one admitted record per loser that is already waiting, and for these."""
 _MAX_LOSERS = 256

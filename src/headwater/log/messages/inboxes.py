@@ -142,7 +142,7 @@ class InboxReceipt(NamedTuple):
     """The result of sending letters to an inbox."""
 
     ids: list[int]
-    """The ids of the letters up to the first that did not fit. A letter that was dropped as a
+    """The ids of the letters before the first that did not fit. A letter that was dropped as a
     repeat of its source position has the id 0.
     """
     full: InboxFull | None

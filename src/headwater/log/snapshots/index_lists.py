@@ -45,7 +45,7 @@ WITH_POLICY = b"P"
 
 # The changes to a row.
 ADDED = 0
-"""The row exists, and did not exist before. So a later `GONE` cancels this change."""
+"""The row exists, and no older run has it. So a later `GONE` cancels this change."""
 PUT = 1
 """The row exists, and may have existed before. So a later `GONE` must be kept."""
 GONE = 2

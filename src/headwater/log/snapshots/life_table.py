@@ -100,7 +100,7 @@ class LifeTable:
         self, partitions: int, index: LifeIndex, head_of: Callable[[bytes], Head | None]
     ) -> None:
         self.changed: deque[bytes] = deque()
-        """The agents whose entries have changed, for the reconciler."""
+        """For the reconciler: the agents whose entries have changed in more than their wait."""
         self.woken: deque[tuple[bytes, int]] = deque()
         """The agents that a message or their due time has woken, each with its epoch."""
         self.on_woken: Callable[[], None] = lambda: None
@@ -113,7 +113,9 @@ class LifeTable:
         self._owed_deletions: dict[str, _OwedInboxDeletion] = {}
         """By the id of the inbox."""
         self._next_due: bytes | None = DUE
-        """Where :meth:`wake_due` continues in the committed `DUE` rows; None if none is left."""
+        """Where :meth:`wake_due` continues. No committed `DUE` row of a sleeping agent is below it.
+        None if there is no such row.
+        """
         self._woken_below = DUE
         """An agent whose `DUE` row is below this prefix is due. It only rises."""
 
@@ -285,7 +287,7 @@ class LifeTable:
     def propose(self, key: bytes, before: LifeEntry, after: LifeEntry, offset: int) -> None:
         """Ask to replace the entry ``before`` with ``after``, once the log is read to ``offset``.
 
-        The proposal is dropped if a record has changed the entry by then.
+        The proposal is dropped if more than the entry's wait has changed by then.
         """
         self._proposals.append(_EntryProposal(key, before, after, offset))
 
