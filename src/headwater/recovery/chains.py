@@ -14,6 +14,7 @@ from headwater.log.snapshots.full_and_incremental import INCREMENTAL
 from headwater.log.snapshots.integrity import PROOF_ERRORS
 from headwater.log.snapshots.reader import MISSING, SnapshotReader
 
+# The key of a snapshot record, with its first and last version. Keys of chunks do not match.
 _KEY = re.compile(rb".*\0(\d+)-(\d+)(?:\0c)?", re.DOTALL)
 # Memory of a snapshot besides its payload.
 _OVERHEAD_BYTES = 1000
@@ -33,8 +34,8 @@ class SnapshotCache:
         self._lock = threading.RLock()
 
     def batch(self) -> AbstractContextManager[object]:
-        """Hold the lock for many calls. Threads that contend for it in each call pass the
-        interpreter lock back and forth, which takes far longer than the calls.
+        """Hold the lock across many calls. Threads that contend for it in each call pass the GIL
+        back and forth, which takes far longer than the calls.
         """
         return self._lock
 
@@ -47,7 +48,9 @@ class SnapshotCache:
         return self._snapshots.get((partition, offset))
 
     def put(self, partition: int, offset: int, snapshot: Snapshot) -> None:
-        """Cache a snapshot and evict the least recently used ones, unless it alone is too large."""
+        """Cache a snapshot, and evict the least recently used ones to make room. A snapshot that is
+        larger than the whole cache is not kept.
+        """
         size = len(snapshot.payload) + _OVERHEAD_BYTES
         if size > self._limit_bytes or not self._lock.acquire(blocking=False):
             return
@@ -74,61 +77,64 @@ class SnapshotCache:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotChain:
-    """Pointers to a full snapshot and to the increments that extend it.
-
-    ``hash`` is the chain hash that the last one must lead to: the indexed head's, or the one at
-    which the next chain begins. None if the state was replaced between the two.
-    """
+    """Pointers to a full snapshot and to the increments that extend it."""
 
     pointers: tuple[Pointer, ...]
     hash: bytes | None
+    """The chain hash that the last snapshot must lead to: the index entry's, or the one at which
+    the next chain begins. None if it is unknown, as when the state was replaced between the two
+    chains.
+    """
 
     @property
     def first(self) -> int:
-        """The oldest version in it."""
+        """The oldest version in the chain."""
         return self.pointers[0].to_version
 
     @property
     def last(self) -> int:
-        """The newest version in it."""
+        """The newest version in the chain."""
         return self.pointers[-1].to_version
 
 
 def walk_back(
     entry: IndexEntry, reader: SnapshotReader, warn: Callable[[str], None]
 ) -> Iterator[SnapshotChain]:
-    """An agent's chains from the indexed one back to the oldest that is kept.
+    """Yield an agent's chains, from the indexed one back to the oldest that is kept.
 
-    The first record of each chain names the chain before it, and is read when that one is asked
-    for. A deleted record ends the walk; for a corrupt one ``warn`` is called first.
+    The full snapshot of each chain names the chain before it, and is read only when the caller asks
+    for that chain. A deleted record ends the walk. So does a corrupt one, after a call of ``warn``.
     """
-    agent_id, pointers, reached = entry.head.agent_id, entry.snapshots, entry.snapshot_hash or None
+    agent_id = entry.head.agent_id
+    pointers = entry.snapshots
+    end_hash = entry.snapshot_hash or None
     while pointers:
-        yield SnapshotChain(pointers=pointers, hash=reached)
+        yield SnapshotChain(pointers=pointers, hash=end_hash)
         try:
-            first = reader.read(agent_id, pointers[0])
+            full = reader.read(agent_id, pointers[0])
         except PROOF_ERRORS as error:
             if getattr(error, "check", "") != MISSING:
                 warn(f"{error}; older snapshots cannot be found")
             return
-        if first.kind == INCREMENTAL:
-            warn(f"snapshot {first.snapshot_id!r} begins a chain but is not a full one")
+        if full.kind == INCREMENTAL:
+            warn(f"snapshot {full.snapshot_id!r} begins a chain but is not a full one")
             return
-        before = first.previous
-        if before and before[0].to_version >= first.to_version:
-            warn(f"snapshot {first.snapshot_id!r} refers to an older one that is not older")
+        pointers = full.previous
+        if pointers and pointers[0].to_version >= full.to_version:  # the walk might never end
+            warn(f"snapshot {full.snapshot_id!r} refers to an older one that is not older")
             return
-        follows = bool(before) and before[-1].to_version == first.to_version
-        pointers, reached = before, first.to_hash if follows else None
+        is_adjacent = bool(pointers) and pointers[-1].to_version == full.to_version
+        end_hash = full.to_hash if is_adjacent else None
         reader.forget()
 
 
 def chains_from_keys(records: Iterable[tuple[bytes, int, int]]) -> list[SnapshotChain]:
-    """The chains, newest first, that records with these keys, offsets and sizes can form: from each
-    full snapshot the longest increments that extend it.
+    """Build chains, newest first, from the key, offset and size of each snapshot record.
+
+    Each full snapshot begins a chain, which always continues with the longest increment that fits.
     """
     fulls: dict[int, Pointer] = {}
-    increments: dict[int, Pointer] = {}
+    increments: dict[int, Pointer] = {}  # the longest one that begins at each version
     for key, offset, size in records:
         if (match := _KEY.fullmatch(key)) is None:
             continue  # a chunk
@@ -136,8 +142,8 @@ def chains_from_keys(records: Iterable[tuple[bytes, int, int]]) -> list[Snapshot
         if pointer.from_version == pointer.to_version:
             fulls[pointer.to_version] = pointer
         else:
-            known = increments.get(pointer.from_version)
-            if known is None or known.to_version < pointer.to_version:
+            longest = increments.get(pointer.from_version)
+            if longest is None or longest.to_version < pointer.to_version:
                 increments[pointer.from_version] = pointer
     chains = []
     for version in sorted(fulls, reverse=True):

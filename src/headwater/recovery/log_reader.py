@@ -1,4 +1,4 @@
-"""Reads the records of events and index, without folding or proving them."""
+"""Reads of the topics ``events`` and ``index``, without folding or verifying their records."""
 
 from __future__ import annotations
 
@@ -42,6 +42,10 @@ from headwater.recovery.pages import IndexLists
 T = TypeVar("T")
 
 _YOUNG_RECORDS = 64
+"""An agent with at most this many records is *young*: folding them all spares a read of its
+snapshots.
+"""
+# How long `connect` waits, in seconds and in round trips.
 _OPEN_S, _OPEN_TRIPS = 0.25, 8
 _DISTANT_POINTS = {"fetch.message.max.bytes": 64 << 10}
 """A fetch for several partitions brings only one batch that exceeds this."""
@@ -50,17 +54,26 @@ OnProgress = Callable[[int, int], None]
 """Called with the partition that is being read and the number of records read so far."""
 
 
+class IndexedAgent(NamedTuple):
+    """What the index says about one agent."""
+
+    entry: IndexEntry | None
+    """None if the compactor has not written an entry for the agent."""
+    position: int
+    """The compactor's position in the agent's partition, where the tail of events begins."""
+
+
 class RecentEvents(NamedTuple):
-    """An agent's index entry, and its events from there to before the offset ``end``. Of a young
-    agent, ``earlier`` has the buffered events that the entry already covers.
-    """
+    """An agent's index entry, and its later events from the follower's buffer."""
 
     entry: IndexEntry | None
     earlier: Sequence[Message]
+    """The buffered events that the entry already covers; empty unless the agent is young."""
     events: Sequence[Message]
+    """The events from the compactor's position to before the offset ``end``."""
     end: int
     life: LifeEntry = NO_LIFE
-    """As of the entry, if it was asked for."""
+    """The agent's life as of the entry, if the caller asked for it."""
 
 
 class LogReader:
@@ -72,12 +85,18 @@ class LogReader:
         self.config = config
         self.partitions = partitions
         self.points = self.pool_type(config, clients.POINT_READS)
+        """For single records at known offsets."""
         self._has_large_points = self.points.is_distant
         if self._has_large_points:
             self.points.tune(_DISTANT_POINTS)
         self.near = self.pool_type(config, clients.NEAR_READS)
+        """For a few records that lie close together."""
         self.scans = self.pool_type(config, clients.SCANS_TO_THE_END)
+        """For long reads of committed records."""
         self.undecided = self.pool_type(config, clients.UNDECIDED)
+        """For long reads that include open and aborted transactions. ``transactions`` filters the
+        events that were read this way.
+        """
         self._pools = self.points, self.near, self.scans, self.undecided
         self.guard = self.points.guard
         survey = ReaderSurvey(self.points, self.undecided)
@@ -96,8 +115,11 @@ class LogReader:
             for number in range(partitions)
         ]
         self._known_ends: dict[object, Mapping[int, int]] = {}
-        self._renewing, self._is_closed = ElasticThreads(1, "headwater-renewal"), False
+        """The offsets that each open :meth:`reaching` block requires, by a token of the block."""
+        self._renewing = ElasticThreads(1, "headwater-renewal")
+        self._is_closed = False
         self._index: IndexFollower | None = None
+        """Look-ups ask this follower first, if there is one, and otherwise use ``_polled``."""
         if follow_index:
             self._index = IndexFollower(config, partitions, self.skips, self.points, self.near)
 
@@ -118,8 +140,10 @@ class LogReader:
         return self.points.is_distant
 
     def connect(self, *others: Callable[[], object]) -> None:
-        """If Kafka is distant, open the readers and ``others`` side by side. A broker that does not
-        answer delays this only briefly, and errors are left to the calls that meet them.
+        """If Kafka is distant, open the readers and call ``others``, all at the same time.
+
+        A broker that does not answer delays this only briefly. Errors are not raised here, but by
+        the later calls that meet them.
         """
         if not self.is_distant:
             return
@@ -138,14 +162,19 @@ class LogReader:
     def with_events_end(
         self, partition: int, read: Callable[[], T], *, is_glance: bool = False
     ) -> tuple[T, int | None]:
-        """A read of the index, and :meth:`events_end` if asking meanwhile saves time."""
+        """Call ``read``, which reads the index. Return its result and :meth:`events_end`.
+
+        The end is asked for during the read, which saves time only if Kafka is distant. Otherwise
+        it is None. With ``is_glance``, the partition's position is not checked.
+        """
         if not self.is_distant:
             return read(), None
-        # Where the index is not followed, the check is shorter after its read.
-        checks = not is_glance and self._index is not None and self._index.follows(partition)
-        check = [partial(self.check_position, partition)] if checks else []
-        found, end, *_ = overlap(True, read, partial(self.events_end, partition), *check)
-        return found, end
+        calls: list[Callable[[], object]] = [read, partial(self.events_end, partition)]
+        # Where the index is not followed, the check is cheaper after the index was read.
+        if not is_glance and self._index is not None and self._index.follows(partition):
+            calls.append(partial(self.check_position, partition))
+        result, end, *_ = overlap(True, *calls)
+        return result, end
 
     def narrow_index(self, own: Callable[[], frozenset[int]]) -> None:
         """Follow the index only in the ``own`` partitions, and where events are followed."""
@@ -154,7 +183,7 @@ class LogReader:
             self._index.narrow(lambda: own().union(filter(self.follower.position, numbers)))
 
     def stay_connected(self) -> None:
-        """Keep one idle reader of each kind, so that no read waits for a login."""
+        """Keep one idle reader in each pool, so that no read waits for a login."""
         for pool in self._pools:
             pool.kept = 1
 
@@ -171,8 +200,9 @@ class LogReader:
     def by_partition(
         self, agent_ids: Iterable[str] | None
     ) -> Iterator[tuple[int, set[bytes] | None]]:
-        """Partitions in order, each with the keys of its agents. For None every partition, with
-        None instead of keys.
+        """Yield the partitions of some agents in order, each with the keys of its agents.
+
+        If ``agent_ids`` is None, yield every partition, with None for its keys.
         """
         if agent_ids is None:
             yield from ((number, None) for number in range(self.partitions))
@@ -184,8 +214,10 @@ class LogReader:
 
     @contextmanager
     def reaching(self, ends: Mapping[int, int]) -> Iterator[None]:
-        """Within the block, a read to the end of one of these partitions goes at least to before
-        its offset, or raises :class:`LogEndsEarlier`. That holds for all threads.
+        """Set a lower bound on the end of some partitions of events, for all threads.
+
+        Within the block, a read to the end of such a partition includes all records below its
+        offset in ``ends``, or raises :class:`LogEndsEarlier`.
         """
         token = object()
         try:
@@ -195,10 +227,15 @@ class LogReader:
             self._known_ends.pop(token, None)
 
     def _known_end(self, partition: int) -> int:
-        return max((each.get(partition, 0) for each in list(self._known_ends.values())), default=0)
+        """The highest bound that :meth:`reaching` has set for a partition; 0 without one."""
+        blocks = list(self._known_ends.values())  # a copy, since other threads add and remove some
+        return max((ends.get(partition, 0) for ends in blocks), default=0)
 
     def _until(self, partition: int, until: int | None) -> int | None:
-        return self.events_end(partition) if until is None and self._known_end(partition) else until
+        """``until``; but a read to the end (None) gets an offset if :meth:`reaching` bounds it."""
+        if until is None and self._known_end(partition):
+            return self.events_end(partition)
+        return until
 
     def events_range(self, partition: int) -> tuple[int, int]:
         """The offsets of the oldest event that is kept and of the next one to be written."""
@@ -210,11 +247,15 @@ class LogReader:
         return max(self.undecided.topic("events").end(partition), self._known_end(partition))
 
     def followed_ends(self, partitions: Sequence[int]) -> list[int | None]:
-        """:meth:`events_end` for glances, by one request to each leader. None for a partition that
-        the follower lacks, or whose leader has not answered.
+        """The ends of several partitions of events, by one request to each leader.
+
+        An end is None if the follower lacks the partition, or if its leader has not answered.
         """
         ends: dict[int, int] = {}
-        if followed := {p for p in partitions if self.follower.recent_since(p) is not None}:
+        followed = {
+            number for number in partitions if self.follower.recent_since(number) is not None
+        }
+        if followed:
             with suppress(Unavailable), self.undecided.lend() as reader:
                 ends = reader.told_ends(self.config.topic("events"), sorted(followed))
         return [ends.get(number) for number in partitions]
@@ -227,11 +268,14 @@ class LogReader:
         until: int | None = None,
         on_progress: OnProgress | None = None,
     ) -> Iterator[Message]:
-        """The events of some agents (None: of all) in a partition, from offset ``start`` (None: the
-        oldest) to before ``until`` (None: to the end). Without those of aborted transactions; an
-        open one is waited for only if it has an event of these agents.
+        """Yield the events of some agents (None: of all) in a partition, from offset ``start``
+        (None: the oldest) to before ``until`` (None: to the end).
+
+        Events of aborted transactions are left out. The read waits for an open transaction only if
+        that has an event of these agents.
         """
-        records, until = 0, self._until(partition, until)
+        records = 0
+        until = self._until(partition, until)
         self.check_position(partition)
         for batch in self.undecided.topic("events").batches(partition, start, until):
             wanted = []
@@ -263,13 +307,15 @@ class LogReader:
             try:
                 return read(first)
             except Unprovable:
-                if self.events_range(partition)[0] <= first:
+                first_now, _ = self.events_range(partition)
+                if first_now <= first:
                     raise
 
     def read_decided(self, topic: str, partition: int) -> Iterator[list[Message]]:
-        """Batches of a whole partition up to its current end. Waits for open transactions.
+        """Yield the batches of a whole partition up to its current end, waiting for open
+        transactions.
 
-        A transaction becomes visible in each partition at another moment, and an open one hides
+        A transaction becomes visible in each partition at a different moment, and an open one hides
         later ones. So a normal scan may lack records that the index already refers to.
         """
         end = self.undecided.topic(topic).range(partition)[1]
@@ -277,49 +323,56 @@ class LogReader:
 
     def index(self, partition: int) -> IndexPartition:
         """One whole partition of the index."""
-        followed = None if self._index is None else self._index.partition(partition)
-        return followed or self._read_index(partition, None)
+        if self._index is not None and (followed := self._index.partition(partition)):
+            return followed
+        return self._read_index(partition, None)
 
     def index_of(
         self, partition: int, keys: Collection[bytes] | None, *, lives: bool = False
     ) -> IndexPartition:
         """A partition of the index with at least the entries of some agents (None: of all)."""
-        found = None if keys is None else self._paged(partition, keys, lives=lives)
-        return found or self.index(partition)
+        if keys is None:
+            return self.index(partition)
+        return self._paged(partition, keys, lives=lives) or self.index(partition)
 
-    def lookup(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
-        """An agent's newest index entry, and the offset where the tail of its events begins."""
-        agents = [] if key == POSITION_KEY else [key]
-        index = self._paged(partition, agents, lives=False)
-        index = index or self._read_index(partition, key)
-        return index.entry(key), index.next_offset
+    def lookup(self, partition: int, key: bytes) -> IndexedAgent:
+        """An agent's newest index entry, and the offset where the tail of its events begins.
+
+        Pass ``POSITION_KEY`` to get only the offset.
+        """
+        keys = [] if key == POSITION_KEY else [key]
+        index = self._paged(partition, keys, lives=False) or self._read_index(partition, key)
+        return IndexedAgent(index.entry(key), index.next_offset)
 
     def recent_events(
         self, agent_id: str, until: int | None = 0, *, lives: bool = False
     ) -> RecentEvents | None:
-        """An agent as far as the follower has read, and at least to before ``until`` (None: to the
-        end of the log, which takes one request). None if the follower lacks events of the tail.
+        """An agent's index entry, and its events as far as the follower has read.
+
+        They include at least the events below ``until``. None means the end of the log, which takes
+        one request. Returns None if the follower lacks events of the tail.
         """
         key, partition = agent_id.encode(), self.partition_of(agent_id)
-        if (since := self.follower.recent_since(partition)) is None:
+        buffered_since = self.follower.recent_since(partition)
+        if buffered_since is None:
             return None
-        read = partial(self.known_index, partition, [key], since, lives=lives)
+        lookup = partial(self.known_index, partition, [key], buffered_since, lives=lives)
         self.guard.check()
-        with suppress(TerminalError):  # a full recovery reports it, if it is not past
-            index, until = (
-                self.with_events_end(partition, read, is_glance=True)
-                if until is None
-                else (read(), until)
-            )
+        with suppress(TerminalError):  # if the error persists, the full recovery reports it
+            if until is None:
+                index, until = self.with_events_end(partition, lookup, is_glance=True)
+            else:
+                index = lookup()
             if index is None:
                 return None
-            until = self.events_end(partition) if until is None else until
-            entry, start = index.entry(key), index.next_offset
+            if until is None:  # Kafka is near, so the end was not asked for during the read
+                until = self.events_end(partition)
+            entry, position = index.entry(key), index.next_offset
             is_young = entry is not None and entry.head.sequence <= _YOUNG_RECORDS
-            first = since if is_young else start
-            if recent := self.recent_tail(partition, (key,), first, max(start, until)):
+            start = buffered_since if is_young else position
+            if recent := self.recent_tail(partition, (key,), start, max(position, until)):
                 events, end = recent
-                covered = bisect_left(events, start, key=offset_of)
+                covered = bisect_left(events, position, key=offset_of)
                 life = index.life(key) if lives else NO_LIFE
                 return RecentEvents(entry, events[:covered], events[covered:], end, life)
         return None
@@ -327,14 +380,15 @@ class LogReader:
     def known_index(
         self, partition: int, keys: Collection[bytes], position: int, *, lives: bool
     ) -> IndexPartition | None:
-        """The entries of some agents as of ``position`` or later, from an earlier read if that will
-        do. None if the index has not come that far.
+        """The entries of some agents as of ``position`` or later; None if the index has not come
+        that far. An earlier read of the index is reused if possible.
         """
         if self._index is not None and self._index.follows(partition):
             index = self._index.lookup(partition, keys, lives=lives)
             return index if index and index.next_offset >= position else None
-        index = self._polled[partition].known(keys, position, lives=lives)
-        if (renew := self._polled[partition].renewal()) is not None:
+        polled = self._polled[partition]
+        index = polled.known(keys, position, lives=lives)
+        if (renew := polled.renewal()) is not None:
             with suppress(RuntimeError):  # the program is ending
                 self._renewing.submit(self._unless_closed, renew)
         return index
@@ -349,47 +403,57 @@ class LogReader:
         """:meth:`EventFollower.recent`, without the events of aborted transactions."""
         self.guard.check()
         recent = self.follower.recent(partition, keys, start, until)
-        return recent and (self.transactions.counted(partition, recent[0]), recent[1])
+        if recent is None:
+            return None
+        events, end = recent
+        return self.transactions.counted(partition, events), end
 
-    def _reread(self, partition: int, key: bytes) -> tuple[IndexEntry | None, int]:
-        """:meth:`lookup` from the brokers, not from a follower."""
+    def _reread(self, partition: int, key: bytes) -> IndexedAgent:
+        """Like :meth:`lookup`, but always from the brokers, since a follower may be behind."""
         index = self._polled[partition].lookup([key]) or self._read_index(partition, key)
-        return index.entry(key), index.next_offset
+        return IndexedAgent(index.entry(key), index.next_offset)
 
     def other_records(
         self, partition: int, keys: Collection[bytes], position: int = 0
     ) -> IndexPartition | None:
-        """A partition of the index with these keys, which pages have, as of ``position`` or later.
-        None if its compactor writes no pages.
+        """Look up records of the index, such as policies and deletions, as of ``position`` or
+        later. The pages must cover ``keys``; see ``is_paged``.
+
+        Returns None if the partition's compactor writes no pages, or has not come that far.
         """
-        found = self._paged(partition, keys, lives=False)
-        if found is not None and found.next_offset < position:
-            found = self._polled[partition].lookup(keys)
-        return found if found and found.pointer and found.next_offset >= position else None
+        index = self._paged(partition, keys, lives=False)
+        if index is not None and index.next_offset < position:  # the follower may be behind
+            index = self._polled[partition].lookup(keys)
+        if index is None or index.pointer is None:
+            return None
+        return index if index.next_offset >= position else None
 
     def lists(self, partition: int) -> tuple[IndexLists, int] | None:
-        """See :meth:`PolledIndex.lists`."""
+        """A partition's lists and the compactor's position; see :meth:`PolledIndex.lists`."""
         return self._polled[partition].lists()
 
     def _paged(
         self, partition: int, keys: Collection[bytes], *, lives: bool
     ) -> IndexPartition | None:
-        found = None if self._index is None else self._index.lookup(partition, keys, lives=lives)
-        return found or self._polled[partition].lookup(keys, lives=lives)
+        """Look keys up without a scan of the partition; None if the caller has to scan it."""
+        if self._index is not None and (index := self._index.lookup(partition, keys, lives=lives)):
+            return index
+        return self._polled[partition].lookup(keys, lives=lives)
 
     def from_index(
         self,
         agent_id: str,
         read: Callable[[IndexEntry | None, int], T],
-        found: tuple[IndexEntry | None, int] | None = None,
+        indexed: IndexedAgent | None = None,
     ) -> T:
-        """Call ``read`` with the result of :meth:`lookup` for an agent, which may be ``found``.
+        """Call ``read`` with an agent's index entry and the compactor's position. ``indexed`` has
+        both if the caller has already looked them up.
 
-        If the events from there on were deleted, read the index again and repeat the call: the
-        known entry may be old, because this process was suspended or follows the index late.
+        If the events from that position on were deleted, read the index again and repeat the call.
+        The first entry may be old, because this process was suspended or follows the index late.
         """
         key, partition = agent_id.encode(), self.partition_of(agent_id)
-        entry, start = found or self.lookup(partition, key)
+        entry, start = indexed or self.lookup(partition, key)
         try:
             return read(entry, start)
         except Unprovable:
@@ -399,12 +463,15 @@ class LogReader:
             return read(newer.entry(key), newer.next_offset)
 
     def current_index(self, partition: int, key: bytes | None = None) -> IndexPartition:
-        """A partition's index, or its entry for ``key``, from the brokers.
+        """Read a partition's index, or only its entry for ``key``, from the brokers.
 
-        Retention keeps the tail. An index that points before the oldest event shows a loss, or is
-        that of an isolated former leader. Where both are possible, this raises Unavailable.
+        Retention never deletes the tail. So an index that points before the oldest event either
+        shows a loss, or comes from an isolated former leader. Where both are possible, this raises
+        :class:`Unavailable`.
         """
-        first = self.events_range(partition)[0]  # first, since both advance
+        # The oldest offset is read before the index. Both advance, so the other order could show a
+        # gap where there is none.
+        first, _ = self.events_range(partition)
         self.scans.doubt_leaders()
         index = self._read_index(partition, key)
         if index.next_offset < first and self._has_replicated_index(partition):

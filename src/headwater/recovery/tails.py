@@ -1,7 +1,7 @@
-"""Events after the compactor's positions, kept so that recoveries of several agents read them once.
+"""A cache of tails: the events of a partition after the compactor's position.
 
-While the compactor is behind, each recovery needs its agent's few events among all of a partition's
-newest ones. A process that takes agents over needs the same ones for each of them.
+While the compactor is behind, each recovery has to find its agent's few events among all the newest
+ones of a partition. A process that takes over many agents would read the same tail for each.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _OVERHEAD_BYTES = 400
 
 
 @dataclass(slots=True)
-class _Tail:
+class _CachedTail:
     """All events of a partition from offset ``start`` to before ``end``."""
 
     start: int
@@ -32,72 +32,81 @@ class _Tail:
 
 
 class TailCache:
-    """The beginnings of tails, together up to about ``limit_bytes``, those that were used last.
+    """Keeps the beginnings of the most recently used tails, up to about ``limit_bytes`` in all.
 
-    Keeps what is read for the second time: keeping 5 MB takes a third of the time of reading them.
-    Offsets are never reused, and readers see only what all in-sync replicas have, so an event that
-    was read stays true. Thread-safe.
+    A tail is cached only when it is read for the second time, because keeping 5 MB takes a third of
+    the time of reading them. Offsets are never reused, and readers see only what all in-sync
+    replicas have, so a cached event never becomes outdated. Thread-safe.
     """
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
-        self._tails: OrderedDict[int, _Tail] = OrderedDict()
-        self._read: dict[int, int] = {}  # how far each partition was read
+        self._tails: OrderedDict[int, _CachedTail] = OrderedDict()
+        """By partition, least recently used first."""
+        self._read_until: dict[int, int] = {}
+        """Where the last read of each partition ended, whether or not it was cached."""
         self._lock = threading.Lock()
 
     def find(
         self, partition: int, keys: Collection[bytes] | None, start: int, until: int | None
     ) -> tuple[list[Message], int]:
-        """The known events of these agents (None: of all) from ``start``, the compactor's position,
-        to before ``until``; and the offset where reading has to continue.
+        """The cached events of some agents (None: of all), and the offset where reading has to
+        continue. The range is from ``start``, the compactor's position, to before ``until``.
         """
         stop = maxsize if until is None else until
         with self._lock:
             tail = self._tails.pop(partition, None)
             if tail is None or not tail.start <= start <= tail.end:
                 return [], start
-            if start > tail.start:
-                left = tail.events[bisect_left(tail.events, start, key=offset_of) :]
-                tail = _Tail(start, tail.end, left, _size_of(left))
+            if start > tail.start:  # the compactor has advanced, so older events are not needed
+                kept = tail.events[bisect_left(tail.events, start, key=offset_of) :]
+                tail = _CachedTail(start, tail.end, kept, _size_of(kept))
             self._tails[partition] = tail
-            found = [
+            events = [
                 event
                 for event in tail.events
                 if (keys is None or event.key() in keys) and offset_of(event) < stop
             ]
-            return found, min(tail.end, stop)
+            return events, min(tail.end, stop)
 
     def known_until(self, partition: int, start: int) -> int:
-        """The offset where reading from ``start`` has to continue."""
+        """The offset after the cached events from ``start`` on; ``start`` if there are none."""
         with self._lock:
             tail = self._tails.get(partition)
-            return tail.end if tail is not None and tail.start <= start <= tail.end else start
+            if tail is not None and tail.start <= start <= tail.end:
+                return tail.end
+            return start
 
     def add(self, partition: int, start: int, batch: Sequence[Message]) -> None:
-        """Keep the events that were read from ``start`` on, if they continue what is known."""
+        """Cache a batch that was read from ``start`` on, if it continues the cached tail."""
         with self._lock:
             tail = self._tails.get(partition)
-            if tail is None and start < self._read.get(partition, 0):
-                tail = _Tail(start, start)
-            self._read[partition] = after(batch[-1])
-            if tail is None or tail.end != start or tail.size_bytes >= self._limit_bytes:
+            was_read_before = start < self._read_until.get(partition, 0)
+            if tail is None and was_read_before:
+                tail = _CachedTail(start, start)
+            self._read_until[partition] = after(batch[-1])
+            if tail is None or tail.end != start:
                 return
-            self._tails.pop(partition, None)  # in case an exception comes before it is complete
+            if tail.size_bytes >= self._limit_bytes:
+                return
+            # The tail is out of the cache while it changes, so that an exception cannot leave it
+            # there half updated.
+            self._tails.pop(partition, None)
             tail.events += batch
             tail.end = after(batch[-1])
             tail.size_bytes += _size_of(batch)
             self._tails[partition] = tail
-            while (
-                len(self._tails) > 1
-                and sum(each.size_bytes for each in self._tails.values()) > self._limit_bytes
-            ):
+            while len(self._tails) > 1 and self._total_bytes() > self._limit_bytes:
                 self._tails.popitem(last=False)
+
+    def _total_bytes(self) -> int:
+        return sum(tail.size_bytes for tail in self._tails.values())
 
     def clear(self) -> None:
         """Forget everything."""
         with self._lock:
             self._tails.clear()
-            self._read.clear()
+            self._read_until.clear()
 
 
 def after(message: Message) -> int:

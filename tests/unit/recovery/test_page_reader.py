@@ -6,7 +6,7 @@ from headwater.log.snapshots.index_pages import PageRoot, PageRun, cut, rows_of
 from headwater.recovery.pages import PageReader
 
 
-def test_a_wave_reads_its_pages_once_and_by_large_fetches():
+def test_a_batch_reads_its_pages_once_and_by_large_fetches():
     def pool(name):
         def pick_values(_, offsets):
             reads.append(name)
