@@ -1,4 +1,9 @@
-"""Recovers many agents at once: reads each topic partition once, in order."""
+"""Reads of many agents at once, which scan each topic partition once, in order.
+
+:func:`recover_many` and :func:`look_many` recover states. The other readers return only heads or
+life entries, for which the index and the tail are enough. A *portion* is the agents of one
+partition whose snapshots have arrived, so that they can be verified while more are fetched.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice, pairwise
+from typing import NamedTuple
 
 from confluent_kafka import Message
 
@@ -54,24 +60,39 @@ from headwater.state.model import new_document
 
 log = logging.getLogger("headwater.index")
 
-# From this share of wanted records on, the client fetches far ahead.
+# If at least this share of the records in a range is wanted, the client fetches far ahead.
 _DENSE = 0.1
-# Up to this distance between most of them, a fetch of 256 kB is likely to bring several.
-_NEAR_OFFSETS, _FEW = 128, 16
+# If most wanted records are at most this far apart, a fetch of 256 kB is likely to bring several.
+_NEAR_OFFSETS = 128
+# The larger fetches are used only for more than this many close pairs of records.
+_FEW = 16
 _PORTION_BYTES = 1 << 20
 _AT_ONCE = 32
-"""So many agents are read from all of their distant partitions at once, and so held in memory."""
+"""If Kafka is distant, up to this many agents are read from all their partitions at once. They are
+then all in memory together.
+"""
+
+
+class _IndexAndTails(NamedTuple):
+    """A partition's index, and the events after the compactor's position."""
+
+    partition_index: IndexPartition
+    tails: dict[bytes, list[Message]]
+    """The events, by agent."""
+    end: int
+    """The offset after the last event read."""
 
 
 def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> Iterator[IndexEntry]:
-    """The index entries of ``agent_ids`` (None: of every agent) that exist, with their heads as of
-    the end of the log. Leaves out agents whose entries are undecodable.
+    """Yield the index entries of the existing agents among ``agent_ids`` (None: all), with their
+    heads as of the end of the log.
 
-    Goes partition by partition, includes agents that only the tail has, and reads no states.
+    This goes partition by partition, and reads no states. It includes agents that only the tail
+    has, and leaves out agents whose entries are undecodable.
     """
     for partition, wanted in recovery.by_partition(agent_ids):
-        index, tails, _ = _indexed(recovery, partition, wanted)
-        for key, entry in _listed(index, tails, wanted):
+        index, tails, _ = _read_index_and_tails(recovery, partition, wanted)
+        for key, entry in _entries(index, tails, wanted):
             head = entry.head
             for message in tails.get(key, ()):
                 head = next_head(head, message, recovery.skips)
@@ -82,12 +103,13 @@ def agent_heads(recovery: Recovery, agent_ids: Iterable[str] | None = None) -> I
 def agent_lives(
     recovery: Recovery, partition: int, wanted: set[bytes] | None, *, missing_ok: bool = False
 ) -> Iterator[tuple[IndexEntry, LifeEntry]]:
-    """Like :func:`agent_heads` for one partition, with lives by :func:`next_life`. With
-    ``missing_ok`` also for ids without an agent, which may have labels.
+    """Like :func:`agent_heads` for one partition, but yields each entry with the agent's life.
+
+    With ``missing_ok``, it also yields ids without an agent, since those may have labels.
     """
-    index, tails, _ = _indexed(recovery, partition, wanted, lives=True)
-    for key, entry in _listed(index, tails, wanted):
-        head, life = _folded(recovery, entry.head, index.life(key), tails.get(key, ()))
+    index, tails, _ = _read_index_and_tails(recovery, partition, wanted, lives=True)
+    for key, entry in _entries(index, tails, wanted):
+        head, life = _fold_life(recovery, entry.head, index.life(key), tails.get(key, ()))
         if head.exists or missing_ok:
             yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
 
@@ -97,51 +119,67 @@ def lives_in_tail(
 ) -> Iterator[tuple[IndexEntry, LifeEntry]]:
     """:func:`agent_lives` for the ids that have events from the compactor's ``position`` on."""
     until = recovery.tail_end(partition, position, end)
-    tails = _by_key(recovery.read_tail(partition, None, position, until)[0])
-    if not (keys := {key for key in tails if key and not (key.startswith(b"!") or is_inbox(key))}):
+    events, _, _ = recovery.read_tail(partition, None, position, until)
+    tails = _by_key(events)
+    keys = {key for key in tails if _is_agent_key(key)}
+    if not keys:
         return
-    if (index := recovery.known_index(partition, keys, position, lives=True)) is None:
+    index = recovery.known_index(partition, keys, position, lives=True)
+    if index is None:
         yield from agent_lives(recovery, partition, keys, missing_ok=True)
         return
-    for key, entry in _listed(index, tails, keys):
-        later = (each for each in tails[key] if offset_of(each) >= index.next_offset)
-        head, life = _folded(recovery, entry.head, index.life(key), later)
+    for key, entry in _entries(index, tails, keys):
+        # This index may be newer than `position`, and then includes some of the events.
+        later = (event for event in tails[key] if offset_of(event) >= index.next_offset)
+        head, life = _fold_life(recovery, entry.head, index.life(key), later)
         yield IndexEntry(head, entry.snapshot_hash, entry.snapshots), life
 
 
+def _is_agent_key(key: bytes) -> bool:
+    return bool(key) and not key.startswith(b"!") and not is_inbox(key)
+
+
 def noted_life(recovery: Recovery, agent_id: str) -> LifeEntry:
-    """One agent's life with its notes, at the end of the log."""
-    return noted_agent(recovery, agent_id)[1]
+    """One agent's life entry at the end of the log, including the life notes in the tail."""
+    _, life, _ = noted_until(recovery, agent_id)
+    return life
 
 
-def life_as_of(recovery: Recovery, found: Recovered) -> LifeEntry:
-    """:func:`noted_life`, at least as far as an agent was read. Does not ask for the log's end."""
-    key, partition = found.agent_id.encode(), found.partition
+def life_as_of(recovery: Recovery, recovered: Recovered) -> LifeEntry:
+    """Like :func:`noted_life`, but only at least as far as ``recovered`` was read. That saves the
+    request for the end of the log.
+    """
+    key, partition = recovered.agent_id.encode(), recovered.partition
     index = recovery.index_of(partition, {key}, lives=True)
+    until = max(recovered.next_offset, index.next_offset)
     try:
-        tails, _ = _tails(
-            recovery, partition, index, {key}, max(found.next_offset, index.next_offset)
-        )
+        tails, _ = _read_tails(recovery, partition, index, {key}, until)
     except Unprovable:  # events were deleted since
-        return noted_life(recovery, found.agent_id)
+        return noted_life(recovery, recovered.agent_id)
     head = (index.entry(key) or _no_entry(key)).head
-    return _folded(recovery, head, index.life(key), tails.get(key, ()))[1]
+    _, life = _fold_life(recovery, head, index.life(key), tails.get(key, ()))
+    return life
 
 
 def noted_agent(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry]:
-    """:func:`noted_life`, with the head. Raises :class:`UndecodableRecord` for its index entry."""
-    return noted_until(recovery, agent_id)[:2]
+    """One agent's head, and its :func:`noted_life`.
+
+    Raises :class:`UndecodableRecord` if its index entry is damaged.
+    """
+    head, life, _ = noted_until(recovery, agent_id)
+    return head, life
 
 
 def noted_until(recovery: Recovery, agent_id: str) -> tuple[Head, LifeEntry, int]:
-    """:func:`noted_agent`, with the offset after the records that it has read."""
-    key = agent_id.encode()
-    index, tails, end = _indexed(recovery, recovery.partition_of(agent_id), {key}, lives=True)
-    head = (index.entry(key) or _no_entry(key)).head
-    return *_folded(recovery, head, index.life(key), tails.get(key, ())), end
+    """Like :func:`noted_agent`, but also returns the offset after the last event read."""
+    key, partition = agent_id.encode(), recovery.partition_of(agent_id)
+    index, tails, end = _read_index_and_tails(recovery, partition, {key}, lives=True)
+    indexed_head = (index.entry(key) or _no_entry(key)).head
+    head, life = _fold_life(recovery, indexed_head, index.life(key), tails.get(key, ()))
+    return head, life, end
 
 
-def _folded(
+def _fold_life(
     recovery: Recovery, head: Head, life: LifeEntry, tail: Iterable[Message]
 ) -> tuple[Head, LifeEntry]:
     for message in tail:
@@ -149,10 +187,14 @@ def _folded(
     return head, life
 
 
-def _listed(
+def _entries(
     index: IndexPartition, tails: Mapping[bytes, object], wanted: set[bytes] | None
 ) -> Iterator[tuple[bytes, IndexEntry]]:
-    for key in sorted({*index.entries, *index.lives, *tails} if wanted is None else wanted):
+    """Yield the key and entry of each wanted agent (None: of all, without inboxes), sorted by key.
+    An agent that the index lacks gets an empty entry.
+    """
+    keys = {*index.entries, *index.lives, *tails} if wanted is None else wanted
+    for key in sorted(keys):
         if wanted is None and is_inbox(key):
             continue
         try:
@@ -164,14 +206,11 @@ def _listed(
 def owned_heads(
     recovery: Recovery, agent_ids: Iterable[str], incarnation: bytes
 ) -> dict[str, Head]:
-    """The heads of those agents that a process owns by the log, even if its lease has expired."""
+    """The heads of the agents that a process owns according to the log, even if its lease has
+    expired.
+    """
     heads = (entry.head for entry in agent_heads(recovery, agent_ids))
-    return {h.agent_id: h for h in heads if h.owned and h.incarnation == incarnation}
-
-
-def agent_ids(recovery: Recovery) -> Iterator[str]:
-    """The id of every existing agent, partition by partition."""
-    return (entry.head.agent_id for entry in agent_heads(recovery))
+    return {head.agent_id: head for head in heads if head.owned and head.incarnation == incarnation}
 
 
 def recover_many(
@@ -181,66 +220,80 @@ def recover_many(
 
     Yields a :class:`Failed` for an agent that cannot be recovered, and continues.
     """
-    # A thread that reads ahead would share Python's lock with the proof, which costs more than it
-    # saves. Kafka's client has threads without that lock.
     names = None if agent_ids is None else list(agent_ids)
-    portions: Iterable[_Portion]
-    if names is not None and len(names) <= _AT_ONCE and recovery.is_distant:
-        reads = (_isolated(recovery, *part) for part in recovery.by_partition(names))
-        portions = chain(*across_partitions(True, *(partial(list, each) for each in reads)))
-    else:
-        portions = _begun_early(_isolated(recovery, *p) for p in _checked_early(recovery, names))
-    for portion in portions:
-        for found in _recover(recovery, portion, asked_for=agent_ids is not None):
+    asked_for = names is not None
+    for portion in _read_portions(recovery, names):
+        for result in _recover_portion(recovery, portion, asked_for=asked_for):
             # Inboxes are not agents, but one that is damaged has to be reported.
-            is_hidden = is_inbox(found.agent_id) or is_built_in(found.agent_id)
-            if agent_ids is not None or isinstance(found, Failed) or not is_hidden:
-                yield found
+            is_hidden = is_inbox(result.agent_id) or is_built_in(result.agent_id)
+            if asked_for or isinstance(result, Failed) or not is_hidden:
+                yield result
+
+
+def _read_portions(recovery: Recovery, agent_ids: Sequence[str] | None) -> Iterable[_Portion]:
+    """Read the records of some agents (None: of all), in the order of their partitions."""
+    is_few = agent_ids is not None and len(agent_ids) <= _AT_ONCE
+    if is_few and recovery.is_distant:
+        reads: list[Callable[[], list[_Portion]]] = [
+            partial(list, _read_or_fail(recovery, partition, keys))
+            for partition, keys in recovery.by_partition(agent_ids)
+        ]
+        return chain(*across_partitions(True, *reads))
+    # No Python thread reads ahead: it would compete with the verification for the GIL, which costs
+    # more than it saves. The threads of Kafka's client fetch without the GIL.
+    partitions = _check_ahead(recovery, agent_ids)
+    return _fetch_ahead(_read_or_fail(recovery, partition, keys) for partition, keys in partitions)
 
 
 def look_many(
     recovery: Recovery, agent_ids: Iterable[str], *, glancing: bool = False
 ) -> Iterator[Recovered | Failed]:
-    """Like :func:`recover_many`, but agents that do not exist are returned, too. ``glancing``
-    takes tails from the follower where it has them, see :meth:`Recovery.recover_recent`.
+    """Like :func:`recover_many`, but also returns agents that do not exist.
+
+    With ``glancing``, tails come from the follower where it has them, and may lack the newest
+    records; see :meth:`Recovery.recover_recent`.
     """
-    for part in recovery.by_partition(agent_ids):
-        if recovery.is_distant and not glancing and len(keys := part[1] or ()) == 1:
-            # That reads its snapshots beside its tail.
-            yield _recover_alone(recovery.recover_or_empty, min(keys).decode())
+    for partition, keys in recovery.by_partition(agent_ids):
+        assert keys is not None  # since `agent_ids` is not None
+        if recovery.is_distant and not glancing and len(keys) == 1:
+            # A single recovery reads snapshots and tail at the same time, and a bulk read does not.
+            (key,) = keys
+            yield _recover_alone(recovery.recover_or_empty, key.decode())
             continue
-        for portion in _isolated(recovery, *part, glancing=glancing):
-            yield from _recover(recovery, portion, asked_for=True, missing_ok=True)
+        for portion in _read_or_fail(recovery, partition, keys, glancing=glancing):
+            yield from _recover_portion(recovery, portion, asked_for=True, missing_ok=True)
 
 
-def _checked_early(
+def _check_ahead(
     recovery: Recovery, agent_ids: Iterable[str] | None
 ) -> Iterator[tuple[int, set[bytes] | None]]:
-    """:meth:`Recovery.by_partition`. While one is read, the position of the next is checked, which
-    is mostly waiting. If that fails, its own read checks again, and raises.
+    """Like :meth:`Recovery.by_partition`, but checks the position of the next partition while the
+    caller reads the current one. The check is mostly waiting.
     """
     parts = list(recovery.by_partition(agent_ids))
-    for part, (following, _) in pairwise(parts):
-        check = recovery.submit(recovery.check_position, following)
+    for part, (next_partition, _) in pairwise(parts):
+        check = recovery.submit(recovery.check_position, next_partition)
         yield part
-        check.exception()
+        check.exception()  # waits; after an error, the partition's own read checks again and raises
     yield from parts[-1:]
 
 
-def _begun_early(reads: Iterable[Iterator[_Portion]]) -> Iterator[_Portion]:
-    """All portions in order. Of each partition the first is taken before those of the one ahead of
-    it are used, so that the client fetches the rest meanwhile.
+def _fetch_ahead(reads: Iterable[Iterator[_Portion]]) -> Iterator[_Portion]:
+    """Yield the portions of all partitions in order.
+
+    The first portion of a partition is read before the portions of the previous partition are
+    yielded. So the client fetches the rest while the caller works.
     """
-    before: Iterable[_Portion] = ()
+    previous: Iterable[_Portion] = ()
     for read in reads:
         try:
             first = list(islice(read, 1))
         except HeadwaterError:
-            yield from before
+            yield from previous
             raise
-        yield from before
-        before = chain(first, read)
-    yield from before
+        yield from previous
+        previous = chain(first, read)
+    yield from previous
 
 
 def recover_partition(
@@ -248,7 +301,7 @@ def recover_partition(
 ) -> Iterator[Recovered | Failed]:
     """Like :func:`recover_many` for one partition. ``wanted`` are keys, None for every agent."""
     for portion in _read_partition(recovery, partition, wanted):
-        yield from _recover(recovery, portion, asked_for=wanted is not None)
+        yield from _recover_portion(recovery, portion, asked_for=wanted is not None)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -265,7 +318,7 @@ class ReadAgent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Portion:
-    """Some agents of a partition, of whose events all before ``end`` were read."""
+    """Some agents of a partition, whose events were read up to before offset ``end``."""
 
     partition: int
     end: int
@@ -275,102 +328,118 @@ class _Portion:
 def read_chains(
     recovery: Recovery, partition: int, entries: Mapping[bytes, IndexEntry]
 ) -> Iterator[list[ReadAgent]]:
-    """The snapshots that index entries list, in portions of up to about a megabyte.
+    """Read the snapshots that index entries list, in portions of up to about a megabyte.
 
-    Yields agents as soon as their chains are complete, and at the end those with missing records.
-    The first portion is empty, see :meth:`Reader.scan`.
+    An agent is yielded as soon as its chain is complete. Agents with missing records come last. The
+    first portion is empty; see :meth:`Reader.scan`.
     """
-    left = {key: ReadAgent(key=key, entry=entry) for key, entry in entries.items()}
-    owners = {p.offset: left[key] for key, entry in entries.items() for p in entry.snapshots}
-    for batch in _read(recovery, partition, sorted(owners)) if owners else ():
+    incomplete = {key: ReadAgent(key=key, entry=entry) for key, entry in entries.items()}
+    agent_at: dict[int, ReadAgent] = {}  # by the offset of each snapshot that has not arrived
+    for key, entry in entries.items():
+        for pointer in entry.snapshots:
+            agent_at[pointer.offset] = incomplete[key]
+    batches = _read_snapshots(recovery, partition, sorted(agent_at)) if agent_at else ()
+    for batch in batches:
         portion: list[ReadAgent] = []
-        size = 0
+        size_bytes = 0
         for message in batch:
             offset = offset_of(message)
-            agent = owners.pop(offset, None)
+            agent = agent_at.pop(offset, None)
             if agent is None:
                 continue
             agent.values[offset] = message.value() or b""
             if len(agent.values) == len(entries[agent.key].snapshots):
-                portion.append(left.pop(agent.key))
-                size += sum(map(len, agent.values.values()))
-                if size > _PORTION_BYTES:
+                portion.append(incomplete.pop(agent.key))
+                size_bytes += sum(map(len, agent.values.values()))
+                if size_bytes > _PORTION_BYTES:
                     yield portion
-                    portion, size = [], 0
+                    portion, size_bytes = [], 0
         yield portion
-    if left:
-        yield list(left.values())
+    if incomplete:
+        yield list(incomplete.values())
 
 
-def _read(recovery: Recovery, partition: int, offsets: Sequence[int]) -> Iterator[list[Message]]:
-    """The snapshots at sorted offsets, by fetches whose size suits their distances."""
+def _read_snapshots(
+    recovery: Recovery, partition: int, offsets: Sequence[int]
+) -> Iterator[list[Message]]:
+    """Read the snapshots at sorted offsets, with a fetch size that suits the gaps between them."""
     recovery.check_position(partition)
-    if len(offsets) >= _DENSE * (offsets[-1] - offsets[0] + 1):
+    range_length = offsets[-1] - offsets[0] + 1
+    if len(offsets) >= _DENSE * range_length:
         pool = recovery.scans
     else:
-        near = sum(b - a <= _NEAR_OFFSETS for a, b in pairwise(offsets))
-        pool = recovery.near if near > max(_FEW, len(offsets) / 2) else recovery.points
+        close = sum(1 for earlier, later in pairwise(offsets) if later - earlier <= _NEAR_OFFSETS)
+        pool = recovery.near if close > max(_FEW, len(offsets) / 2) else recovery.points
     return pool.topic("snapshots").pick(partition, offsets)
 
 
-def _isolated(
+def _read_or_fail(
     recovery: Recovery, partition: int, wanted: set[bytes] | None, *, glancing: bool = False
 ) -> Iterator[_Portion]:
-    """Like :func:`_read_partition`, but if the partition cannot be read, the agents that are still
-    wanted have the error.
+    """Like :func:`_read_partition`, but an error goes into a last portion, for each wanted agent
+    that was not yielded yet. Without ``wanted`` those agents are unknown, so the error is raised.
     """
-    left = None if wanted is None else set(wanted)
+    remaining = None if wanted is None else set(wanted)
     try:
         for portion in _read_partition(recovery, partition, wanted, glancing=glancing):
-            if left is not None:
-                left.difference_update(agent.key for agent in portion.agents)
+            if remaining is not None:
+                remaining.difference_update(agent.key for agent in portion.agents)
             yield portion
     except HeadwaterError as error:
-        if left is None:
+        if remaining is None:
             raise
-        failed = [ReadAgent(key=key, entry=None, error=error) for key in sorted(left)]
+        failed = [ReadAgent(key=key, entry=None, error=error) for key in sorted(remaining)]
         yield _Portion(partition=partition, end=0, agents=failed)
 
 
 def _read_partition(
     recovery: Recovery, partition: int, wanted: set[bytes] | None, *, glancing: bool = False
 ) -> Iterator[_Portion]:
-    index, tails, end = _indexed(recovery, partition, wanted, glancing=glancing)
-    alone: list[ReadAgent] = []
-    chained: dict[bytes, IndexEntry] = {}
-    for key in (index.entries.keys() | tails.keys()) if wanted is None else wanted:
+    """Read the entries, tails and snapshots of some agents (None: of all) in a partition."""
+    index, tails, end = _read_index_and_tails(recovery, partition, wanted, glancing=glancing)
+    keys = index.entries.keys() | tails.keys() if wanted is None else wanted
+    without_snapshots: list[ReadAgent] = []
+    with_snapshots: dict[bytes, IndexEntry] = {}
+    for key in keys:
         try:
             entry = index.entry(key)
         except UndecodableRecord as error:
-            alone.append(ReadAgent(key=key, entry=None, error=error))
+            without_snapshots.append(ReadAgent(key=key, entry=None, error=error))
             continue
         if entry is not None and entry.snapshots:
-            chained[key] = entry
+            with_snapshots[key] = entry
         else:
-            alone.append(ReadAgent(key=key, entry=entry))
-    chains = read_chains(recovery, partition, chained)
-    for agents in chain([alone + next(chains, [])], chains):
+            without_snapshots.append(ReadAgent(key=key, entry=entry))
+    portions = read_chains(recovery, partition, with_snapshots)
+    # The fetch of snapshots begins before the first yield, which `_fetch_ahead` relies on.
+    first = without_snapshots + next(portions, [])
+    for agents in chain([first], portions):
         for agent in agents:
             agent.tail = tails.get(agent.key, ())
         yield _Portion(partition=partition, end=end, agents=agents)
 
 
-def _recover(
+def _recover_portion(
     recovery: Recovery, portion: _Portion, *, asked_for: bool, missing_ok: bool = False
 ) -> Iterator[Recovered | Failed]:
-    """Prove the agents of a portion; agents that do not exist fail only if they were asked for."""
-    for found in portion.agents:
+    """Verify the snapshots and fold the tail of each agent in a portion.
+
+    An agent that does not exist is returned if ``missing_ok``. Otherwise it fails if it was
+    ``asked_for``, and is left out if not.
+    """
+    for read in portion.agents:
         started = time.perf_counter()
-        agent_id = found.key.decode(errors="replace")
-        if found.error is not None:
-            yield Failed(agent_id=agent_id, error=found.error)
+        agent_id = read.key.decode(errors="replace")
+        if read.error is not None:
+            yield Failed(agent_id=agent_id, error=read.error)
             continue
         try:
             with span("recovery", agent_id=agent_id, bulk=True):
-                agent, warning = _prove(recovery, portion.partition, found, agent_id)
-                recovery.fold_tail(agent, found.tail, losers := Losers())
+                agent, warning = _verify_snapshots(recovery, portion.partition, read, agent_id)
+                losers = Losers()
+                recovery.fold_tail(agent, read.tail, losers)
         except PROOF_ERRORS:
-            # Alone it is recovered from a newer index entry, or from another layer.
+            # A single recovery also tries a newer index entry, and the other layers.
             yield _recover_alone(recovery.recover, agent_id)
             continue
         except HeadwaterError as error:
@@ -380,14 +449,14 @@ def _recover(
             if asked_for:
                 yield not_found(agent_id)
             continue
-        values, tail = found.values.values(), found.tail
+        values, tail = read.values.values(), read.tail
         yield Recovered(
             types=recovery.types,
             agent=agent,
             partition=portion.partition,
             next_offset=portion.end,
             records=len(values) + len(tail),
-            size_bytes=sum(map(len, values)) + sum(len(m.value() or b"") for m in tail),
+            size_bytes=sum(map(len, values)) + sum(len(event.value() or b"") for event in tail),
             snapshots=len(values),
             tail_records=len(tail),
             seconds=time.perf_counter() - started,
@@ -402,22 +471,26 @@ def not_found(agent_id: str) -> Failed:
     return Failed(agent_id=agent_id, error=missing)
 
 
-def _prove(
-    recovery: Recovery, partition: int, found: ReadAgent, agent_id: str
+def _verify_snapshots(
+    recovery: Recovery, partition: int, read: ReadAgent, agent_id: str
 ) -> tuple[FoldedAgent, str | None]:
     """The agent at its indexed head, and a warning if its snapshots are old."""
-    entry = found.entry
+    entry = read.entry
     if entry is None:
         return new_agent(agent_id), None
     if not entry.snapshots:
         return FoldedAgent(entry.head, new_document()), None
-    values, newest, proved = found.values, entry.snapshots[-1], None
+    # The fast path works on the raw records. If it fails for any reason, the general path reads
+    # what is missing, and raises the error that counts.
+    verified = None
     with suppress(LookupError, ValueError, *PROOF_ERRORS):
-        proved = prove_records([values[pointer.offset] for pointer in entry.snapshots], entry)
-    if proved is None:
-        snapshots = recovery.snapshots(partition, values=values).read_chain(entry)
-        proved = prove_chain(snapshots, entry), snapshots[-1].created_at
-    agent, created_at = proved
+        records = [read.values[pointer.offset] for pointer in entry.snapshots]
+        verified = prove_records(records, entry)
+    if verified is None:
+        snapshots = recovery.snapshots(partition, values=read.values).read_chain(entry)
+        verified = prove_chain(snapshots, entry), snapshots[-1].created_at
+    agent, created_at = verified
+    newest = entry.snapshots[-1]
     name = snapshot_key(agent_id, newest.from_version, newest.to_version)
     return agent, check_time(name, created_at, wall_ms())
 
@@ -430,6 +503,7 @@ def _recover_alone(recover: Callable[[str], Recovered], agent_id: str) -> Recove
 
 
 def _no_entry(key: bytes) -> IndexEntry:
+    """The entry of an agent before its first record."""
     head = genesis(key.decode(errors="replace"))
     return IndexEntry(head, head.hash, ())
 
@@ -446,52 +520,57 @@ def next_head(head: Head, message: Message, skips: Collection[bytes]) -> Head:
 def next_life(
     recovery: Recovery, head: Head, life: LifeEntry, message: Message
 ) -> tuple[Head, LifeEntry]:
-    """:func:`next_head`, and the life after the event."""
+    """The head and the life entry after an event; see :func:`next_head`."""
     try:
         change = parse(message.key(), message.value(), recovery.skips)
     except UndecodableRecord, UnsupportedFormat:
         return head, life
-    if change.kind == "BARRIER":
+    if change.kind == "BARRIER":  # never admitted, but its header may carry a life note
         with suppress(UndecodableRecord, SystemError):  # the name of a header is not UTF-8
             if note := dict(raw_headers(message) or ()).get(LIFE_HEADER):
                 life = after_note(life, decode_life_note(note), head, change.incarnation)
     if admit(head, change) is not Admission.ADMITTED:
         return head, life
-    patch, after = b"", advance(head, change)
+    new_head = advance(head, change)
+    patch = b""
     if change.kind in PATCHING:
         with suppress(Unprovable):  # one damaged agent must not end a listing
             patch = recovery.joined(head, change, offset_of(message)).patch
-    return after, after_record(life, after, change, patch)
+    return new_head, after_record(life, new_head, change, patch)
 
 
-def _indexed(
+def _read_index_and_tails(
     recovery: Recovery,
     partition: int,
     wanted: set[bytes] | None,
     *,
     lives: bool = False,
     glancing: bool = False,
-) -> tuple[IndexPartition, dict[bytes, list[Message]], int]:
-    """A partition's index, the events after it by key, and the offset after the last one."""
-    read = partial(recovery.index_of, partition, wanted, lives=lives)
-    index, end = (read(), None) if glancing else recovery.with_events_end(partition, read)
+) -> _IndexAndTails:
+    """Read the index entries and tails of some agents (None: of all) in a partition."""
+    read_index = partial(recovery.index_of, partition, wanted, lives=lives)
+    if glancing:
+        index, log_end = read_index(), None
+    else:
+        index, log_end = recovery.with_events_end(partition, read_index)
     try:
-        if (
-            glancing
-            and wanted
-            and (got := recovery.recent_tail(partition, wanted, index.next_offset))
-        ):
-            return index, _by_key(got[0]), got[1]
-        until = recovery.tail_end(partition, index.next_offset, end)
-        return index, *_tails(recovery, partition, index, wanted, until)
+        if glancing and wanted:
+            recent = recovery.recent_tail(partition, wanted, index.next_offset)
+            if recent is not None:
+                events, end = recent
+                return _IndexAndTails(index, _by_key(events), end)
+        until = recovery.tail_end(partition, index.next_offset, log_end)
+        tails, end = _read_tails(recovery, partition, index, wanted, until)
     except Unprovable:  # events were deleted since, see Recovery.from_index
         newer = recovery.current_index(partition)
         if newer.next_offset <= index.next_offset:
             raise
-        return newer, *_tails(recovery, partition, newer, wanted)
+        tails, end = _read_tails(recovery, partition, newer, wanted)
+        return _IndexAndTails(newer, tails, end)
+    return _IndexAndTails(index, tails, end)
 
 
-def _tails(
+def _read_tails(
     recovery: Recovery,
     partition: int,
     index: IndexPartition,
@@ -504,8 +583,8 @@ def _tails(
 
 
 def _by_key(messages: Iterable[Message]) -> dict[bytes, list[Message]]:
-    found: dict[bytes, list[Message]] = {}
+    by_key: dict[bytes, list[Message]] = {}
     for message in messages:
         if (key := message.key()) is not None:
-            found.setdefault(key, []).append(message)
-    return found
+            by_key.setdefault(key, []).append(message)
+    return by_key

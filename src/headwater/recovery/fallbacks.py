@@ -1,12 +1,13 @@
-"""Searches all layers for a proof of an agent's state when its indexed snapshots prove none.
+"""The search for a copy of an agent's state when its indexed snapshots fail verification.
 
-The layers are older snapshots, checkpoints, replica, backup, events and dependencies. A full
-snapshot counts if increments, or the agent's own events, lead from it to the indexed head: then
-checksums and the hash chain prove the state, wherever the snapshot was stored. Everything else is
-rejected and listed with the reason.
+The search goes through *layers*: older snapshots, checkpoints, replica, backup, events and
+dependencies. A full snapshot counts if increments, or the agent's own events, lead from it to the
+indexed head. Checksums and the hash chain then verify the state, wherever the snapshot was stored.
+Every other candidate is rejected, and listed with the reason.
 
-A state counts as lost only if every source has answered that it cannot prove it. All that discards
-state gets its verdict from :func:`find_last`, which raises :class:`SourceUnanswered` otherwise.
+A state counts as lost only if every source has answered that it cannot verify it. All code that
+discards state gets that verdict from :func:`find_last`, which raises :class:`SourceUnanswered`
+otherwise.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import msgspec
 
@@ -59,13 +61,13 @@ Rebuild = Callable[[str], Document | None]
 
 
 class SourceUnanswered(Unavailable):
-    """Nothing has proved a state, and a source that may prove it could not be read."""
+    """No layer has verified a state, and a source that may have a copy could not be read."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
     """A state that the search tried: its layer and version, and why it was rejected. ``refused`` is
-    None for the one that was used.
+    None for the state that was used.
     """
 
     layer: str
@@ -94,24 +96,15 @@ class Events:
     own: Sequence[Event]
 
 
-def find_proof(
-    log: LogReader,
-    partition: int,
-    entry: IndexEntry,
-    layers: Collection[str] = ALL,
-    *,
-    sources: Sequence[ProofSource],
-    rebuild: Rebuild,
-) -> tuple[FoldedAgent, list[Attempt]]:
-    """The agent at the indexed head, from the first of the layers that proves it, and all attempts.
+class SearchResult(NamedTuple):
+    """What :func:`find_last` has found."""
 
-    Reads the agent's partitions of snapshots and events from start to end. Raises
-    :class:`Unprovable` and :class:`SourceUnanswered`.
+    agent: FoldedAgent
+    """At the indexed head if ``search.is_verified``, and otherwise at the newest version that any
+    layer verifies. That may be the empty state before the agent's first change.
     """
-    agent, search, _ = find_last(log, partition, entry, layers, sources=sources, rebuild=rebuild)
-    if search.proved:
-        return agent, search.tried
-    raise unprovable(entry.head, search.tried)
+    search: Search
+    events: Events
 
 
 def find_last(
@@ -123,44 +116,58 @@ def find_last(
     *,
     sources: Sequence[ProofSource],
     rebuild: Rebuild,
-) -> tuple[FoldedAgent, Search, Events]:
-    """Like :func:`find_proof`, but if nothing proves the indexed head, the agent at the newest
-    version that anything proves. That may be the empty state before its first change. Reads events
-    at least up to offset ``until``. Raises :class:`SourceUnanswered`.
+) -> SearchResult:
+    """Search ``layers`` in order, until one verifies the agent's state at the indexed head.
+
+    Reads the agent's partitions of snapshots and events from start to end, the events at least up
+    to offset ``until``. Raises :class:`SourceUnanswered` if no layer verifies the state and a
+    source could not be read.
     """
+    agent_id = entry.head.agent_id
     search = Search(entry.head, entry.snapshot_hash, log.read_events)
-    # A leader that was replaced has an old end of the log.
-    until = max(until, log.lookup(partition, entry.head.agent_id.encode())[1])
+    # Read at least to the compactor's position, since a former leader has an old end of the log.
+    _, position = log.lookup(partition, agent_id.encode())
+    until = max(until, position)
     events = log.from_oldest_event(
-        partition, lambda _: read_events(log, partition, entry.head.agent_id, until)
+        partition, lambda _: read_events(log, partition, agent_id, until)
     )
-    hashes: set[bytes] = set()
-    for layer, snapshots in _layers(log, sources, partition, entry, layers, search):
-        hashes |= {s.state_hash for s in snapshots if s.state_hash and s.to_hash == entry.head.hash}
+
+    # A snapshot at the head that fails verification may still have the hash for a derived state.
+    state_hashes: set[bytes] = set()
+    for layer, snapshots in _read_layers(log, sources, partition, entry, layers, search):
+        for snapshot in snapshots:
+            if snapshot.state_hash and snapshot.to_hash == entry.head.hash:
+                state_hashes.add(snapshot.state_hash)
         search.add(layer, snapshots)
-        agent = search.prove(events)
+        agent = search.verify(events)
         if agent is not None:
-            return agent, search, events
-    agent = new_agent(entry.head.agent_id)
+            return SearchResult(agent, search, events)
+
+    agent = new_agent(agent_id)
     if EVENTS in layers:
         agent, refused = replay_all(events, entry.head, log.read_events)
         search.tried.append(Attempt(layer=EVENTS, version=0, refused=refused))
         if refused is None:
-            return agent, search, events
-    if search.furthest is not None and search.reached >= agent.head.version:
-        agent = search.furthest
-    derived = _derived(rebuild, entry, search, hashes) if DEPENDENCIES in layers else None
-    if derived is None and search.unanswered:
+            return SearchResult(agent, search, events)
+
+    if DEPENDENCIES in layers:
+        derived = _derive(rebuild, entry, search, state_hashes)
+        if derived is not None:
+            return SearchResult(derived, search, events)
+
+    if search.unanswered:
         raise SourceUnanswered(
-            f"agent {entry.head.agent_id!r}: nothing has proved its state, and not all sources can "
+            f"agent {agent_id!r}: nothing has proved its state, and not all sources can "
             f"be read now: {'; '.join(map(str, search.unanswered))}. If a backup is gone for good, "
             "run `headwater backup release` and unset HEADWATER_BACKUP"
         )
-    return derived or agent, search, events
+    if search.furthest is not None and search.reached >= agent.head.version:
+        agent = search.furthest
+    return SearchResult(agent, search, events)
 
 
 def unprovable(head: Head, tried: Sequence[Attempt]) -> Unprovable:
-    """The error if no layer proves a state."""
+    """The error for a state that no layer verifies."""
     listed = [str(attempt) for attempt in tried]
     if not listed:
         return Unprovable(
@@ -178,30 +185,37 @@ def unprovable(head: Head, tried: Sequence[Attempt]) -> Unprovable:
 
 @dataclass(slots=True)
 class Search:
-    """A search for an agent's state at ``head``.
-
-    ``snapshot_hash`` is the chain hash that the indexed snapshots lead to; ``read`` reads the parts
-    of large changes. Call :meth:`add` and :meth:`prove` layer by layer. ``furthest`` is the proved
-    agent with the newest version so far.
+    """A search for an agent's state at ``head``. Call :meth:`add` and :meth:`verify` for each
+    layer.
     """
 
     head: Head
     snapshot_hash: bytes
+    """The chain hash that the indexed snapshots lead to. No later record up to ``head`` changed the
+    state.
+    """
     read: ReadEvents
+    """Reads the parts of large changes."""
     tried: list[Attempt] = field(default_factory=list)
     furthest: FoldedAgent | None = None
+    """The verified agent with the newest version so far, among those that fell short of ``head``.
+    """
     unanswered: list[Attempt] = field(default_factory=list)
     """The sources that could not be read."""
     _fulls: list[tuple[str, Snapshot]] = field(default_factory=list)
+    """The full snapshots that were not tried yet, each with its layer."""
     _increments: dict[tuple[int, bytes], list[Snapshot]] = field(default_factory=dict)
+    """The increments of all layers so far, by the version and chain hash at which they begin."""
 
     @property
-    def proved(self) -> bool:
+    def is_verified(self) -> bool:
         """Whether the last attempt has led to the head."""
         return bool(self.tried) and self.tried[-1].refused is None
 
-    def failed(self, layer: str, error: HeadwaterError) -> None:
-        """Note the error of a source."""
+    def note_error(self, layer: str, error: HeadwaterError) -> None:
+        """Record the error of a source. Unless it shows that the source lacks the state, the source
+        counts as unanswered.
+        """
         attempt = Attempt(layer=layer, version=None, refused=str(error))
         self.tried.append(attempt)
         if not is_answer(error):
@@ -209,16 +223,18 @@ class Search:
 
     def increments_after(self, version: int) -> list[Snapshot]:
         """The intact increments of all layers that have changes after ``version``, oldest first."""
-        found = {}
-        for snapshot in (each for group in self._increments.values() for each in group):
-            with suppress(*PROOF_ERRORS):
-                check_payload(snapshot)
-                found[snapshot.to_version, snapshot.from_version] = snapshot
-        return [found[key] for key in sorted(found) if key[0] > version]
+        intact = {}
+        for increments in self._increments.values():
+            for snapshot in increments:
+                with suppress(*PROOF_ERRORS):
+                    check_payload(snapshot)
+                    intact[snapshot.to_version, snapshot.from_version] = snapshot
+        ordered = (intact[versions] for versions in sorted(intact))
+        return [snapshot for snapshot in ordered if snapshot.to_version > version]
 
     def add(self, layer: str, snapshots: Iterable[Snapshot]) -> None:
         """Add the snapshots of a layer. Full ones are tried newest first."""
-        found = []
+        fulls = []
         for snapshot in snapshots:
             if snapshot.agent_id != self.head.agent_id or snapshot.to_version > self.head.version:
                 continue
@@ -226,12 +242,14 @@ class Search:
                 start = snapshot.from_version, snapshot.from_hash
                 self._increments.setdefault(start, []).append(snapshot)
             else:
-                found.append((layer, snapshot))
-        self._fulls += sorted(found, key=lambda full: -full[1].to_version)
+                fulls.append(snapshot)
+        fulls.sort(key=lambda full: -full.to_version)
+        self._fulls += [(layer, full) for full in fulls]
 
-    def prove(self, events: Events) -> FoldedAgent | None:
-        """The agent at the head, from the first full snapshot that leads there. None if none does:
-        then :attr:`tried` has the reasons.
+    def verify(self, events: Events) -> FoldedAgent | None:
+        """The agent at the head, from the first new full snapshot that leads there.
+
+        Returns None if none does; :attr:`tried` then has the reasons.
         """
         fulls, self._fulls = self._fulls, []
         for layer, full in fulls:
@@ -245,32 +263,37 @@ class Search:
 
     @property
     def reached(self) -> int:
-        """Version of :attr:`furthest`; -1 if nothing was proved."""
+        """The version of :attr:`furthest`; -1 if there is none."""
         return -1 if self.furthest is None else self.furthest.head.version
 
     def _follow(self, full: Snapshot, events: Events) -> tuple[FoldedAgent | None, str | None]:
-        """The agent at the newest version to which ``full`` leads, and why not to the head."""
+        """Extend a full snapshot by increments, and then by events.
+
+        Returns the agent at the newest version reached (None if ``full`` is invalid), and the
+        reason why that is not the head (None if it is).
+        """
         try:
             agent = start_agent(full)
             if full.state_hash not in (None, state_hash(full.agent_id, agent.document)):
                 return None, "its state does not match its hash"
         except _UNREADABLE as error:
             return None, str(error)
-        offset, problem = full.events_offset, ""
+        offset = full.events_offset
         while agent.head.hash != self.snapshot_hash:
-            following, problem = self._extend(agent)
-            if following is None:
-                break
-            offset = following.events_offset
-        else:
-            return _at(agent, self.head), None
-        return replay_to(agent, offset, events, self.head, self.read, problem)
+            increment, problem = self._extend(agent)
+            if increment is None:
+                return replay_to(agent, offset, events, self.head, self.read, problem)
+            offset = increment.events_offset
+        return _with_head(agent, self.head), None
 
     def _extend(self, agent: FoldedAgent) -> tuple[Snapshot | None, str]:
-        """Apply the longest valid increment at the agent's head."""
+        """Apply the longest valid increment that begins at the agent's head, and return it.
+
+        Without one, return None and the last error, which is empty if there was no candidate.
+        """
         problem = ""
         increments = self._increments.get((agent.head.version, agent.head.hash), ())
-        for increment in sorted(increments, key=lambda s: -s.to_version):
+        for increment in sorted(increments, key=lambda snapshot: -snapshot.to_version):
             try:
                 extend_agent(agent, increment)
             except PROOF_ERRORS as error:
@@ -283,8 +306,10 @@ class Search:
 def replay_to(
     agent: FoldedAgent, offset: int, events: Events, head: Head, read: ReadEvents, problem: str = ""
 ) -> tuple[FoldedAgent, str | None]:
-    """Fold the events from ``offset`` on until ``head``; returns the agent, and why the events do
-    not lead there, or None.
+    """Fold the events from ``offset`` on until the agent is at ``head``.
+
+    Returns the agent, and the reason why the events do not lead there (None if they do).
+    ``problem`` is an earlier error, which is put before that reason.
     """
     for event in events.own:
         if event.offset < offset:
@@ -296,7 +321,7 @@ def replay_to(
         except _UNREADABLE as error:
             return agent, f"{problem} {error}".lstrip()
     if agent.head.hash == head.hash:
-        return _at(agent, head), None
+        return _with_head(agent, head), None
     reason = f"events lead from there to version {agent.head.version}, not to {head.version}"
     if offset < events.first:
         reason += f" (those before offset {events.first} were deleted)"
@@ -304,21 +329,29 @@ def replay_to(
 
 
 def replay_all(events: Events, head: Head, read: ReadEvents) -> tuple[FoldedAgent, str | None]:
-    """The agent from events alone, and why they do not lead to ``head``, or None. Begins at its
-    first event or, if that was deleted, at one that has the whole state.
+    """Like :func:`replay_to`, but from events alone.
+
+    The replay begins at the agent's first event. If that does not lead to ``head``, it begins at
+    each RESTORE, newest first, since such an event has the whole state.
     """
     agent, refused = replay_to(new_agent(head.agent_id), 0, events, head, read)
-    if refused is not None:
-        for event in (each for each in reversed(events.own) if each.change.kind == "RESTORE"):
-            start = FoldedAgent(head_before(event.change), new_document())
-            found, why = replay_to(start, event.offset, events, head, read)
-            if why is None and event.change.prev != head.hash:
-                return found, None
+    if refused is None:
+        return agent, None
+    for event in reversed(events.own):
+        if event.change.kind != "RESTORE":
+            continue
+        empty = FoldedAgent(head_before(event.change), new_document())
+        restored, reason = replay_to(empty, event.offset, events, head, read)
+        # For a RESTORE that extends `head`, the replay would end at once, with the empty state.
+        if reason is None and event.change.prev != head.hash:
+            return restored, None
     return agent, refused
 
 
 def head_before(change: StateChange) -> Head:
-    """The head that a record other than a claim says it extends. Its version is unknown, and 0."""
+    """The head that a record claims to extend. The record must not be a CLAIM. The head's version
+    is unknown, and set to 0.
+    """
     return msgspec.structs.replace(
         genesis(change.agent_id),
         epoch=change.epoch,
@@ -328,11 +361,11 @@ def head_before(change: StateChange) -> Head:
     )
 
 
-def _at(agent: FoldedAgent, head: Head) -> FoldedAgent:
+def _with_head(agent: FoldedAgent, head: Head) -> FoldedAgent:
     return FoldedAgent(head, agent.document, agent.inapplicable)
 
 
-def _layers(
+def _read_layers(
     log: LogReader,
     sources: Sequence[ProofSource],
     partition: int,
@@ -340,19 +373,22 @@ def _layers(
     layers: Collection[str],
     search: Search,
 ) -> Iterator[tuple[str, list[Snapshot]]]:
-    """Each layer with its snapshots. One that cannot be read is noted in ``search`` and skipped."""
-    tried = search.tried
-    if NEWEST in layers:
-        end = _end_of_snapshots(log, partition, entry, search)
-        stored = read_snapshots(log, partition, entry.head.agent_id, tried, end)
+    """Yield each layer with its snapshots. A source is read only when the search reaches it, and
+    its errors are noted in ``search``.
+    """
+    if NEWEST in layers:  # one scan of the partition finds all three layers
+        end = _checked_snapshots_end(log, partition, entry, search)
+        stored = read_snapshots(log, partition, entry.head.agent_id, search.tried, end)
         indexed = {pointer.offset for pointer in entry.snapshots}
         checkpoints = {
-            at for at, snapshot in stored.items() if is_held_key(snapshot.snapshot_id.encode())
+            offset
+            for offset, snapshot in stored.items()
+            if is_held_key(snapshot.snapshot_id.encode())
         }
-        yield NEWEST, [stored[at] for at in stored if at in indexed]
-        yield OLDER, [stored[at] for at in stored if at not in indexed | checkpoints]
-        yield CHECKPOINT, [stored[at] for at in checkpoints]
-    yield from from_sources((each for each in sources if each.layer in layers), search)
+        yield NEWEST, [stored[offset] for offset in stored if offset in indexed]
+        yield OLDER, [stored[offset] for offset in stored if offset not in indexed | checkpoints]
+        yield CHECKPOINT, [stored[offset] for offset in checkpoints]
+    yield from from_sources((source for source in sources if source.layer in layers), search)
 
 
 def from_sources(
@@ -360,29 +396,39 @@ def from_sources(
 ) -> Iterator[tuple[str, list[Snapshot]]]:
     """The layer and snapshots of each source. Errors are noted in ``search``."""
     for source in sources:
-        found = []
+        snapshots = []
         try:
             for snapshot in source.find(search.head.agent_id):
-                found.append(snapshot)  # noqa: PERF402 - those before an error count
+                snapshots.append(snapshot)  # noqa: PERF402 - those before an error count
         except HeadwaterError as error:
-            search.failed(source.layer, error)
+            search.note_error(source.layer, error)
         else:
-            if not found:
+            if not snapshots:
                 nothing = "has no snapshot of this agent"
                 search.tried.append(Attempt(layer=source.layer, version=None, refused=nothing))
-        yield source.layer, found
+        yield source.layer, snapshots
 
 
-def _end(log: LogReader, partition: int) -> int:
-    return log.undecided.topic("snapshots").range(partition)[1]
+def _snapshots_end(log: LogReader, partition: int) -> int:
+    """The end of a partition of snapshots, including open transactions."""
+    _, end = log.undecided.topic("snapshots").range(partition)
+    return end
 
 
-def _end_of_snapshots(log: LogReader, partition: int, entry: IndexEntry, search: Search) -> int:
-    """The end of the log, with open transactions. Notes if it is before the indexed snapshots."""
-    topic, end = log.config.topic("snapshots"), _end(log, partition)
+def _checked_snapshots_end(
+    log: LogReader, partition: int, entry: IndexEntry, search: Search
+) -> int:
+    """:func:`_snapshots_end`. An end before the indexed snapshots is noted as an error in
+    ``search``, since it may come from a former leader.
+    """
+    topic = log.config.topic("snapshots")
+    end = _snapshots_end(log, partition)
     if entry.snapshots and (newest := entry.snapshots[-1].offset) >= end:
-        found = f"it has offset {newest}, but the log of the leader of {topic}[{partition}]"
-        search.failed(NEWEST, LogEndsEarlier(f"{found} ends at {end}"))
+        problem = (
+            f"it has offset {newest}, but the log of the leader of {topic}[{partition}] "
+            f"ends at {end}"
+        )
+        search.note_error(NEWEST, LogEndsEarlier(problem))
     return end
 
 
@@ -392,9 +438,10 @@ def read_snapshots(
     """All snapshots of an agent in the log by offset, whether or not the index lists them.
     Undecodable ones are noted in ``tried``. Reads up to offset ``end``, by default to the end.
     """
-    end = _end(log, partition) if end is None else end
-    prefix, found, chunks = agent_id.encode() + b"\0", {}, {}
-    values: dict[int, tuple[bytes, bytes]] = {}
+    end = _snapshots_end(log, partition) if end is None else end
+    prefix = agent_id.encode() + b"\0"
+    chunks: dict[int, bytes] = {}
+    records: dict[int, tuple[bytes, bytes]] = {}
     try:
         for message in log.scans.topic("snapshots").scan(partition, None, end):
             offset, key, value = offset_of(message), message.key() or b"", message.value()
@@ -403,21 +450,23 @@ def read_snapshots(
             if is_chunk_key(key):
                 chunks[offset] = value
             else:
-                values[offset] = key, value
+                records[offset] = key, value
     except PROOF_ERRORS as error:  # records before the damage are still good
         tried.append(Attempt(layer=OLDER, version=None, refused=str(error)))
-    for offset, (key, value) in values.items():
+    snapshots = {}
+    for offset, (key, value) in records.items():
         try:
-            found[offset] = decode_snapshot(value, lambda _: chunks)
+            snapshots[offset] = decode_snapshot(value, lambda _: chunks)
         except PROOF_ERRORS as error:
             refused = f"{key.decode(errors='replace')!r}: {error}"
             tried.append(Attempt(layer=OLDER, version=None, refused=refused))
-    return found
+    return snapshots
 
 
 def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -> Events:
     """The agent's events that the log still has, without undecodable ones."""
-    key, own = agent_id.encode(), []
+    key = agent_id.encode()
+    own = []
     first, end = log.events_range(partition)
     for message in log.events(partition, {key}, first, max(end, until)):
         value = message.value() or b""
@@ -430,23 +479,23 @@ def read_events(log: LogReader, partition: int, agent_id: str, until: int = 0) -
     return Events(first=first, own=own)
 
 
-def _derived(
-    rebuild: Rebuild, entry: IndexEntry, search: Search, known: set[bytes]
+def _derive(
+    rebuild: Rebuild, entry: IndexEntry, search: Search, state_hashes: set[bytes]
 ) -> FoldedAgent | None:
-    """The agent from its dependencies, if a record has the hash that its state must have."""
+    """The agent as derived from its dependencies, if its state has one of ``state_hashes``."""
     head = entry.head
     try:
         document = rebuild(head.agent_id)
     except HeadwaterError as error:
-        search.failed(DEPENDENCIES, error)
+        search.note_error(DEPENDENCIES, error)
         return None
     if document is None:
         return None
-    proved = state_hash(head.agent_id, document) in known
-    refused = None if proved else (
-        "the derived state differs from the one at that version"
-        if known
-        else "no record has the hash of that state; reconstruct() writes the derived one"
-    )  # fmt: skip
+    if state_hash(head.agent_id, document) in state_hashes:
+        refused = None
+    elif state_hashes:
+        refused = "the derived state differs from the one at that version"
+    else:
+        refused = "no record has the hash of that state; reconstruct() writes the derived one"
     search.tried.append(Attempt(layer=DEPENDENCIES, version=head.version, refused=refused))
-    return FoldedAgent(head, document) if proved else None
+    return FoldedAgent(head, document) if refused is None else None

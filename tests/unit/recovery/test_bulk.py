@@ -27,7 +27,7 @@ def test_a_partition_that_cannot_be_read_fails_only_its_own_agents(
         def entry(self, _: bytes) -> None:
             """None: no agent has one."""
 
-    monkeypatch.setattr(bulk, "_indexed", indexed)
+    monkeypatch.setattr(bulk, "_read_index_and_tails", indexed)
     recovery = Recovery(Config(bootstrap_servers="127.0.0.1:1"), 4)
     monkeypatch.setattr(recovery.check_position, "_check", lambda _: None)  # it needs a broker
     try:

@@ -89,7 +89,7 @@ def test_every_base_alone_leads_to_the_head() -> None:
     for base in fulls:
         search = searching(rig)
         search.add(OLDER, [base, *(s for s in everything if s.kind != "FULL")])
-        agent = search.prove(nothing)
+        agent = search.verify(nothing)
         assert agent is not None, search.tried
         assert agent.head == truth(rig).head
         assert state_hash("a", agent.document) == state_hash("a", truth(rig).document)
@@ -102,11 +102,11 @@ def test_the_first_layer_that_proves_itself_wins() -> None:
     fulls = sorted((s for s in everything if s.kind == "FULL"), key=lambda s: s.to_version)
     search = searching(rig)
     search.add(NEWEST, [damaged(fulls[-1], 3)])
-    assert search.prove(events(rig)) is None
+    assert search.verify(events(rig)) is None
     search.add(CHECKPOINT, [fulls[0]])
-    assert search.prove(Events(first=10**6, own=[])) is None
+    assert search.verify(Events(first=10**6, own=[])) is None
     search.add(BACKUP, [fulls[1]])
-    agent = search.prove(events(rig))
+    agent = search.verify(events(rig))
     assert agent is not None and agent.head == truth(rig).head
     assert [(t.layer, t.refused is None) for t in search.tried] == [
         (NEWEST, False), (CHECKPOINT, False), (BACKUP, True),
@@ -122,7 +122,7 @@ def test_a_forged_base_is_refused(field: str) -> None:
     forged = msgspec.structs.replace(forged, **{field: bytes(32)})
     search = searching(rig)
     search.add(NEWEST, [forged])
-    assert search.prove(events(rig)) is None
+    assert search.verify(events(rig)) is None
     assert search.furthest is None or search.furthest.head.version < truth(rig).head.version
 
 
@@ -141,7 +141,7 @@ def test_what_nothing_proves_says_all_that_was_tried() -> None:
     rig, _ = played(5)
     search = searching(rig)
     search.add(NEWEST, [damaged(s, 1) for s in snapshots(rig)])
-    assert search.prove(Events(first=10**6, own=[])) is None
+    assert search.verify(Events(first=10**6, own=[])) is None
     error = unprovable(search.head, search.tried)
     assert error.tried == tuple(map(str, search.tried))
     assert "headwater repair a" in str(error)
@@ -164,7 +164,7 @@ def test_damage_never_makes_a_wrong_state(data: st.DataObject) -> None:
                 kept.append(snapshot if fate == "kept" else damaged(snapshot, snapshot.sequence))
         search.add(layer, kept)
     first = data.draw(st.integers(0, len(rig.store.events)))
-    agent = search.prove(events(rig, first))
+    agent = search.verify(events(rig, first))
     if agent is not None:
         assert agent.head == truth(rig).head
         assert state_hash("a", agent.document) == state_hash("a", truth(rig).document)
@@ -194,6 +194,6 @@ def test_a_burst_that_rewrites_the_state_is_left_to_its_events() -> None:
     for known, found in ((Events(first=10**6, own=[]), False), (events(rig), True)):
         search = searching(rig)
         search.add(OLDER, everything[:1])
-        agent = search.prove(known)
+        agent = search.verify(known)
         assert (agent is not None) is found
     assert agent is not None and agent.head == truth(rig).head

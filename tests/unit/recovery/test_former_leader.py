@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from headwater import Config, Unavailable, Unprovable
-from headwater.recovery.bulk import _indexed
+from headwater.recovery.bulk import _read_index_and_tails
 from headwater.recovery.log_reader import LogReader
 
 
@@ -44,7 +44,7 @@ def alone(log):
 
 
 def in_bulk(log):
-    return _indexed(log, 0, None)[2]
+    return _read_index_and_tails(log, 0, None).end
 
 
 pytestmark = pytest.mark.parametrize("read", [alone, in_bulk])

@@ -1,7 +1,8 @@
 """States that a repair replaced, read from a source that appears later.
 
-Retention deletes the records of a replaced state like any others. So a repair first writes all that
-the proof needs, except the missing snapshot, to ``dead-letters``, where only an erasure removes it.
+Retention deletes the records of a replaced state like any others. So a repair first writes its
+*remains* to ``dead-letters``: all that the verification needs, except the missing snapshot. Only an
+erasure removes them from there.
 
 Notes:
 - If a backup or replica with the missing snapshots turns up after a repair, you can read, fork or
@@ -15,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from functools import cache
 from hashlib import sha256
+from itertools import chain
 
 import msgspec
 
@@ -48,7 +50,11 @@ class Remains(msgspec.Struct, frozen=True, kw_only=True):
     events: dict[int, bytes]
 
     def pieces(self) -> Iterator[tuple[str, bytes]]:
-        """Keys and values of its dead letters. The key ends with the digest of the whole."""
+        """Yield the keys and values of the dead letters that store these remains.
+
+        All pieces have the same key. It ends with the digest of the whole, so that a reader can
+        tell whether the pieces are complete.
+        """
         whole = msgspec.msgpack.encode(self)
         key = _prefix(self.head.agent_id, self.head.version) + sha256(whole).hexdigest()
         for at in range(0, len(whole), _PIECE_BYTES):
@@ -68,24 +74,36 @@ def find_replaced(recovery: Recovery, agent_id: str, version: int) -> Point | No
     with the error of each source.
     """
     try:
-        remains = _read(recovery, _prefix(agent_id, version).encode())
+        remains = _read_remains(recovery, _prefix(agent_id, version).encode())
     except HeadwaterError as error:
         raise Unprovable(f"whether a repair replaced it is unknown: {error}") from error
-    return None if remains is None else Point(_prove(recovery, remains), remains.next_offset)
+    if remains is None:
+        return None
+    return Point(_verify_remains(recovery, remains), remains.next_offset)
 
 
 def read_letters(recovery: Recovery, start: int = 0) -> Iterator[DeadLetter]:
     """The dead letters that were not delivered again, oldest first, from an offset on."""
     table = read_letter_table(recovery, start=start)
-    return (each for n, each in table.letters.items() if table.stage(n) is not LetterStage.CLOSED)
+    return (
+        letter
+        for number, letter in table.letters.items()
+        if table.stage(number) is not LetterStage.CLOSED
+    )
 
 
 def read_letter_table(recovery: Recovery, until: int | None = None, start: int = 0) -> LetterTable:
-    """All dead letters, at least those below ``until``; of erased agents without their content."""
+    """All dead letters, including at least the ones below offset ``until``. The letters of erased
+    agents are returned without their content.
+    """
     topic = recovery.scans.topic("dead-letters")
     first, end = topic.range(0)  # a scan fails if an erasure rewrites the topic under it
-    messages = in_first_order(topic.scan(0, max(first, start), until and max(until, end)))
-    table = LetterTable((origin_of(m), decode_letter(m.value() or b"")) for m in messages)
+    if until:
+        until = max(until, end)
+    messages = in_first_order(topic.scan(0, max(first, start), until))
+    table = LetterTable(
+        (origin_of(message), decode_letter(message.value() or b"")) for message in messages
+    )
     erasures = cache(recovery.deletions.erasures)
     for number, letter in table.letters.items():
         for agent_id, since_ms in table.agents_of(number, letter):
@@ -95,25 +113,28 @@ def read_letter_table(recovery: Recovery, until: int | None = None, start: int =
     return table
 
 
-def _read(recovery: Recovery, prefix: bytes) -> Remains | None:
+def _read_remains(recovery: Recovery, prefix: bytes) -> Remains | None:
     """The newest complete remains: a repair may have been interrupted, and repeated."""
-    found: dict[bytes, bytearray] = {}
-    batches = recovery.read_decided("dead-letters", 0)
-    for message in in_first_order(m for b in batches for m in b if prefix in (m.value() or b"")):
+    by_key: dict[bytes, bytearray] = {}
+    messages = chain.from_iterable(recovery.read_decided("dead-letters", 0))
+    candidates = (message for message in messages if prefix in (message.value() or b""))
+    for message in in_first_order(candidates):
         try:
             letter = decode_letter(message.value() or b"")
         except PROOF_ERRORS:
             continue
         if letter.offset < 0 and letter.key and letter.key.startswith(prefix):
-            found.setdefault(letter.key, bytearray()).extend(letter.value or b"")
-    for key, whole in reversed(found.items()):
+            by_key.setdefault(letter.key, bytearray()).extend(letter.value or b"")
+    for key, whole in reversed(by_key.items()):
         if key == prefix + sha256(whole).hexdigest().encode():
             return msgspec.msgpack.decode(whole, type=Remains)
     return None
 
 
-def _prove(recovery: Recovery, remains: Remains) -> FoldedAgent:
-    key, read = remains.head.agent_id.encode(), remains.read_events
+def _verify_remains(recovery: Recovery, remains: Remains) -> FoldedAgent:
+    """Complete the remains with a snapshot from replica or backup, and fold them to their head."""
+    key = remains.head.agent_id.encode()
+    read = remains.read_events
     own = [
         Event(offset=offset, change=parse(key, value, recovery.skips), value=value)
         for offset, value in sorted(remains.events.items())
@@ -123,7 +144,8 @@ def _prove(recovery: Recovery, remains: Remains) -> FoldedAgent:
     search.add(OLDER, remains.increments)
     for layer, snapshots in from_sources(recovery.sources, search):
         search.add(layer, snapshots)
-        if (agent := search.prove(events)) is not None:
+        if (agent := search.verify(events)) is not None:
+            # The agent is at the indexed head; the events after it lead to the replaced version.
             agent, refused = replay_to(agent, 0, events, remains.head, read)
             if refused is None:
                 return agent
