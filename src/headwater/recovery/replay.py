@@ -1,4 +1,9 @@
-"""Replays agents' events from the oldest provable state, and reports each event's outcome."""
+"""Replays of agents' events from the oldest verifiable state, with the outcome of each event.
+
+While a partition has all its events, a replay begins at the empty state. After retention has
+deleted some, it begins at an *anchor*: the oldest stored state of which all later events are kept.
+It begins earlier still if the events before the anchor can be shown to lead to it.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ from headwater.recovery.recover import OnProgress, Recovery
 from headwater.state.change_summary import describe
 from headwater.state.patch import decode_patch
 
+# The outcomes of a step, besides the values of `Admission`; see `Entry` and `ReplayStep`.
 NOT_APPLICABLE = "not applicable"
 UNDECODABLE = "undecodable"
 UNKNOWN = "unknown"
@@ -45,40 +51,39 @@ BEGINS = "begins"
 BEGINS_AGAIN = "begins again"
 FAILS = "fails"
 
-# Each refused record may begin a run.
+# Each refused record may begin a run of events, so their number needs a bound.
 _MOST_RUNS = 64
 
 
 @dataclass(slots=True)
-class Replay:
-    """An agent whose events are being folded.
-
-    ``offset`` is that of the first event that ``agent`` does not include. With ``at_head`` the
-    replay began at the indexed head, because events after the last snapshot were deleted.
-    ``error`` is why it could not begin or continue.
-    """
+class AgentReplay:
+    """An agent whose events are being folded."""
 
     agent: FoldedAgent
     offset: int = 0
+    """Where the replay begins: ``agent`` already includes the events before this offset."""
     at_head: bool = False
+    """Whether it began at the indexed head, because events after the last snapshot were deleted."""
     error: HeadwaterError | None = None
+    """Why the replay could not begin or continue."""
 
     def fold(self, recovery: Recovery, event: Message) -> ReplayStep:
         """Fold an event, unless it precedes the replay or the replay has failed.
 
-        Raises :class:`Unprovable` if parts of a large change were deleted. Then begin again behind
-        it: it may be the oldest event that retention kept, and snapshots include what it changed.
+        Raises :class:`Unprovable` if parts of a large change were deleted. The caller should then
+        begin a new replay after the event: it may be the oldest one that retention kept, and
+        snapshots include what it changed.
         """
         if offset_of(event) < self.offset or self.error is not None:
             return ReplayStep(self, event, UNKNOWN)
-        inapplicable = self.agent.inapplicable
+        inapplicable_before = self.agent.inapplicable
         try:
             change, admission = recovery.fold(self.agent, event)
         except UndecodableRecord as error:
             return ReplayStep(self, event, UNDECODABLE, problem=str(error))
-        if change.kind in RESETTING:
-            inapplicable = 0
-        if admission is Admission.ADMITTED and self.agent.inapplicable > inapplicable:
+        if change.kind in RESETTING:  # such a record also resets the agent's count
+            inapplicable_before = 0
+        if admission is Admission.ADMITTED and self.agent.inapplicable > inapplicable_before:
             return ReplayStep(self, event, NOT_APPLICABLE, change)
         return ReplayStep(self, event, admission.value, change)
 
@@ -93,7 +98,7 @@ class ReplayStep:
     - ``FAILS``: the event could not be folded, because of the replay's ``error``.
     """
 
-    replay: Replay
+    replay: AgentReplay
     event: Message
     outcome: str
     change: StateChange | None = None
@@ -103,8 +108,8 @@ class ReplayStep:
 class PartitionReplay:
     """Replays agents of a partition, whose oldest event is at offset ``first``.
 
-    Those with ``keys`` begin at their oldest provable states, others empty. ``index`` has the
-    entries and the compactor's position, if the caller has read them.
+    The agents with ``keys`` begin at their oldest verifiable states, and all others at the empty
+    state. ``index`` has the entries and the compactor's position, if the caller has read them.
     """
 
     def __init__(
@@ -117,14 +122,14 @@ class PartitionReplay:
     ) -> None:
         self._recovery, self._partition, self._first = recovery, partition, first
         self._index = index
-        self._replays: dict[bytes, Replay] = {}
-        if first:
-            self._begin(keys, first)
+        self._replays: dict[bytes, AgentReplay] = {}
+        if first:  # otherwise no event was deleted, and every replay begins at the empty state
+            self._begin_replays(keys, first)
 
-    def of(self, key: bytes) -> Replay:
+    def of(self, key: bytes) -> AgentReplay:
         """An agent's present replay."""
         if key not in self._replays:
-            self._replays[key] = Replay(new_agent(key.decode(errors="replace")))
+            self._replays[key] = AgentReplay(new_agent(key.decode(errors="replace")))
         return self._replays[key]
 
     def steps(
@@ -135,38 +140,48 @@ class PartitionReplay:
         accept: Callable[[Message], bool] = lambda event: True,
         start: int = 0,
     ) -> Iterator[ReplayStep]:
-        """Fold the events of some agents (None: of all) before offset ``until``; from ``start``, if
-        an earlier call has ended there.
+        """Fold the events of some agents (None: of all) before offset ``until``, and yield a step
+        for each. Pass ``start`` to continue where an earlier call ended.
         """
-        recovery, begun, start = self._recovery, set(), max(start, self._first)
-        for event in recovery.events(self._partition, keys, start, until, on_progress):
-            if accept(event):
-                if (key := event.key() or b"") not in begun:
-                    begun.add(key)
-                    yield ReplayStep(self.of(key), event, BEGINS)
-                yield self._fold(key, event)
+        begun: set[bytes] = set()
+        start = max(start, self._first)
+        for event in self._recovery.events(self._partition, keys, start, until, on_progress):
+            if not accept(event):
+                continue
+            key = event.key() or b""
+            if key not in begun:
+                begun.add(key)
+                yield ReplayStep(self.of(key), event, BEGINS)
+            yield self._fold(key, event)
 
     def _fold(self, key: bytes, event: Message) -> ReplayStep:
+        """Fold an event, or begin a new replay after it if records that it needs are gone."""
         replay = self._replays[key]
         try:
-            with suppress(Unprovable):
-                step = replay.fold(self._recovery, event)
-                if not (step.change and _follows_loss(step.change, replay.agent.head)):
-                    return step
+            step = replay.fold(self._recovery, event)
+        except Unprovable:
+            pass  # parts of a large change were deleted
         except HeadwaterError as error:
             replay.error = error
             return ReplayStep(replay, event, FAILS)
+        else:
+            if step.change is None or not _follows_loss(step.change, replay.agent.head):
+                return step
         del self._replays[key]
-        self._begin([key], offset_of(event) + 1)
+        self._begin_replays([key], offset_of(event) + 1)
         return ReplayStep(self.of(key), event, BEGINS_AGAIN)
 
-    def _begin(self, keys: Collection[bytes], first: int) -> None:
-        known, position = self._index or self._read_index(keys)
-        entries = {key: known[key] for key in keys if key in known}
+    def _begin_replays(self, keys: Collection[bytes], first: int) -> None:
+        indexed, position = self._index or self._read_index(keys)
+        entries = {key: indexed[key] for key in keys if key in indexed}
         self._replays |= begin_replays(self._recovery, self._partition, entries, first, position)
 
     def _read_index(self, keys: Collection[bytes]) -> tuple[dict[bytes, IndexEntry], int]:
-        index, entries = self._recovery.index_of(self._partition, keys), {}
+        """The agents' entries and the compactor's position. An undecodable entry becomes the error
+        of its agent's replay.
+        """
+        index = self._recovery.index_of(self._partition, keys)
+        entries = {}
         for key in keys:
             try:
                 if (entry := index.entry(key)) is not None:
@@ -190,10 +205,10 @@ def strict_snapshots(
     """
 
     def fetch(offsets: Sequence[int]) -> Mapping[int, bytes]:
-        found = recovery.fetch(partition, offsets)
-        if missing := set(offsets) - found.keys():
-            found |= recovery.points.topic("snapshots").get_many(partition, missing, strict=True)
-        return found
+        fetched = recovery.fetch(partition, offsets)
+        if missing := set(offsets) - fetched.keys():
+            fetched |= recovery.points.topic("snapshots").get_many(partition, missing, strict=True)
+        return fetched
 
     return SnapshotReader(partition, fetch, values=values)
 
@@ -204,31 +219,35 @@ def begin_replays(
     entries: Mapping[bytes, IndexEntry],
     first: int,
     position: int,
-) -> dict[bytes, Replay]:
-    """For each agent a replay from its oldest event that applies to a provable state, or why there
-    is no such state. The partition's oldest event is at offset ``first``, and ``entries`` include
-    those below ``position``. Reads the events before the agents' oldest usable snapshots.
+) -> dict[bytes, AgentReplay]:
+    """Begin a replay for each agent, at its oldest event that applies to a verifiable state. If
+    there is no such state, the replay has an ``error``.
+
+    The partition's oldest event is at offset ``first``, and ``entries`` include the events below
+    ``position``. This reads the events before the agents' anchors.
     """
-    found: dict[bytes, Replay] = {}
+    replays: dict[bytes, AgentReplay] = {}
     anchors: dict[bytes, _Anchor] = {}
-    for read in (each for portion in read_chains(recovery, partition, entries) for each in portion):
-        key, reader = read.key, strict_snapshots(recovery, partition, read.values)
-        try:
-            anchors[key] = _anchor(reader, entries[key], first, position)
-        except PROOF_ERRORS as error:
-            found[key] = Replay(new_agent(key.decode(errors="replace")), error=error)
-    until = max((each.replay.offset for each in anchors.values()), default=first)
+    for portion in read_chains(recovery, partition, entries):
+        for read in portion:
+            reader = strict_snapshots(recovery, partition, read.values)
+            try:
+                anchors[read.key] = _find_anchor(reader, entries[read.key], first, position)
+            except PROOF_ERRORS as error:
+                empty = new_agent(read.key.decode(errors="replace"))
+                replays[read.key] = AgentReplay(empty, error=error)
+    until = max((anchor.replay.offset for anchor in anchors.values()), default=first)
     for event in recovery.events(partition, anchors, first, until):
         anchor, offset = anchors[event.key() or b""], offset_of(event)
         if offset < anchor.replay.offset:
             with suppress(UndecodableRecord, UnsupportedFormat):
                 anchor.take(parse(event.key(), event.value(), recovery.skips), offset)
-    return found | {
-        k: each.earliest(strict_snapshots(recovery, partition)) for k, each in anchors.items()
-    }
+    for key, anchor in anchors.items():
+        replays[key] = anchor.earliest(strict_snapshots(recovery, partition))
+    return replays
 
 
-def begin_at_oldest(recovery: Recovery, agent_id: str, first: int) -> Replay:
+def begin_at_oldest(recovery: Recovery, agent_id: str, first: int) -> AgentReplay:
     """A replay from the oldest snapshot of which all later events are kept. Reads no events.
 
     Raises :class:`Unprovable` if there is none.
@@ -238,7 +257,7 @@ def begin_at_oldest(recovery: Recovery, agent_id: str, first: int) -> Replay:
     if entry is None:
         raise Unprovable(f"agent {agent_id!r}: no snapshot leads to an event that is kept")
     try:
-        return _anchor(strict_snapshots(recovery, partition), entry, first, position).replay
+        return _find_anchor(strict_snapshots(recovery, partition), entry, first, position).replay
     except PROOF_ERRORS as error:
         raise Unprovable(f"agent {agent_id!r}: {error}", [str(error)]) from error
 
@@ -251,79 +270,100 @@ class _EventRun:
     start: Head
     end: Head
     resets: bool = False
-    """Whether the first one replaces the state."""
+    """Whether the first event replaces the state, so that the state before it is not needed."""
 
 
 @dataclass(slots=True)
 class _Anchor:
     """The oldest stored state of which all later events are kept, and the events before it.
 
-    The head that those extend may be deleted. They count if they lead to the anchor's chain hash.
+    The head that those earlier events extend may have been deleted. They count if they lead to the
+    anchor's chain hash.
     """
 
-    replay: Replay
+    replay: AgentReplay
+    """A replay that begins at the anchor."""
     chains: Sequence[SnapshotChain]
     runs: list[_EventRun]
+    """The candidate sequences of events before the anchor."""
 
     def take(self, change: StateChange, offset: int) -> None:
         """Extend the runs that admit an event; if none does, begin one with it."""
         extended = [run for run in self.runs if admit(run.end, change) is Admission.ADMITTED]
-        begins = change.kind not in (*OUTSIDE, "CLAIM", SKIPPED) and change.prev is not None
-        if begins and not extended and len(self.runs) < _MOST_RUNS:
+        # Only a record that names the head before it can begin a run.
+        names_head = change.kind not in (*OUTSIDE, "CLAIM", SKIPPED) and change.prev is not None
+        if names_head and not extended and len(self.runs) < _MOST_RUNS:
             head = head_before(change)
             extended = [_EventRun(offset, head, head, change.kind in RESETTING)]
             self.runs += extended
         for run in extended:
             run.end = advance(run.end, change)
 
-    def earliest(self, reader: SnapshotReader) -> Replay:
+    def earliest(self, reader: SnapshotReader) -> AgentReplay:
         """A replay from the start of the run that leads to the anchor, or else from the anchor."""
         head = self.replay.agent.head
-        for run in (each for each in self.runs if each.end.hash == head.hash != each.start.hash):
+        for run in self.runs:
+            leads_to_anchor = run.end.hash == head.hash
+            if not leads_to_anchor or run.start.hash == head.hash:
+                continue
+            # A run may know only how many versions it adds, so count back from the anchor.
             version = head.version - (run.end.version - run.start.version)
             with suppress(*PROOF_ERRORS):
-                agent = self._at(reader, 0 if run.resets else version)
+                agent = self._state_at(reader, 0 if run.resets else version)
                 agent.head = msgspec.structs.replace(run.start, version=version)
-                return Replay(agent, run.offset)
+                return AgentReplay(agent, run.offset)
         return self.replay
 
-    def _at(self, reader: SnapshotReader, version: int) -> FoldedAgent:
+    def _state_at(self, reader: SnapshotReader, version: int) -> FoldedAgent:
+        """The agent at a version, from its snapshots. Raises one of ``PROOF_ERRORS``."""
         agent_id = self.replay.agent.head.agent_id
         if version == 0:
             return new_agent(agent_id)
-        chain = next((each for each in self.chains if each.first <= version <= each.last), None)
-        if chain is None:
-            raise Missing(f"no snapshot has version {version}")
-        needed = [p for p in chain.pointers if p.from_version < version or p.to_version == version]
-        return fold_to_version([reader.read(agent_id, p) for p in needed], version)[0]
+        for chain in self.chains:
+            if chain.first <= version <= chain.last:
+                snapshots = [
+                    reader.read(agent_id, pointer)
+                    for pointer in chain.pointers
+                    if pointer.from_version < version or pointer.to_version == version
+                ]
+                agent, _ = fold_to_version(snapshots, version)
+                return agent
+        raise Missing(f"no snapshot has version {version}")
 
 
-def _anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position: int) -> _Anchor:
-    """Raises one of ``PROOF_ERRORS`` if the indexed snapshots are needed, and prove nothing."""
+def _find_anchor(reader: SnapshotReader, entry: IndexEntry, first: int, position: int) -> _Anchor:
+    """Find an agent's anchor in a partition whose oldest event is at offset ``first``.
+
+    Raises one of ``PROOF_ERRORS`` if the indexed snapshots are needed and fail verification.
+    """
     agent_id = entry.head.agent_id
-    chains, agent = _chains_since(reader, entry, first), new_agent(agent_id)
+    chains = _chains_since(reader, entry, first)
+    agent = new_agent(agent_id)
+    # The kept events may continue from the empty state, or from the last snapshot before them.
     runs = [_EventRun(first, agent.head, agent.head)]
     for chain in chains:
+        snapshots = (reader.read(agent_id, pointer) for pointer in chain.pointers)
         try:
-            for agent, snapshot in fold_chain(reader.read(agent_id, p) for p in chain.pointers):
+            for agent, snapshot in fold_chain(snapshots):
                 if snapshot.events_offset >= first:
-                    return _Anchor(Replay(agent, snapshot.events_offset), chains, runs)
+                    return _Anchor(AgentReplay(agent, snapshot.events_offset), chains, runs)
                 runs[1:] = [_EventRun(first, agent.head, agent.head)]
         except PROOF_ERRORS:
-            if chain is chains[-1]:
+            if chain is chains[-1]:  # after an older chain, the next one may still serve
                 raise
-    # Retention deletes only events whose changes are in snapshots. Those after the last one are
-    # claims and the like: they moved the head, which the index entry proves, and not the state.
+    # Retention deletes only events whose changes are in snapshots. The deleted events after the
+    # last snapshot are claims and the like. They left the state as it was, and moved only the head,
+    # which the index entry has.
     check_head(entry)
     agent.head = entry.head
-    return _Anchor(Replay(agent, position, at_head=True), chains, runs)
+    return _Anchor(AgentReplay(agent, position, at_head=True), chains, runs)
 
 
 def _chains_since(reader: SnapshotReader, entry: IndexEntry, first: int) -> list[SnapshotChain]:
     """An agent's chains, oldest first, from the last one that begins before offset ``first``."""
     chains = []
     with suppress(*PROOF_ERRORS):
-        for chain in walk_back(entry, reader, lambda _: None):
+        for chain in walk_back(entry, reader, warn=lambda _: None):
             chains.append(chain)
             if reader.read(entry.head.agent_id, chain.pointers[0]).events_offset < first:
                 break
@@ -337,7 +377,7 @@ class Entry:
     ``outcome`` is a value of :class:`Admission`, "not applicable" (admitted, but its patch changed
     nothing), "undecodable" (``change`` is None, ``description`` says why), or "unknown" if the
     event that it extends was deleted. ``version`` and ``sequence`` are the agent's after it, and
-    None if it precedes the oldest provable state.
+    None if it precedes the oldest verifiable state.
     """
 
     offset: int
@@ -362,32 +402,41 @@ def history(recovery: Recovery, agent_id: str) -> Iterator[Entry]:
     erasure = recovery.deletions.last(agent_id, erasing=True)
     noted: set[str] = set()
     for step in replays.steps({key}, end):
-        event, change, outcome, problem = step.event, step.change, step.outcome, step.problem
         if step.replay.error is not None:
             raise step.replay.error
-        if outcome == BEGINS:
+        if step.outcome == BEGINS:
             continue
-        head = None if outcome in (UNKNOWN, BEGINS_AGAIN) else step.replay.agent.head
-        if head is None:
+        event, change, outcome, problem = step.event, step.change, step.outcome, step.problem
+        if outcome in (UNKNOWN, BEGINS_AGAIN):
+            # The step has no decoded record and no head for this event, so decode it for display.
+            version = sequence = None
             try:
-                change, outcome = parse(key, event.value(), recovery.skips), UNKNOWN
+                change = parse(key, event.value(), recovery.skips)
+                outcome = UNKNOWN
             except UndecodableRecord as error:
                 outcome, problem = UNDECODABLE, str(error)
+        else:
+            head = step.replay.agent.head
+            version, sequence = head.version, head.sequence
         if erasure is not None and change is not None and erasure.covers(change):
             continue
         yield Entry(
             offset=offset_of(event),
             change=change,
             outcome=outcome,
-            version=None if head is None else head.version,
-            sequence=None if head is None else head.sequence,
+            version=version,
+            sequence=sequence,
             size_bytes=len(event.value() or b""),
             description=problem if change is None else _description(change, noted),
         )
 
 
 def _description(change: StateChange, noted: set[str]) -> str:
-    """``noted`` collects the ids of checkpoints: only the first note of an id makes one."""
+    """Describe a record in one line.
+
+    ``noted`` collects the ids of checkpoints, because only the first note of an id makes a
+    checkpoint.
+    """
     try:
         note = read_note(change)
     except UndecodableRecord as error:
