@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
@@ -37,6 +36,11 @@ from headwater.log.snapshots.encoding import IndexEntry
 from headwater.recovery.index import IndexPartition, read_newest
 from headwater.recovery.recover import Recovery
 
+RESTORES = "restores"
+"""Before a restore, a checkpoint is made of the current version. This key in its metadata has the
+version that was restored.
+"""
+
 
 def list_checkpoints(
     recovery: Recovery, agent_id: str, *, until: int | None = None
@@ -48,23 +52,28 @@ def list_checkpoints(
     the log. A deleted agent keeps its checkpoints until they expire; a new agent with its id does
     not list them.
     """
-    held = _read(recovery, agent_id, until)
-    stored = [each for each in map(held.get, held.checkpoints) if each]
-    kept = [each for each in stored if not each.deleted]
-    if held.head.exists and (marked := held.get(DELETED)) is not None:
-        deletion = Deletion.of(marked)
-        later = [each for each in kept if each.version >= deletion.version]
-        is_undone = any(deletion.is_undone_by(each.checkpoint_id) for each in stored)
-        if not (is_undone or any(_restores_before(each, deletion.version) for each in later)):
+    held = _read_checkpoints(recovery, agent_id, until)
+    stored = held.decoded()
+    kept = [checkpoint for checkpoint in stored if not checkpoint.deleted]
+    if held.head.exists and (deletion := held.deletion()) is not None:
+        # The id was deleted and exists again. The older checkpoints are this agent's only if a
+        # restore has brought the deleted agent back.
+        later = [checkpoint for checkpoint in kept if checkpoint.version >= deletion.version]
+        is_undone = any(deletion.is_undone_by(checkpoint.checkpoint_id) for checkpoint in stored)
+        if not is_undone and not _restores_before(later, deletion.version):
             kept = later
     # The sort is stable: of several with one sequence, the last written comes first in the result.
-    kept.sort(key=lambda each: each.sequence)
+    kept.sort(key=lambda checkpoint: checkpoint.sequence)
     return kept[::-1]
 
 
-def _restores_before(checkpoint: Checkpoint, version: int) -> bool:
-    restored = checkpoint.details.get(RESTORES)
-    return isinstance(restored, int) and restored < version
+def _restores_before(checkpoints: Iterable[Checkpoint], version: int) -> bool:
+    """Whether one of the checkpoints was made by a restore to a version before ``version``."""
+    for checkpoint in checkpoints:
+        restored = checkpoint.details.get(RESTORES)
+        if isinstance(restored, int) and restored < version:
+            return True
+    return False
 
 
 def find_checkpoint(
@@ -74,18 +83,13 @@ def find_checkpoint(
 
     Raises :class:`AgentNotFound`, and :class:`PointNotFound` if the agent has no such checkpoint.
     """
-    held = _read(recovery, agent_id, None)
-    found, state = held.get(checkpoint_id), held.states.get(checkpoint_id)
-    if found is None or found.deleted:
-        why = "was deleted" if found is not None else "does not exist"
+    held = _read_checkpoints(recovery, agent_id, None)
+    checkpoint = held.get(checkpoint_id)
+    if checkpoint is None or checkpoint.deleted:
+        why = "was deleted" if checkpoint is not None else "does not exist"
         raise PointNotFound(f"agent {agent_id!r}: checkpoint {checkpoint_id!r} {why}")
-    return found, None if state is None else decode_state(state)
-
-
-RESTORES = "restores"
-"""Metadata key of the checkpoint that a restore makes of the version before it; the value is the
-version that was restored.
-"""
+    state = held.states.get(checkpoint_id)
+    return checkpoint, None if state is None else decode_state(state)
 
 
 def before_last_restore(recovery: Recovery, agent_id: str) -> Checkpoint:
@@ -111,20 +115,29 @@ def head_of(recovery: Recovery, agent_id: str, until: int | None = None) -> Head
         _read_tail(recovery, agent_id, held, start, until)
         return held.head
 
-    return _existing(glanced_head(recovery, agent_id, until) or recovery.from_index(agent_id, read))
+    head = glanced_head(recovery, agent_id, until)
+    if head is None:
+        head = recovery.from_index(agent_id, read)
+    return _existing(head)
 
 
 def glanced_head(recovery: Recovery, agent_id: str, until: int | None) -> Head | None:
-    """An agent's head by :meth:`Recovery.recent_events`; None if those do not tell."""
-    if (recent := recovery.recent_events(agent_id, until)) is not None:
-        moving = MovingHead(genesis(agent_id) if recent.entry is None else recent.entry.head)
-        with suppress(UnsupportedFormat):  # the newest index may say to skip it
-            for event in recent.events:
-                if recovery.skips or moving.extend(event.value() or b"") is None:
-                    for change in _parsed([event], recovery.skips):
-                        moving.take(change, event.value() or b"")
-            return moving.head
-    return None
+    """An agent's head from :meth:`Recovery.recent_events`; None if those are not enough."""
+    recent = recovery.recent_events(agent_id, until)
+    if recent is None:
+        return None
+    moving = MovingHead(genesis(agent_id) if recent.entry is None else recent.entry.head)
+    try:
+        for event in recent.events:
+            value = event.value() or b""
+            # As in `Recovery.fold_tail`, the fast path is off once a record was skipped.
+            if not recovery.skips and moving.extend(value) is not None:
+                continue
+            for change in _parsed([event], recovery.skips):
+                moving.take(change, value)
+    except UnsupportedFormat:  # the newest index may say to skip the record
+        return None
+    return moving.head
 
 
 def policy_of(recovery: Recovery, agent_id: str) -> CheckpointPolicy:
@@ -141,14 +154,17 @@ def own_policy_of(recovery: Recovery, agent_id: str, *, must_exist: bool) -> byt
     :class:`AgentNotFound` if the agent ``must_exist``.
     """
     key, partition = agent_id.encode(), recovery.partition_of(agent_id)
-    keys = key, POLICY_KEY + key, DELETION_KEYS[DELETED] + key
-    if (index := recovery.other_records(partition, keys)) is None:
+    policy_key = POLICY_KEY + key
+    deletion_key = DELETION_KEYS[DELETED] + key
+    keys = key, policy_key, deletion_key
+    index = recovery.other_records(partition, keys)
+    if index is None:  # the partition has no pages
         index = IndexPartition(skips=recovery.skips)
         index.apply(read_newest(recovery.scans, partition, *keys).items())
     entry = index.entry(key)
     held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
-    held.policy = index.others.get(POLICY_KEY + key, b"")
-    held.checkpoints[DELETED] = index.others.get(DELETION_KEYS[DELETED] + key) or None
+    held.policy = index.others.get(policy_key, b"")
+    held.checkpoints[DELETED] = index.others.get(deletion_key) or None
     _read_tail(recovery, agent_id, held, index.next_offset, None)
     if must_exist:
         _existing(held.head)
@@ -156,6 +172,7 @@ def own_policy_of(recovery: Recovery, agent_id: str, *, must_exist: bool) -> byt
 
 
 def _existing(head: Head) -> Head:
+    """Return ``head``, or raise :class:`AgentNotFound` if its agent does not exist."""
     if not head.exists:
         why = "was deleted" if head.deleted else "is not in the log"
         raise AgentNotFound(f"agent {head.agent_id!r} {why}")
@@ -164,24 +181,38 @@ def _existing(head: Head) -> Head:
 
 @dataclass(slots=True)
 class _AgentCheckpoints:
-    """One agent's head and checkpoints, in the log's order. Checkpoints are decoded when needed,
-    and None if retention has removed them.
-    """
+    """One agent's head, checkpoints and policy, as its records are read."""
 
     head: Head
     checkpoints: dict[str, Checkpoint | bytes | None] = field(default_factory=dict)
+    """By id, in the order of the log. A value is bytes until :meth:`get` decodes it, and None if
+    retention has removed the checkpoint. The last deletion and erasure are here too, under the ids
+    ``DELETED`` and ``ERASED``.
+    """
     states: dict[str, bytes] = field(default_factory=dict)
+    """The encoded locations of the checkpoints' own snapshots, by id."""
     policy: bytes = b""
+    """The agent's own checkpoint settings, encoded."""
 
     def get(self, checkpoint_id: str) -> Checkpoint | None:
         """A decoded checkpoint."""
-        found = self.checkpoints.get(checkpoint_id)
-        if isinstance(found, bytes):
-            found = self.checkpoints[checkpoint_id] = decode_checkpoint(found)
-        return found
+        checkpoint = self.checkpoints.get(checkpoint_id)
+        if isinstance(checkpoint, bytes):
+            checkpoint = self.checkpoints[checkpoint_id] = decode_checkpoint(checkpoint)
+        return checkpoint
+
+    def decoded(self) -> list[Checkpoint]:
+        """All checkpoints that retention has not removed."""
+        checkpoints = map(self.get, self.checkpoints)
+        return [checkpoint for checkpoint in checkpoints if checkpoint is not None]
+
+    def deletion(self) -> Deletion | None:
+        """The agent's last deletion, if it has one."""
+        marked = self.get(DELETED)
+        return None if marked is None else Deletion.of(marked)
 
     def take_record(self, message: Message) -> None:
-        """A record of the checkpoints topic."""
+        """Apply a record of the topic ``checkpoints``."""
         key, value = message.key() or b"", message.value()
         _, checkpoint_id, is_state = split_key(key)
         if is_state:
@@ -189,23 +220,32 @@ class _AgentCheckpoints:
             if value is not None:
                 self.states[checkpoint_id] = value
         else:
-            self.checkpoints.pop(checkpoint_id, None)
+            self.checkpoints.pop(checkpoint_id, None)  # so that it moves to the end
             self.checkpoints[checkpoint_id] = value
 
     def take_event(self, change: StateChange) -> None:
-        """An event after the compactor's position."""
-        if change.kind not in OUTSIDE:
+        """Apply an event after the compactor's position."""
+        if change.kind not in OUTSIDE:  # a barrier is never admitted, but may carry a note
             if admit(self.head, change) is not Admission.ADMITTED:
                 return
-            self.head = advance(self.head, change)
-            if change.kind == "DELETE" and (earlier := self._deletion()) is not None:
-                self.policy = earlier.returning_policy(self.head.version - 1, self.policy)
-            if (deletion := deletion_mark(self.head, change, self.policy)) is not None:
-                self.checkpoints[deletion.checkpoint_id] = deletion
+            self._advance(change)
         if change.kind == "DELETE":
             self.policy = b""
         elif (own := read_policy(change)) is not None:
             self.policy = merge_own_policy(self.policy, own.policy, own.names)
+        self._take_note(change)
+
+    def _advance(self, change: StateChange) -> None:
+        """Move the head past an admitted record. A DELETE leaves a mark that keeps the policy."""
+        self.head = advance(self.head, change)
+        if change.kind == "DELETE" and (earlier := self.deletion()) is not None:
+            # A repeated deletion passes on the policy that the earlier one has kept.
+            self.policy = earlier.returning_policy(self.head.version - 1, self.policy)
+        if (marked := deletion_mark(self.head, change, self.policy)) is not None:
+            self.checkpoints[marked.checkpoint_id] = marked
+
+    def _take_note(self, change: StateChange) -> None:
+        """Make or delete a checkpoint, if the record has a note that says so."""
         note = read_note(change)
         if note is None or not self.head.exists:
             return
@@ -224,14 +264,14 @@ class _AgentCheckpoints:
                 created_at=change.created_at,
                 **noted(note),
             )
-            if (earlier := self._deletion()) is not None and earlier.is_undone_by(note.id):
-                self.policy = earlier.returning_policy(self.head.version, self.policy)
-
-    def _deletion(self) -> Deletion | None:
-        return None if (marked := self.get(DELETED)) is None else Deletion.of(marked)
+            deletion = self.deletion()
+            if deletion is not None and deletion.is_undone_by(note.id):
+                self.policy = deletion.returning_policy(self.head.version, self.policy)
 
 
-def _read(recovery: Recovery, agent_id: str, until: int | None) -> _AgentCheckpoints:
+def _read_checkpoints(recovery: Recovery, agent_id: str, until: int | None) -> _AgentCheckpoints:
+    """Read all checkpoints of an agent, except those from before its last erasure."""
+
     def read(entry: IndexEntry | None, start: int) -> _AgentCheckpoints:
         held = _AgentCheckpoints(genesis(agent_id) if entry is None else entry.head)
         # In this order, so that every checkpoint is found: those that the compactor committed
@@ -244,8 +284,11 @@ def _read(recovery: Recovery, agent_id: str, until: int | None) -> _AgentCheckpo
     if not held.head.sequence and not any(held.checkpoints.values()):
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
     if (erasure := held.get(ERASED)) is not None:
-        found = filter(None, map(held.get, held.checkpoints))
-        held.checkpoints = {c.checkpoint_id: c for c in found if c.version >= erasure.version}
+        held.checkpoints = {
+            checkpoint.checkpoint_id: checkpoint
+            for checkpoint in held.decoded()
+            if checkpoint.version >= erasure.version
+        }
     return held
 
 
@@ -270,6 +313,7 @@ def _read_tail(
 
 
 def _parsed(messages: Iterable[Message], skips: Collection[bytes]) -> Iterable[StateChange]:
+    """Decode events, and leave out the undecodable ones."""
     for message in messages:
         try:
             yield parse(message.key(), message.value(), skips)

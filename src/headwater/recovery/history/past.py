@@ -1,13 +1,15 @@
-"""An agent's past: its proved state at any version, offset or snapshot that is kept.
+"""An agent's past: its verified state at any version, offset or snapshot that is kept.
 
-Does not depend on Kafka: reads through :class:`EventLog` and a snapshot reader.
+A look-up starts from the newest valid snapshot before the wanted point, and folds increments and
+events from there. This module does not depend on Kafka: it reads through :class:`EventLog` and a
+snapshot reader.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from headwater.errors import InvalidState, UndecodableRecord, Unprovable
 from headwater.log.fold import Admission, FoldedAgent, fold, new_agent
@@ -26,6 +28,9 @@ from headwater.recovery.chains import SnapshotChain, chains_from_keys, walk_back
 from headwater.state.model import new_document
 
 Accept = Callable[[Snapshot], bool]
+"""Says whether a snapshot is early enough. It must accept every snapshot that is older than one
+that it accepts.
+"""
 
 
 class EventLog(Protocol):
@@ -46,16 +51,27 @@ class EventLog(Protocol):
 
 @dataclass(slots=True)
 class Point:
-    """A proved state. ``next_offset`` is that of the first event that it does not include."""
+    """A verified state in an agent's past."""
 
     agent: FoldedAgent
     next_offset: int
+    """The offset of the first event that the state does not include."""
     created_at: int = 0
+    """When the last snapshot that it includes was written, in ms since 1970; 0 without one."""
 
     @property
     def version(self) -> int:
         """Version of the state."""
         return self.agent.head.version
+
+
+class _ChainPosition(NamedTuple):
+    """How far a chain of snapshots was folded."""
+
+    point: Point
+    chain: SnapshotChain
+    following: Pointer | None
+    """The first snapshot of the chain that ``point`` does not include; None at the chain's end."""
 
 
 class Missing(InvalidState):
@@ -90,7 +106,8 @@ class Past:
         self.tail_records = 0
         self._log = log
         self._skips = skips
-        self._found: list[SnapshotChain] | None = None
+        self._searched_chains: list[SnapshotChain] | None = None
+        """The result of :meth:`search`; None before it."""
 
     def read(self, pointer: Pointer) -> Snapshot:
         """One of the agent's snapshots. Raises one of ``PROOF_ERRORS``."""
@@ -98,28 +115,32 @@ class Past:
 
     def chains(self) -> Iterator[SnapshotChain]:
         """The chains of snapshots, newest first."""
-        if self._found is not None:
-            return iter(self._found)
+        if self._searched_chains is not None:
+            return iter(self._searched_chains)
         if self.entry is None or not self.entry.snapshots:
             return iter(())
         return walk_back(self.entry, self.reader, self.warnings.append)
 
     def search(self) -> bool:
-        """Find the agent's snapshots by their keys. :meth:`chains` then returns those, because
-        nothing refers to the snapshots of a deleted agent.
+        """Find the agent's snapshots by their keys, which :meth:`chains` then returns. This is
+        needed because no index entry refers to the snapshots of a deleted agent.
 
-        False if there are none, or if this was done before.
+        Returns False if there are none, or if the search was done before.
         """
-        if self._found is not None:
+        if self._searched_chains is not None:
             return False
-        self._found = chains_from_keys(self._log.listed())
-        return bool(self._found)
+        self._searched_chains = chains_from_keys(self._log.listed())
+        return bool(self._searched_chains)
 
     def newest(self, until: int | None = None) -> Point:
         """The agent at the end of its log, or before offset ``until``, which must not be below
         :attr:`position`.
         """
-        return self._fold(self._indexed(), until)
+        return self._fold_events(self._at_indexed_head(), until)
+
+    def is_unknown(self) -> bool:
+        """Whether the log has no record of the agent. Reads the tail if it has no index entry."""
+        return self.entry is None and self.newest().agent.head.sequence == 0
 
     def at_version(self, version: int) -> Point:
         """The agent at a version; 0 is the empty state. Raises :class:`Missing`."""
@@ -127,21 +148,22 @@ class Past:
         if version == 0:
             return self._genesis()
         if entry is None or version > entry.head.version:
-            point = self._fold(self._indexed(), None, version)
+            point = self._fold_events(self._at_indexed_head(), until=None, version=version)
         elif version == entry.head.version:
-            point = self._indexed()
+            point = self._at_indexed_head()
         else:
-            point = self._behind(version)
+            point = self._before_indexed(version)
         if point.version != version:
             raise Missing(f"its newest version is {point.version}")
         return point
 
     def before(self, version: int) -> Point:
-        """A point with a whole head, at a version or before it, from which events lead on."""
+        """A point at or before ``version``, from which the caller can fold events. Unlike a point
+        inside an increment, it has a complete head.
+        """
         if self.entry is None or self.entry.head.version <= version:
-            return self._indexed()
-        found = self._proved(lambda snapshot: snapshot.to_version <= version, version)
-        return self._genesis() if found is None else found[0]
+            return self._at_indexed_head()
+        return self._nearest(lambda snapshot: snapshot.to_version <= version, version)
 
     def at_offset(self, offset: int) -> Point:
         """The agent before ``offset`` of its partition of events.
@@ -150,48 +172,51 @@ class Past:
         """
         if offset >= self.position:
             return self.newest(offset)
-        return self._fold(self._nearest(lambda snapshot: snapshot.events_offset <= offset), offset)
+        start = self._nearest(lambda snapshot: snapshot.events_offset <= offset)
+        return self._fold_events(start, offset)
 
     def at_snapshot(self, created_at: int) -> Point:
         """The agent at its newest snapshot from ``created_at`` (ms since 1970) or before."""
-        found = self._proved(lambda snapshot: snapshot.created_at <= created_at)
+        found = self._newest_accepted(lambda snapshot: snapshot.created_at <= created_at)
         if found is None:
             raise Missing("no snapshot from that time is kept")
-        return found[0]
+        return found.point
 
     def _genesis(self) -> Point:
         return Point(new_agent(self.agent_id), 0)
 
-    def _indexed(self) -> Point:
+    def _at_indexed_head(self) -> Point:
         """The agent at the head of its index entry."""
         entry = self.entry
         if entry is None:
             return Point(new_agent(self.agent_id), self.position)
         if not entry.snapshots:
             return Point(FoldedAgent(entry.head, new_document()), self.position)
-        found = self._proved(lambda _: True)
-        point = found[0] if found is not None else self._genesis()
+        point = self._nearest(lambda _: True)
         if point.agent.head.hash != entry.snapshot_hash:
-            point = self._fold(point, self.position)
+            # Some snapshots are damaged or missing, so events have to close the gap.
+            point = self._fold_events(point, self.position)
             if point.agent.head.hash != entry.head.hash:
                 raise Missing("neither its snapshots nor its events lead to the indexed head")
         point.agent.head = entry.head
         point.next_offset = self.position
         return point
 
-    def _behind(self, version: int) -> Point:
+    def _before_indexed(self, version: int) -> Point:
         """The agent at a version before the indexed one."""
-        found = self._proved(lambda snapshot: snapshot.to_version <= version, version)
-        point = self._genesis()
-        if found is not None and self._leads_on(*found[1:]):
-            point, _, following = found
-            if point.version < version and following is not None:
-                self._extend_partly(point, following, version)
+        found = self._newest_accepted(lambda snapshot: snapshot.to_version <= version, version)
+        if found is not None and self._is_connected(found.chain, found.following):
+            point = found.point
+            if point.version < version and found.following is not None:
+                self._extend_partly(point, found.following, version)
+        else:
+            point = self._genesis()
         if point.version == version:
             return point
-        return self._fold(point, None, version)
+        return self._fold_events(point, until=None, version=version)
 
     def _extend_partly(self, point: Point, pointer: Pointer, version: int) -> None:
+        """Apply an increment's changes up to ``version``, if that version is inside it."""
         if not pointer.from_version < version < pointer.to_version:
             return
         try:
@@ -199,20 +224,21 @@ class Past:
         except PROOF_ERRORS as error:
             self.warnings.append(str(error))
 
-    def _leads_on(self, chain: SnapshotChain, following: Pointer | None) -> bool:
-        """Whether the snapshots of a chain lead to the head that it must reach.
+    def _is_connected(self, chain: SnapshotChain, following: Pointer | None) -> bool:
+        """Whether the snapshots of a chain connect, and lead to the hash that the chain must reach.
 
-        An unreadable snapshot is no evidence against those before it; one of another history is.
+        An unreadable snapshot is no evidence against the ones before it, but a snapshot of another
+        history is.
         """
+        if following is None and chain.hash is None:
+            return True  # the whole chain was folded, and there is no hash to compare with
+        reached = None
         try:
-            reached = None
-            for pointer in chain.pointers if following is not None or chain.hash else ():
+            for pointer in chain.pointers:
                 snapshot = self.read(pointer)
                 if reached is not None and snapshot.from_hash != reached:
-                    raise InvalidState(
-                        f"snapshot {snapshot.snapshot_id!r} does not start where the one before it "
-                        "ends", "chain",
-                    )  # fmt: skip
+                    problem = "does not start where the one before it ends"
+                    raise InvalidState(f"snapshot {snapshot.snapshot_id!r} {problem}", "chain")
                 reached = snapshot.to_hash
         except PROOF_ERRORS as error:
             self.warnings.append(f"after version {chain.first}: {error}")
@@ -224,19 +250,15 @@ class Past:
         )
         return False
 
-    def _nearest(self, accept: Accept) -> Point:
-        """The agent at the newest valid snapshot that ``accept`` takes."""
-        found = self._proved(accept)
-        return found[0] if found is not None else self._genesis()
+    def _nearest(self, accept: Accept, version: int | None = None) -> Point:
+        """The agent at the newest valid snapshot that is accepted, or else the empty agent."""
+        found = self._newest_accepted(accept, version)
+        return self._genesis() if found is None else found.point
 
-    def _proved(
-        self, accept: Accept, version: int | None = None
-    ) -> tuple[Point, SnapshotChain, Pointer | None] | None:
-        """The agent at the newest valid snapshot that ``accept`` takes, its chain, and the snapshot
-        after it there.
+    def _newest_accepted(self, accept: Accept, version: int | None = None) -> _ChainPosition | None:
+        """Fold snapshots up to the newest valid one that is accepted; None if there is none.
 
-        ``accept`` must take every snapshot older than one that it takes. If it takes those up to a
-        ``version``, newer ones need not be read.
+        If ``accept`` goes by a ``version``, pass that too, so that newer chains are skipped.
         """
         chains = self.chains()
         for chain in chains:
@@ -247,57 +269,63 @@ class Past:
                     continue
             except PROOF_ERRORS:
                 return None  # `walk_back` has warned, unless it was deleted
-            return self._along(chain, chains, accept)
+            return self._fold_chain(chain, chains, accept)
         return None
 
-    def _along(
+    def _fold_chain(
         self, chain: SnapshotChain, older: Iterator[SnapshotChain], accept: Accept
-    ) -> tuple[Point, SnapshotChain, Pointer | None] | None:
-        begun = self._begin(chain, older)
-        if begun is None:
+    ) -> _ChainPosition | None:
+        """Fold a chain's increments, up to the first one that is not accepted or not valid."""
+        point = self._start_of(chain, older)
+        if point is None:
             return None
-        point = begun
-        self.reader.read_ahead(chain.pointers[1:])
-        for pointer in chain.pointers[1:]:
+        increments = chain.pointers[1:]
+        self.reader.read_ahead(increments)
+        for pointer in increments:
             try:
                 snapshot = self.read(pointer)
                 if not accept(snapshot):
-                    return point, chain, pointer
+                    return _ChainPosition(point, chain, following=pointer)
                 extend_agent(point.agent, snapshot)
             except PROOF_ERRORS as error:
                 self.warnings.append(str(error))
-                return point, chain, pointer
-            self._moved(point, snapshot)
-        return point, chain, None
+                return _ChainPosition(point, chain, following=pointer)
+            self._move_to(point, snapshot)
+        return _ChainPosition(point, chain, following=None)
 
-    def _begin(self, chain: SnapshotChain, older: Iterator[SnapshotChain]) -> Point | None:
-        """The point at which a chain begins. If its first record is corrupt, the older chain that
-        ends there.
+    def _start_of(self, chain: SnapshotChain, older: Iterator[SnapshotChain]) -> Point | None:
+        """The point at which a chain begins. If its full snapshot is corrupt, this folds the next
+        ``older`` chain instead, which normally ends there.
         """
-        pointer = chain.pointers[0]
         try:
-            snapshot = self.read(pointer)
+            snapshot = self.read(chain.pointers[0])
             point = Point(start_agent(snapshot), 0)
         except PROOF_ERRORS as error:
             self.warnings.append(str(error))
-            before = next(older, None)
-            found = self._along(before, older, lambda _: True) if before is not None else None
-            return found[0] if found is not None else None
-        self._moved(point, snapshot)
+            previous = next(older, None)
+            if previous is None:
+                return None
+            found = self._fold_chain(previous, older, lambda _: True)
+            return None if found is None else found.point
+        self._move_to(point, snapshot)
         return point
 
     @staticmethod
-    def _moved(point: Point, snapshot: Snapshot) -> None:
+    def _move_to(point: Point, snapshot: Snapshot) -> None:
         point.next_offset = snapshot.events_offset
         point.created_at = snapshot.created_at
 
-    def _fold(self, point: Point, until: int | None, version: int | None = None) -> Point:
-        """Fold events up to before offset ``until``, or until the agent is at ``version``."""
-        first, newest = self._log.range()
-        end, start = newest if until is None else until, max(first, point.next_offset)
-        if point.next_offset >= end or (version is not None and point.version >= version):
+    def _fold_events(self, point: Point, until: int | None, version: int | None = None) -> Point:
+        """Fold events up to before offset ``until`` (None: to the end), or until the agent is at
+        ``version``. Raises :class:`Missing` if events of the agent may have been deleted.
+        """
+        oldest, log_end = self._log.range()
+        start = max(oldest, point.next_offset)
+        end = log_end if until is None else until
+        has_version = version is not None and point.version >= version
+        if point.next_offset >= end or has_version:
             return point
-        whole = start == point.next_offset
+        is_gapless = start == point.next_offset
         for offset, value in self._log.events(start, end):
             self.tail_records += 1
             try:
@@ -309,13 +337,15 @@ class Past:
                 change = joined(agent.head, change, offset, self._log.read_events)
             except Unprovable as error:
                 raise Missing(str(error)) from error
-            # A record other than a claim is admitted only if it extends the head. So it proves that
+            admission = fold(agent, change)
+            # A record other than a claim is admitted only if it extends the head. That shows that
             # the deleted events include none of this agent's.
-            whole |= fold(agent, change) is Admission.ADMITTED and change.kind != "CLAIM"
+            if admission is Admission.ADMITTED and change.kind != "CLAIM":
+                is_gapless = True
             if version is not None and point.version == version:
                 point.next_offset = offset + 1
                 return point
-        if not whole:
+        if not is_gapless:
             raise Missing("neither its snapshots nor its events are kept")
         point.next_offset = end
         return point
@@ -331,5 +361,5 @@ class Past:
                 f"the state of snapshot {snapshot.snapshot_id!r} is not the checkpoint's", "state"
             )
         point = Point(start_agent(snapshot), 0)
-        self._moved(point, snapshot)
+        self._move_to(point, snapshot)
         return point

@@ -25,7 +25,8 @@ from headwater.state.change_summary import Changes, describe
 from headwater.state.patch import decode_patch
 from headwater.wire import codec
 
-_MOST = 1000
+_MOST_SNAPSHOTS = 1000
+"""A listing looks at no more than this many of an agent's newest snapshots."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +35,7 @@ class SnapshotInfo:
 
     ``kind`` is "full" or "incremental", ``base_id`` the snapshot that an incremental one extends,
     ``records`` the number of snapshots to read for its state, ``size_bytes`` its own size.
-    ``changes`` summarises an incremental one. If the state cannot be proved, ``status`` and
+    ``changes`` summarises an incremental one. If the state cannot be verified, ``status`` and
     ``step`` are None and ``error`` says why.
     """
 
@@ -58,35 +59,38 @@ def list_snapshots(
 ) -> list[SnapshotInfo]:
     """The last ``limit`` snapshots of each session, or of ``session`` only, newest first.
 
-    Leaves out what retention does not keep by the configuration, which also has the default for
-    ``limit``, and looks at the agent's newest thousand at most. Raises :class:`AgentNotFound`.
-    Without ``agent_id``, lists the session across its agents.
+    ``limit`` defaults to the setting ``snapshots_listed``. Snapshots that retention would not keep
+    under this configuration are left out, and only the agent's newest thousand are considered.
+    Without ``agent_id``, this lists the session across its agents. Raises :class:`AgentNotFound`.
     """
     limit = recovery.config.snapshots_listed if limit is None else limit
     if agent_id is None:
         if session is None:
             raise ConfigError("listing snapshots requires an agent id, a session, or both")
-        return _of_session(recovery, session, limit)
+        return _list_session(recovery, session, limit)
     past = past_of(recovery, agent_id)
-    if past.entry is None and not past.newest().agent.head.sequence:
+    if past.is_unknown():
         raise AgentNotFound(f"agent {agent_id!r} is not in the log")
     config = recovery.config
     since = time.time() - config.snapshots_keep.total_seconds()
     deletion = recovery.deletions.last(agent_id)
-    first = 0 if deletion is None else deletion.version
-    newest = takewhile(lambda each: each.version >= first, islice(newest_first(past, since), _MOST))
-    return last_of_each(newest, session, limit)
+    first_version = 0 if deletion is None else deletion.version  # older ones are a deleted agent's
+    newest = islice(newest_first(past, since), _MOST_SNAPSHOTS)
+    since_deletion = takewhile(lambda info: info.version >= first_version, newest)
+    return last_of_each(since_deletion, session, limit)
 
 
-def _of_session(recovery: Recovery, session: str, limit: int) -> list[SnapshotInfo]:
-    found: list[SnapshotInfo] = []
+def _list_session(recovery: Recovery, session: str, limit: int) -> list[SnapshotInfo]:
+    listed: list[SnapshotInfo] = []
     for agent_id, newest_ms in _agents_of(recovery, session).most_common():
-        if found and len(found) == limit and newest_ms < found[-1].created_at.timestamp() * 1000:
+        # Agents come newest first, so once one is too old for a full list, the rest are too.
+        is_full = limit > 0 and len(listed) == limit
+        if is_full and newest_ms < listed[-1].created_at.timestamp() * 1000:
             break
         with suppress(AgentNotFound):
-            found += list_snapshots(recovery, agent_id, session, limit)
-        found = sorted(found, key=lambda info: info.created_at, reverse=True)[:limit]
-    return found
+            listed += list_snapshots(recovery, agent_id, session, limit)
+        listed = sorted(listed, key=lambda info: info.created_at, reverse=True)[:limit]
+    return listed
 
 
 def _agents_of(recovery: Recovery, session: str) -> Counter[str]:
@@ -100,6 +104,7 @@ def _agents_of(recovery: Recovery, session: str) -> Counter[str]:
         for batch in recovery.read_decided("snapshots", partition):
             for message in batch:
                 key, value = message.key() or b"", message.value() or b""
+                # The search for the name spares decoding most records.
                 if name not in value or is_chunk_key(key) or is_inbox(key):
                     continue
                 with suppress(*PROOF_ERRORS):
@@ -114,15 +119,15 @@ def last_of_each(
     infos: Iterable[SnapshotInfo], session: str | None, limit: int
 ) -> list[SnapshotInfo]:
     """Select the last ``limit`` of each session from ``infos``, which are newest first."""
-    found: list[SnapshotInfo] = []
+    selected: list[SnapshotInfo] = []
     counts: Counter[str] = Counter()
     for info in infos:
         if session in (None, info.session_id) and counts[info.session_id] < limit:
             counts[info.session_id] += 1
-            found.append(info)
+            selected.append(info)
         if session is not None and counts[session] >= limit:
             break
-    return found
+    return selected
 
 
 def newest_first(past: Past, since: float = 0) -> Iterator[SnapshotInfo]:
@@ -130,13 +135,17 @@ def newest_first(past: Past, since: float = 0) -> Iterator[SnapshotInfo]:
     ``since`` (seconds since 1970). Reads them chain by chain.
     """
     for chain in past.chains():
-        infos = list(_chain(past, chain))
+        infos = list(_describe_chain(past, chain))
         yield from reversed(infos)
         if infos and infos[0].created_at.timestamp() < since:
-            return  # it replaced the next one before that
+            return  # this chain replaced the older one before `since`
 
 
-def _chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
+def _describe_chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
+    """Describe the snapshots of a chain, oldest first, up to the first unreadable one.
+
+    Once a snapshot fails verification, it and all later ones have its error and no state.
+    """
     agent: FoldedAgent | None = None
     base_id: str | None = None
     error: str | None = None
@@ -148,18 +157,15 @@ def _chain(past: Past, chain: SnapshotChain) -> Iterator[SnapshotInfo]:
             return
         if error is None:
             try:
-                agent = _take(agent, snapshot)
+                if agent is None:
+                    agent = start_agent(snapshot)
+                else:
+                    extend_agent(agent, snapshot)
             except PROOF_ERRORS as problem:
                 error = str(problem)
-        yield _info(snapshot, pointer, None if error else agent, base_id, records, error)
+        verified = None if error else agent
+        yield _info(snapshot, pointer, verified, base_id=base_id, records=records, error=error)
         base_id = short_id(pointer)
-
-
-def _take(agent: FoldedAgent | None, snapshot: Snapshot) -> FoldedAgent:
-    if agent is None:
-        return start_agent(snapshot)
-    extend_agent(agent, snapshot)
-    return agent
 
 
 def short_id(pointer: Pointer) -> str:
@@ -171,6 +177,7 @@ def _info(
     snapshot: Snapshot,
     pointer: Pointer,
     agent: FoldedAgent | None,
+    *,
     base_id: str | None,
     records: int,
     error: str | None,

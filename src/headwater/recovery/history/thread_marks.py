@@ -1,13 +1,14 @@
 """Which version of a LangGraph thread belongs to a version of its hosted agent.
 
-The thread's runtime entry `WORK` names the work that has last fenced it, and the thread's version
-before that. Those versions form a chain, which a restore of the thread alone does not change.
+An agent gives its graph's runs a random *work* id, and keeps that id in a *mark* in its state. The
+thread's runtime entry `WORK` names the work that last fenced the thread, and the thread's version
+before that work. These versions form a chain, which a restore of the thread alone does not change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from headwater.errors import AgentNotFound, CodeMismatch, PointNotFound
 from headwater.recovery.recover import Recovered
@@ -18,9 +19,13 @@ MARK = "thread_mark"
 """In ``state.data`` of a hosted graph: the fields of `ThreadMark`; ``task``, the digest of a
 finished graph's task; and ``travelled``, once the agent has been restored or forked."""
 WORK = "graph_work"
-"""Has ``life``, ``work``, ``after`` (a version), and whether the work began by a ``rewind``."""
+"""A runtime entry of a thread. It has ``life``, ``work``, ``after`` (the thread's version before
+the work), and whether the work began with a ``rewind``.
+"""
 LIFE = "graph_life"
-"""A runtime entry: tells an agent that was restored to its start from a new one with its id."""
+"""A runtime entry that distinguishes an agent that was restored to its start from a new agent with
+the same id.
+"""
 
 ReadVersion = Callable[[str, int], Recovered]
 
@@ -37,14 +42,17 @@ class ThreadMark(NamedTuple):
     def of(cls, document: Document) -> ThreadMark | None:
         """The mark in an agent's state; None unless it is a hosted graph that has one."""
         stored = document["data"].get(MARK)
-        if isinstance(stored, dict) and stored.keys() >= {"thread", "life"}:
-            return cls(
-                stored["thread"], stored["life"], stored.get("work", ""), stored.get("ended")
-            )
-        return None
+        if not isinstance(stored, dict) or not stored.keys() >= {"thread", "life"}:
+            return None
+        return cls(
+            thread=stored["thread"],
+            life=stored["life"],
+            work=stored.get("work", ""),
+            ended=stored.get("ended"),
+        )
 
     def work_in(self, thread: Document) -> str | None:
-        """A thread's last work; None before the first one of this agent."""
+        """The id of a thread's last work; None if this agent has not worked on it yet."""
         entry = runtime_of(thread).get(WORK)
         return entry["work"] if entry and entry["life"] == self.life else None
 
@@ -66,13 +74,23 @@ class ThreadMark(NamedTuple):
 
 
 def next_mark(document: Document, agent_id: str) -> ThreadMark:
-    """Where a graph's next run will expect its thread, without changing the agent."""
+    """Where a graph's next run will expect its thread. This does not change the agent."""
     data = document["data"]
     mark = data.get(MARK)
-    if not (mark and (mark["thread"] == agent_id or "work" in mark or data.get("interrupts"))):
-        life = runtime_of(document).get(LIFE) if mark or not document["step"] else None
-        mark = {"thread": agent_id, "life": life}
-    return ThreadMark(*map(mark.get, ThreadMark._fields))
+    if mark:
+        is_own = mark["thread"] == agent_id
+        # A fork keeps the mark of its origin only if it has to continue the origin's work.
+        if is_own or "work" in mark or data.get("interrupts"):
+            return _as_mark(mark)
+    # After its first step, a state without a mark gets a new life, which no thread has yet.
+    gets_new_life = not mark and document["step"]
+    life = None if gets_new_life else runtime_of(document).get(LIFE)
+    return _as_mark({"thread": agent_id, "life": life})
+
+
+def _as_mark(fields: Any) -> ThreadMark:
+    """A mark from a mapping of its fields, with None for the missing ones."""
+    return ThreadMark(*map(fields.get, ThreadMark._fields))
 
 
 def awaits_rewind(agent_id: str, document: Document, thread: Document) -> bool:
@@ -95,6 +113,7 @@ def before_any_work(
 def _before_last_work(
     read: ReadVersion, agent_id: str, thread: Document, mark: ThreadMark
 ) -> Document:
+    """A thread's state before its last work. Raises ``mark.lost()`` if that version is not kept."""
     version = runtime_of(thread)[WORK]["after"]
     try:
         return read(agent_id, version).agent.document if version else new_document()

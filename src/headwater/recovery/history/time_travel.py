@@ -1,4 +1,4 @@
-"""Time travel: an agent's proved state at a version, time, checkpoint or snapshot."""
+"""Time travel: an agent's verified state at a version, time, checkpoint or snapshot."""
 
 from __future__ import annotations
 
@@ -38,7 +38,9 @@ Moment = int | datetime | str
 """A version, a time with a zone, text such as ``"10m ago"``, or a checkpoint's or snapshot's id."""
 
 _REFUSED: tuple[type[HeadwaterError], ...] = (*PROOF_ERRORS, Unprovable)
+# The version in a checkpoint's id.
 _VERSION = re.compile(r"-(\d+)(?:-|$)")
+# A snapshot's id: its first and last version, with or without the agent's id before them.
 _SNAPSHOT = re.compile(r"(?:.*\0)?(\d+)-(\d+)", re.DOTALL)
 
 
@@ -52,7 +54,8 @@ class PastState:
     def check_usable(self) -> None:
         """Raise :class:`InvalidState` if no agent can be restored to this state.
 
-        One that breaks a rule can be: it may be all that is left. See ``Recovered.invalid``.
+        A state that only breaks a rule is usable, because it may be all that is left; see
+        ``Recovered.invalid``.
         """
         target = self.recovered
         try:
@@ -86,17 +89,19 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
     """Like :func:`at`, with the checkpoint that the moment names."""
     started = time.perf_counter()
     moment = as_moment(moment)
-    journey = _Journey(recovery, agent_id)
-    past = journey.past
+    finder = _MomentFinder(recovery, agent_id)
+    past = finder.past
     try:
-        point, checkpoint = journey.find(moment)
+        point, checkpoint = finder.find(moment)
     except (Missing, Unprovable) as error:
-        if isinstance(moment, int) and moment >= 0:
+        if isinstance(moment, int) and moment >= 0:  # if it was erased, report that instead
             recovery.deletions.check_readable(agent_id, moment, (past.entry, past.position))
-        raise journey.not_found(moment, str(error)) from error
+        raise finder.not_found(moment, str(error)) from error
     recovery.deletions.check_readable(agent_id, point.version, (past.entry, past.position))
-    if isinstance(moment, datetime) and not (point.agent.head.sequence or point.version):
-        raise journey.not_found(moment, "it did not exist yet")
+    # Inside an increment, only the head's version is known, so both numbers are checked.
+    is_before_first_record = point.agent.head.sequence == 0 and point.version == 0
+    if isinstance(moment, datetime) and is_before_first_record:
+        raise finder.not_found(moment, "it did not exist yet")
     for warning in past.warnings:
         log.warning("agent %s: %s", agent_id, Content(warning))
     return PastState(
@@ -105,8 +110,8 @@ def travel(recovery: Recovery, agent_id: str, moment: Moment) -> PastState:
             agent=point.agent,
             partition=recovery.partition_of(agent_id),
             next_offset=point.next_offset,
-            records=past.reader.records + journey.records,
-            size_bytes=past.reader.size_bytes + journey.size_bytes,
+            records=past.reader.records + finder.records,
+            size_bytes=past.reader.size_bytes + finder.size_bytes,
             snapshots=past.reader.records,
             tail_records=past.tail_records,
             seconds=time.perf_counter() - started,
@@ -120,14 +125,15 @@ def last_state(recovery: Recovery, agent_id: str, version: int) -> Recovered | N
     """The agent before the deletions that end at ``version``; None if that is no longer kept."""
     with suppress(PointNotFound, AgentNotFound):
         for earlier in range(version - 1, 0, -1):
-            if (found := at(recovery, agent_id, earlier)).agent.document["session_id"]:
-                return found
+            recovered = at(recovery, agent_id, earlier)
+            if recovered.agent.document["session_id"]:  # a deletion leaves the empty state
+                return recovered
     return None
 
 
 def past_of(recovery: Recovery, agent_id: str) -> Past:
     """The past of an agent, of which only the index entry has been read."""
-    return _Journey(recovery, agent_id).past
+    return _MomentFinder(recovery, agent_id).past
 
 
 def milliseconds(moment: datetime) -> int:
@@ -137,8 +143,10 @@ def milliseconds(moment: datetime) -> int:
     return int(moment.timestamp() * 1000)
 
 
-class _Journey:
-    """Finds moments in one agent's past; also its :class:`~.past.EventLog`."""
+class _MomentFinder:
+    """Finds moments in one agent's past. It is also the :class:`~.past.EventLog` through which its
+    :class:`Past` reads, and counts the events read.
+    """
 
     def __init__(self, recovery: Recovery, agent_id: str) -> None:
         self._recovery = recovery
@@ -181,15 +189,16 @@ class _Journey:
                     kept.pop(key, None)
                     if value is not None:
                         kept[key] = offset_of(message), len(value)
-        return ((key, *place) for key, place in kept.items())
+        return ((key, offset, size) for key, (offset, size) in kept.items())
 
     def find(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
         """The agent at a moment, and the checkpoint if the moment names one."""
         try:
-            return self._in_log(moment)
+            return self._find_in_log(moment)
         except (Missing, Unprovable) as error:
             if not isinstance(moment, int):
                 raise
+            # The version may be one that a repair has replaced.
             try:
                 point = find_replaced(self._recovery, self.past.agent_id, moment)
             except Unprovable as reason:
@@ -198,16 +207,16 @@ class _Journey:
                 raise
             return point, None
 
-    def _in_log(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
+    def _find_in_log(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
         try:
-            return self._find(moment)
+            return self._find_by_type(moment)
         except Missing:
             # No index entry refers to the snapshots from before a deletion.
             if not self._may_be_unlisted(moment) or not self.past.search():
                 raise
-            return self._find(moment)
+            return self._find_by_type(moment)
 
-    def _find(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
+    def _find_by_type(self, moment: Moment) -> tuple[Point, Checkpoint | None]:
         if isinstance(moment, datetime):
             return self.at_time(moment), None
         if isinstance(moment, str):
@@ -215,59 +224,77 @@ class _Journey:
         return self.at_version(moment), None
 
     def _may_be_unlisted(self, moment: Moment) -> bool:
+        """Whether a snapshot that the index does not lead to could have the moment."""
         entry = self.past.entry
-        if entry is None or not isinstance(moment, int):
-            return entry is not None
-        return 0 < moment < entry.head.version
+        if entry is None:
+            return False
+        if isinstance(moment, int):
+            return 0 < moment < entry.head.version
+        return True
 
     def at_version(self, version: int) -> Point:
         """The agent at a version."""
         if version < 0:
             raise Missing("versions start at 0")
         point = self.past.at_version(version)
-        if version == 0 and self.past.entry is None and not self.past.newest().agent.head.sequence:
+        if version == 0 and self.past.is_unknown():
             raise AgentNotFound(f"agent {self.past.agent_id!r} is not in the log")
         return point
 
     def at_time(self, moment: datetime) -> Point:
-        """The agent at a time."""
-        past, limit = self.past, milliseconds(moment)
+        """The agent at a time, or at its newest snapshot before it if the events were deleted."""
+        limit_ms = milliseconds(moment)
         topic = self._recovery.undecided.topic("events")
         first, end = topic.range(self._partition)
-        later = (topic.first_kept_after if first else topic.first_after)(self._partition, limit)
-        offset = end if later is None else later
+        first_after = topic.first_kept_after if first else topic.first_after
+        later = first_after(self._partition, limit_ms)
         try:
-            entry = past.entry
-            # Without any later event, the newest state is right if it is that old.
-            is_newest = later is None and entry is not None and entry.head.updated_at <= limit
-            point = None
-            with suppress(Missing):
-                point = past.at_offset(offset) if offset < end else None
-            own = self._end_of_time(limit, offset, end, point.agent.head if point else None)
-            if own == first > 0 and not is_newest:
-                raise Missing("the events of that time were deleted")
-            return point if point is not None and own == offset else past.at_offset(own)
+            return self._at_time_by_events(limit_ms, later, first, end)
         except Missing as error:
-            point = past.at_snapshot(limit)
-            past.warnings.append(
+            point = self.past.at_snapshot(limit_ms)
+            self.past.warnings.append(
                 f"{error}: returning version {point.version} from the newest snapshot before it, "
                 f"written at {when(point.created_at)}"
             )
             return point
 
-    def _end_of_time(self, limit: int, start: int, end: int, head: Head | None) -> int:
-        """The offset after the agent's last record up to the time ``limit``, or else ``start``.
+    def _at_time_by_events(self, limit_ms: int, later: int | None, first: int, end: int) -> Point:
+        """The agent at a time. Raises :class:`Missing` if the events of that time were deleted.
 
-        The partition's first later record is at ``start``, but may be from a clock that is ahead.
-        So only a later change of this agent ends the search. With its ``head`` at ``start``,
-        records that are not admitted do not count.
+        The partition has the offsets from ``first`` to before ``end``. ``later`` is the offset of
+        its first record with a later timestamp, if there is one.
         """
-        found, entry = start, self.past.entry
-        if entry is not None and entry.head.updated_at <= limit and start < self.past.position:
+        offset = end if later is None else later
+        point = None
+        if offset < end:
+            with suppress(Missing):
+                point = self.past.at_offset(offset)
+        head = None if point is None else point.agent.head
+        cutoff = self._cutoff(limit_ms, offset, end, head)
+        # Without any later event, the newest state is right if it is that old.
+        entry = self.past.entry
+        is_newest = later is None and entry is not None and entry.head.updated_at <= limit_ms
+        is_before_kept_events = first > 0 and cutoff == first
+        if is_before_kept_events and not is_newest:
+            raise Missing("the events of that time were deleted")
+        if point is not None and cutoff == offset:
+            return point
+        return self.past.at_offset(cutoff)
+
+    def _cutoff(self, limit_ms: int, start: int, end: int, head: Head | None) -> int:
+        """The offset after the agent's last record up to the time ``limit_ms``, or else ``start``.
+
+        The partition's first later record is at ``start``, but it may come from a clock that is
+        ahead. So only a later change of this agent ends the search. If ``head``, the agent's head
+        at ``start``, is known, records that are not admitted do not count.
+        """
+        entry = self.past.entry
+        if entry is not None and entry.head.updated_at <= limit_ms and start < self.past.position:
+            # The indexed head is early enough, so only the tail has to be searched.
             start, head = self.past.position, entry.head
-            found = start
+        cutoff = start
         if start >= end:
-            return found
+            return cutoff
         for event in self._recovery.events(self._partition, {self._key}, start, end):
             try:
                 change = parse(self._key, event.value(), self._recovery.skips)
@@ -277,18 +304,19 @@ class _Journey:
                 if admit(head, change) is not Admission.ADMITTED:
                     continue
                 head = advance(head, change)
-            if event.timestamp()[1] > limit:
+            _, timestamp_ms = event.timestamp()
+            if timestamp_ms > limit_ms:
                 if change.kind in VERSIONED:
                     break
             elif change.kind not in OUTSIDE:
-                found = offset_of(event) + 1
-        return found
+                cutoff = offset_of(event) + 1
+        return cutoff
 
     def at_name(self, name: str) -> tuple[Point, Checkpoint | None]:
         """The agent at a checkpoint or snapshot, by its id."""
         agent_id = self.past.agent_id
         finding = self._recovery.submit(find_checkpoint, self._recovery, agent_id, name)
-        guess = self._guess(name)
+        guess = self._guess_from_id(name)
         try:
             checkpoint, state = finding.result()
         except PointNotFound:
@@ -301,18 +329,23 @@ class _Journey:
                 return point, checkpoint
         return self._at_checkpoint(checkpoint, state), checkpoint
 
-    def _guess(self, name: str) -> tuple[Point, bytes] | None:
-        """The state at the version in a checkpoint's id, and its hash. Read while the checkpoint's
-        record is still being searched.
+    def _guess_from_id(self, name: str) -> tuple[Point, bytes] | None:
+        """The state at the version in a checkpoint's id, and its hash; None if that fails.
+
+        This runs while another thread still searches for the checkpoint's record.
         """
-        match, entry = _VERSION.search(name), self.past.entry
-        if match is None or entry is None or not 0 < int(match[1]) <= entry.head.version:
+        match = _VERSION.search(name)
+        entry = self.past.entry
+        if match is None or entry is None:
             return None
-        warnings = len(self.past.warnings)
+        version = int(match[1])
+        if not 0 < version <= entry.head.version:
+            return None
+        warnings_before = len(self.past.warnings)
         try:
-            point = self.past.at_version(int(match[1]))
+            point = self.past.at_version(version)
         except _REFUSED:
-            del self.past.warnings[warnings:]
+            del self.past.warnings[warnings_before:]  # they are about a guess, not the result
             return None
         return point, _hash_of(point)
 
@@ -325,6 +358,9 @@ class _Journey:
         raise Missing("it has no such snapshot or checkpoint")
 
     def _at_checkpoint(self, checkpoint: Checkpoint, state: CheckpointState | None) -> Point:
+        """The agent at a checkpoint: from the checkpoint's own snapshot if that is valid, and
+        otherwise by its version.
+        """
         past, version = self.past, checkpoint.version
         if state is not None:
             try:
@@ -340,18 +376,22 @@ class _Journey:
     def not_found(self, moment: Moment, why: str) -> PointNotFound | AgentNotFound:
         """The error for a moment that is not kept. Names the oldest state that is."""
         past = self.past
-        if past.entry is None and not past.newest().agent.head.sequence:
+        if past.is_unknown():
             return AgentNotFound(f"agent {past.agent_id!r} is not in the log")
         what = {int: "version", str: "point"}.get(type(moment), "time")
         shown = moment.isoformat() if isinstance(moment, datetime) else repr(moment)
+        oldest = self._describe_oldest()
         return PointNotFound(
-            f"agent {past.agent_id!r}: {what} {shown} is not available: {why}. {self._kept()}"
+            f"agent {past.agent_id!r}: {what} {shown} is not available: {why}. {oldest}"
         )
 
-    def _kept(self) -> str:
-        past, oldest = self.past, None
-        if self.range()[0] == 0:
+    def _describe_oldest(self) -> str:
+        """A sentence for an error message that says how far back the agent's past is kept."""
+        first, _ = self.range()
+        if first == 0:
             return "All its versions are available"
+        past = self.past
+        oldest = None
         try:
             for chain in past.chains():
                 oldest = past.read(chain.pointers[0])

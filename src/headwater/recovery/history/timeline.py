@@ -39,6 +39,7 @@ Notes:
 from __future__ import annotations
 
 import threading
+from typing import NamedTuple
 
 from headwater.kafka.consume.transaction_outcomes import headers_of
 from headwater.kafka.offsets import offset_of
@@ -50,51 +51,65 @@ from headwater.recovery.recover import Recovery
 from headwater.recovery.replay import BEGINS_AGAIN, PartitionReplay, ReplayStep
 
 
+class _TimelineProgress(NamedTuple):
+    """Where the last read has ended."""
+
+    replays: PartitionReplay
+    timeline: Timeline
+    next_offset: int
+
+
 class TimelineReader:
-    """The ``most`` newest activities of an agent, as far as its events are kept. The first read
-    covers the whole partition, later ones what is new. Thread-safe.
+    """Reads the ``most`` newest activities of an agent, as far as its events are kept.
+
+    The first read covers the whole partition, and later ones only the new events. Thread-safe.
     """
 
     def __init__(self, recovery: Recovery, agent_id: str, most: int | None = None) -> None:
-        self._recovery, self._most = recovery, most
+        self._recovery = recovery
+        self._most = most
         self._partition = recovery.partition_of(agent_id)
         self._key = agent_id.encode()
         self._keys = {self._key, inbox_id(agent_id, recovery.partitions).encode()}
         self._lock = threading.Lock()
-        self._read: tuple[PartitionReplay, Timeline, int] | None = None
-        """With the offset of the next event."""
+        self._progress: _TimelineProgress | None = None
 
     def read(self) -> list[Activity]:
-        """Oldest first; none for an agent that is not in the log."""
+        """The activities, oldest first. The list is empty for an agent that is not in the log."""
         with self._lock:
             return self._recovery.from_oldest_event(self._partition, self._continue).activities()
 
     def _continue(self, first: int) -> Timeline:
-        known, self._read = self._read, None  # after an error, it begins again
+        """Add the new events to the timeline. ``first`` is the offset of the oldest event."""
+        # The progress is put back at the end, so that the read after an error begins anew.
+        progress, self._progress = self._progress, None
         end = self._recovery.events_end(self._partition)
-        if known is None or not first <= known[2] <= end:
+        if progress is not None and first <= progress.next_offset <= end:
+            replays, timeline, start = progress
+        else:
             replays = PartitionReplay(self._recovery, self._partition, self._keys, first)
-            known = replays, Timeline(replays.of(self._key).agent, self._most), first
-        replays, timeline, start = known
+            timeline = Timeline(replays.of(self._key).agent, self._most)
+            start = first
         for step in replays.steps(self._keys, end, start=start):
             own = replays.of(self._key)
             if own.error is not None:
                 break
             if step.outcome == BEGINS_AGAIN and step.replay is own:
                 timeline = Timeline(own.agent, self._most)
-            # Before the agent's replay there may be an erasure, which would not be seen.
+            # Events before the agent's replay are left out: an erasure among them would be missed.
             elif offset_of(step.event) >= own.offset:
                 self._take(timeline, step)
         if (error := replays.of(self._key).error) is not None:
             raise error
-        self._read = replays, timeline, end
+        self._progress = _TimelineProgress(replays, timeline, end)
         return timeline
 
     def _take(self, timeline: Timeline, step: ReplayStep) -> None:
         if (change := step.change) is None:
             return
         is_admitted = step.outcome == Admission.ADMITTED.value
-        if step.event.key() != self._key:
+        is_of_inbox = step.event.key() != self._key
+        if is_of_inbox:
             if is_admitted and change.kind == "CHANGE":
                 timeline.take_messages(ops_in(change.patch), change.node_id)
         elif is_admitted:
