@@ -1,4 +1,4 @@
-"""One agent's records as they arrive, as every other reader sees them."""
+"""One agent's records as they arrive, without those of aborted transactions."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from itertools import chain
 
 from confluent_kafka import Message
 
@@ -23,17 +24,19 @@ Records = Iterator[tuple[int, StateChange]]
 """Records, each with its offset."""
 
 _AHEAD_BYTES = 1 << 20
-_AGAIN_S = 0.05
+"""A read from the brokers stops once it holds this many bytes of the agent's records."""
+_RETRY_PAUSE_S = 0.05
 
 
 class AgentLog:
-    """An agent's records from one offset on, each returned once; for one thread at a time. They
-    come from the connection's follower, or from the brokers where that does not have them.
+    """An agent's records from one offset on, each returned once. Use it from one thread at a time.
 
-    Reading raises :class:`Unprovable` once the next record was deleted, as events are when their
-    changes are in snapshots: then a new recovery of the agent says where to follow it from.
-    ``notify`` and ``relaxed`` are those of
+    The records come from the connection's follower, or from the brokers if the follower lacks them.
+    ``notify`` and ``relaxed`` are passed to
     :meth:`~headwater.kafka.consume.follower.EventFollower.subscribe`.
+
+    A read raises :class:`Unprovable` if retention has deleted the next record. Snapshots then have
+    its change, so the caller must recover the agent again, and follow it from there.
     """
 
     def __init__(
@@ -50,6 +53,9 @@ class AgentLog:
         self._partition = partition
         self._key = agent_id.encode()
         self._ahead: deque[Message] = deque()
+        """Records from outside the follower that were not returned yet. They all precede
+        ``subscription.next_offset``.
+        """
         self.is_behind = False
         """Whether the last read without ``block`` ended at something that needs the brokers."""
         self.subscription = recovery.follower.subscribe(
@@ -58,7 +64,7 @@ class AgentLog:
 
     @property
     def next_offset(self) -> int:
-        """Where the records begin that were not returned yet."""
+        """The offset from which records were not returned yet."""
         return offset_of(self._ahead[0]) if self._ahead else self.subscription.next_offset
 
     @property
@@ -69,10 +75,12 @@ class AgentLog:
     def read(
         self, agent: FoldedAgent | None = None, until: int = 0, *, block: bool = True
     ) -> Records:
-        """The records that have arrived or are below ``until``, whether admitted or not. Those that
-        extend ``agent`` have their whole patches; the caller folds each before it reads the next.
+        """The records that have arrived or are below ``until``, whether admitted or not.
+
+        A record that extends ``agent`` has its whole patch. For that, the caller must fold each
+        record before it takes the next.
         """
-        return self._records(max(until, self._arrived()), block, agent)
+        return self._records(max(until, self._arrived_until()), block=block, agent=agent)
 
     def read_through(self, offset: int, own: Message | None = None) -> Records:
         """The records up to ``offset``, whether admitted or not; waits for them.
@@ -81,30 +89,38 @@ class AgentLog:
         in-sync replicas have it, so only what precedes it has to be read.
         """
         if own is not None:
-            yield from self._records(offset, True, None)
-            if not self._ahead and self.subscription.next_offset == offset == own.offset():
+            yield from self._records(offset)
+            is_next = not self._ahead and self.subscription.next_offset == offset
+            if is_next and own.offset() == offset:
                 if own.key() == self._key:
                     self._ahead.append(own)
                 self.subscription.next_offset = offset + 1
-        yield from self._records(offset + 1, True, None)
+        yield from self._records(offset + 1)
 
     def close(self) -> None:
         """Stop following."""
         self.subscription.close()
 
-    def _arrived(self) -> int:
+    def _arrived_until(self) -> int:
         self._recovery.follower.check()
         return max(self.subscription.position, self.subscription.next_offset)
 
-    def _records(self, until: int, block: bool, agent: FoldedAgent | None) -> Records:
-        """All that may fail comes before a record is taken, so a later read can continue."""
+    def _records(
+        self, until: int, *, block: bool = True, agent: FoldedAgent | None = None
+    ) -> Records:
+        """Yield the records below ``until``.
+
+        Every step that may fail comes before the record is consumed, so that a later read can
+        continue with the same record.
+        """
         recovery = self._recovery
         self.is_behind = False
-        while (message := self._next(until, block)) is not None:
-            offset, change = offset_of(message), None
+        while (message := self._peek(until, block)) is not None:
+            offset = offset_of(message)
             if not block and transactional_id(message) is not None:
-                self.is_behind = True
+                self.is_behind = True  # the outcome of its transaction may need a request
                 return
+            change = None
             if recovery.transactions.counted(self._partition, [message]):
                 with suppress(UndecodableRecord):  # the compactor sets it aside
                     change = self.subscription.parse(message, recovery.skips)
@@ -120,11 +136,14 @@ class AgentLog:
             if change is not None:
                 yield offset, change
 
-    def _next(self, until: int, block: bool) -> Message | None:
+    def _peek(self, until: int, block: bool) -> Message | None:
+        """The next record below ``until``, without consuming it. None if there is none, or if it
+        would take a wait and ``block`` is false.
+        """
         subscription = self.subscription
         while self.next_offset < until:
             message = self._ahead[0] if self._ahead else subscription.peek()
-            if self.next_offset >= until:
+            if self.next_offset >= until:  # `peek` moves past the records of other agents
                 break
             if message is not None:
                 return message
@@ -138,7 +157,7 @@ class AgentLog:
         return None
 
     def _fetch(self, until: int) -> None:
-        """Read ahead from the brokers, to before ``until`` or until that takes much memory."""
+        """Read ahead from the brokers, up to before ``until`` or up to ``_AHEAD_BYTES``."""
         deadline_s = time.monotonic() + self._recovery.config.read_timeout.total_seconds()
         while True:
             try:
@@ -147,13 +166,16 @@ class AgentLog:
                 if time.monotonic() > deadline_s:
                     raise
             self._recovery.doubt_leaders()
-            pause(_AGAIN_S)
+            pause(_RETRY_PAUSE_S)
 
     def _scan(self, until: int) -> None:
-        subscription, size_bytes = self.subscription, 0
-        span = self._partition, subscription.next_offset, until
-        with closing(self._recovery.undecided.topic("events").batches(*span)) as batches:
-            for message in (m for batch in batches for m in batch if m.key() == self._key):
+        subscription = self.subscription
+        topic = self._recovery.undecided.topic("events")
+        size_bytes = 0
+        with closing(topic.batches(self._partition, subscription.next_offset, until)) as batches:
+            for message in chain.from_iterable(batches):
+                if message.key() != self._key:
+                    continue
                 self._ahead.append(message)
                 subscription.next_offset = offset_of(message) + 1
                 size_bytes += len(message)

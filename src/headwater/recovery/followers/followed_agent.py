@@ -17,11 +17,13 @@ from headwater.recovery.recover import Recovered, Recovery
 
 
 class FollowedAgent:
-    """``agent`` with the records below ``next_offset``, for one thread at a time. ``notify`` is
-    called when there may be more to read.
+    """Keeps ``agent`` up to date: it includes the records below ``next_offset``.
 
-    A read recovers the agent at first, where its next events were deleted, and after an exception
-    between reading a record and folding it. Subclasses override :meth:`recover` and :meth:`_take`.
+    Use it from one thread at a time. ``notify`` is called when there may be more to read.
+    Subclasses override :meth:`recover` and :meth:`_take`.
+
+    A read recovers the agent in three cases: at the first read, if its next events were deleted,
+    and after an exception between reading a record and folding it.
     """
 
     def __init__(self, recovery: Recovery, agent_id: str, notify: Notify | None = None) -> None:
@@ -32,7 +34,9 @@ class FollowedAgent:
         self.agent = new_agent(agent_id)
         self.next_offset = 0
         self.is_loaded = False
-        """Whether the next read continues from ``agent``."""
+        """Whether the next read continues from ``agent``. It is cleared during every update, so
+        that after an interrupted one the agent is recovered again.
+        """
 
     @cached_property
     def partition(self) -> int:
@@ -50,13 +54,14 @@ class FollowedAgent:
         self.adopt(self._recovery.recover_or_empty(self._agent_id, until=until))
 
     def glance(self) -> bool:
-        """Begin where the follower is, if the agent is not loaded and that is enough to load it;
-        whether it is loaded now. See :meth:`Recovery.recover_recent`.
+        """Load the agent from the follower's events, unless it is loaded or they are not enough.
+
+        Returns whether the agent is loaded. See :meth:`Recovery.recover_recent`.
         """
-        if not self.is_loaded and (
-            found := self._recovery.recover_recent(self._agent_id, self.next_offset)
-        ):
-            self.adopt(found)
+        if not self.is_loaded:
+            recovered = self._recovery.recover_recent(self._agent_id, self.next_offset)
+            if recovered is not None:
+                self.adopt(recovered)
         return self.is_loaded
 
     def adopt(self, found: Recovered) -> None:
@@ -67,14 +72,14 @@ class FollowedAgent:
         self.is_loaded = True
 
     def load(self, found: Recovered) -> None:
-        """:meth:`adopt`, but only the next read subscribes to the log."""
+        """Like :meth:`adopt`, but leaves subscribing to the log to the next read."""
         self.close()
         self.agent, self.next_offset = found.agent, found.next_offset
         self.partition = found.partition
         self.is_loaded = True
 
     def read_through(self, offset: int, own: Message | None = None) -> None:
-        """Take in the records up to ``offset``; see :meth:`AgentLog.read_through`."""
+        """Fold the records up to and including ``offset``; see :meth:`AgentLog.read_through`."""
         if self.is_loaded:
             with suppress(Unprovable):  # the next events were deleted; snapshots have their changes
                 self._take_all(self._follow().read_through(offset, own))
@@ -83,7 +88,10 @@ class FollowedAgent:
         self.recover(offset + 1)
 
     def read_arrived(self, *, block: bool = False) -> bool:
-        """Take in what has arrived. False if that needs the brokers, without ``block``."""
+        """Fold the records that have arrived.
+
+        Without ``block``, this returns False if it would have to ask the brokers.
+        """
         while self._wants_more():
             if self.is_loaded:
                 with suppress(Unprovable):
@@ -102,10 +110,12 @@ class FollowedAgent:
             log.close()
 
     def _follow(self) -> AgentLog:
+        """The agent's log, to which the first call subscribes."""
         log = self._log
         if log is None:
-            place = self._agent_id, self.partition, self.next_offset
-            log = self._log = AgentLog(self._recovery, *place, self._notify)
+            log = self._log = AgentLog(
+                self._recovery, self._agent_id, self.partition, self.next_offset, self._notify
+            )
         return log
 
     def _take_all(self, records: Records) -> None:
@@ -121,17 +131,19 @@ class FollowedAgent:
                 if not self._wants_more():
                     break
         except RetryableError, CallCancelled:
-            self.is_loaded = not is_taking  # the log raises these before it gives up a record
+            # The log raises these before it consumes a record, so the next read can continue. If
+            # they came while a record was being folded, the agent must be recovered again.
+            self.is_loaded = not is_taking
             raise
         self.is_loaded = True
 
     def _note(self, change: StateChange, admission: Admission) -> None:
-        """Called with every record, before it is taken."""
+        """A hook that sees every record, admitted or not, before it is folded."""
 
     def _take(self, change: StateChange, offset: int) -> None:
         """Fold an admitted record."""
         fold(self.agent, self._recovery.joined(self.head, change, offset))
 
     def _wants_more(self) -> bool:
-        """False ends :meth:`read_arrived` early."""
+        """A hook that returns False to end :meth:`read_arrived` early."""
         return True

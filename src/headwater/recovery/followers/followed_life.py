@@ -24,14 +24,20 @@ class KnownLife(NamedTuple):
 
 
 class FollowedLife:
-    """It never reads the agent's state. Thread-safe: each read replaces ``known`` as a whole."""
+    """Follows an agent's head and life entry, and never reads its state.
+
+    Thread-safe, because each read replaces ``known`` as a whole.
+    """
 
     def __init__(self, recovery: Recovery, agent_id: str) -> None:
-        self._recovery, self._agent_id = recovery, agent_id
+        self._recovery = recovery
+        self._agent_id = agent_id
         self.known: KnownLife | None = None
 
     def glance(self) -> KnownLife | None:
-        """As far as the follower has read, usually without a request; None if it lacks records."""
+        """The life as far as the follower has read, usually without a request. None if the follower
+        lacks records.
+        """
         if (known := self._advance(0)) is not None:
             return known
         if (recent := self._recovery.recent_events(self._agent_id, lives=True)) is None:
@@ -40,22 +46,28 @@ class FollowedLife:
         return self._take(KnownLife(head, recent.life, 0), recent.events, recent.end)
 
     def catch_up(self, until: int) -> KnownLife | None:
-        """After a glance: add the records below ``until``, which the follower may have lacked."""
+        """After a glance, add the records below ``until``, which the follower may have lacked."""
         if self.known is None or not self.known.is_glanced:
             return self.known
         return self._advance(until) or self.read()
 
     def read(self) -> KnownLife:
-        """At the end of the log."""
+        """Read the life at the end of the log."""
         self.known = known = KnownLife(*noted_until(self._recovery, self._agent_id))
         return known
 
     def _advance(self, until: int) -> KnownLife | None:
-        if (known := self.known) is None:
+        """Continue ``known`` with the follower's records; None if either is missing."""
+        known = self.known
+        if known is None:
             return None
-        partition, keys = self._recovery.partition_of(self._agent_id), [self._agent_id.encode()]
-        tail = self._recovery.recent_tail(partition, keys, known.next_offset, until)
-        return None if tail is None else self._take(known, *tail)
+        partition = self._recovery.partition_of(self._agent_id)
+        key = self._agent_id.encode()
+        tail = self._recovery.recent_tail(partition, [key], known.next_offset, until)
+        if tail is None:
+            return None
+        events, end = tail
+        return self._take(known, events, end)
 
     def _take(self, before: KnownLife, events: Iterable[Message], end: int) -> KnownLife:
         head, life = before.head, before.life

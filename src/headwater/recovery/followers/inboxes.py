@@ -13,13 +13,16 @@ from headwater.state.runtime.inbox import InboxCursor, Message, StoredMessage
 
 
 def unread_messages(recovery: Recovery, agent_id: str) -> list[Message]:
-    """The messages that an agent has not taken, oldest first, with those that are set aside.
-    Writes nothing. Raises :class:`AgentNotFound`.
+    """The messages that an agent has not taken, oldest first, including those that are set aside.
+
+    This writes nothing. Raises :class:`AgentNotFound`.
     """
     inbox = recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions))
     cursor = InboxCursor.of(runtime_of(recovery.recover(agent_id).agent.document))
     stored = messages_of(inbox.agent.document)
-    return [cursor.load(each, recovery.types) for each in stored if cursor.is_unread(each.id)]
+    return [
+        cursor.load(message, recovery.types) for message in stored if cursor.is_unread(message.id)
+    ]
 
 
 class InboxCopy(FollowedAgent):
@@ -31,20 +34,23 @@ class InboxCopy(FollowedAgent):
         self.inbox_id = inbox_id(agent_id, recovery.partitions)
         super().__init__(recovery, self.inbox_id, notify)
         self.messages: Sequence[StoredMessage] = ()
-        self._shown = self.head
+        self._messages_head = self.head
+        """The head at which ``messages`` was taken. It is assigned after ``messages``, so another
+        thread never sees a version that is ahead of them.
+        """
 
     @property
     def version(self) -> int:
-        """That of ``messages``, or an earlier one."""
-        return self._shown.version
+        """The inbox's version as of ``messages``, or an earlier one."""
+        return self._messages_head.version
 
     def adopt(self, found: Recovered) -> None:
         """Continue from a recovery of the inbox."""
         super().adopt(found)
-        self._show()
+        self._update_messages()
 
     def read(self, until: int = 0) -> None:
-        """Take in what has arrived, and wait for the records below ``until``."""
+        """Fold the records that have arrived, and wait for the records below ``until``."""
         until = max(until, self.next_offset)  # an isolated broker has an older log
         self.read_arrived(block=True)
         if self.next_offset < until:
@@ -69,8 +75,8 @@ class InboxCopy(FollowedAgent):
 
     def _take_all(self, records: Records) -> None:
         super()._take_all(records)
-        self._show()
+        self._update_messages()
 
-    def _show(self) -> None:
-        if self._shown is not self.head:
-            self.messages, self._shown = messages_of(self.agent.document), self.head
+    def _update_messages(self) -> None:
+        if self._messages_head is not self.head:
+            self.messages, self._messages_head = messages_of(self.agent.document), self.head

@@ -1,4 +1,4 @@
-"""Agents that a process keeps as the log has them, by following their records."""
+"""Replicas: agents that a process keeps in memory and up to date, by following their records."""
 
 from __future__ import annotations
 
@@ -29,22 +29,25 @@ log = logging.getLogger("headwater.replica")
 
 _WAIT_S = 0.05
 _FOLD_S = 0.25
+"""How often the background thread folds the records that have arrived."""
 _SWEEP_S = 5.0
+"""How often it drops the agents that were not read for ``_IDLE_S``."""
 _IDLE_S = 60.0
 _MOST_AGENTS = 10_000
 
 
 class ReplicaState(NamedTuple):
-    """An agent as a replica had it at one moment: it includes every record below ``end``.
-
-    ``next_offset`` is after the agent's own last record, ``past`` what that may depend on.
-    """
+    """An agent as a replica had it at one moment."""
 
     found: Recovered
+    """The recovery from which the replica began. Use ``agent`` instead of its state."""
     agent: FoldedAgent
     next_offset: int
+    """The offset after the agent's own last record."""
     end: int
+    """``agent`` includes every record of its partition below this offset."""
     past: CausalPast
+    """The records that the agent's state may depend on."""
     size_bytes: int
 
     @property
@@ -54,32 +57,40 @@ class ReplicaState(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class _Held:
-    """An agent of a replica. Readers get ``state``, which never changes. ``agent`` and ``log``
-    belong to ``job`` while that runs, and otherwise to the holder of ``lock``.
+class _HeldAgent:
+    """An agent that a replica holds.
+
+    ``agent`` and ``log`` belong to ``job`` while it runs, and otherwise to the holder of ``lock``.
     """
 
     state: ReplicaState
+    """What readers get. It is replaced as a whole, and never changed."""
     agent: FoldedAgent
+    """The working copy, into which records are folded."""
     log: AgentLog
     size_bytes: int
+    """An estimate of the packed size; see ``StateReplicas._grow``."""
     read_s: float
-    was_read: bool
+    """When the agent was last read, or added."""
+    is_shared: bool
+    """Whether a reader or an earlier owner may hold parts of the document."""
     is_torn: bool = False
     """Set while records are folded, so it stays set if an exception ends that early."""
     job: Future[None] | None = None
+    """A fold that waits for the brokers, on another thread."""
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 class StateReplicas:
-    """Keeps the agents that it was given up to date, each apart from the others.
+    """Keeps the agents that it was given up to date, each independently of the others.
 
-    A reader folds what has arrived for its agent, and a thread does so for agents that are not
-    read. What needs the brokers, as the outcome of a transaction does, is a job of that one agent.
+    A reader folds the records that have arrived for its agent, and a background thread does so for
+    agents that are not read. Work that needs the brokers, such as finding the outcome of a
+    transaction, runs as a job of that one agent.
 
-    It drops an agent that was deleted, that cannot be followed, or for which there is no room in
-    ``limit_bytes``: recover it again where it is needed. A ``standby`` may be a second behind, and
-    keeps agents that are not read; any other drops these after a minute, or to make room.
+    An agent is dropped if it was deleted, cannot be followed, or does not fit into ``limit_bytes``.
+    The caller then recovers it again when it is needed. A ``standby`` may be a second behind, and
+    keeps agents that are not read. Any other replica drops those after a minute, or to make room.
     """
 
     def __init__(
@@ -89,9 +100,11 @@ class StateReplicas:
         self._limit_bytes = limit_bytes
         self._standby = standby
         self._lock = threading.RLock()
-        self._held: dict[str, _Held] = {}
+        self._held: dict[str, _HeldAgent] = {}
         self._due: dict[str, None] = {}
+        """An ordered set of the agents that may have new records, for the background thread."""
         self._size_bytes = 0
+        """The sum of ``size_bytes`` over ``_held``. Both change only under ``_lock``."""
         self._jobs = ElasticThreads(32, "headwater-replica")
         self._loops = LoopThreads()
         self._closed = self._loops.stopping
@@ -103,17 +116,18 @@ class StateReplicas:
         return agent_id in self._held
 
     def agent_ids(self) -> list[str]:
-        """The agents that it has."""
+        """The ids of the agents that are held."""
         return list(self._held)
 
     def follow(self, found: Iterable[Recovered]) -> None:
         """Follow these agents from now on. The caller must not use their states any more."""
-        for each in found:
-            size_bytes = len(pack(each.agent.document))
+        for recovered in found:
+            size_bytes = len(pack(recovered.agent.document))
             with self._lock:
-                is_wanted = not (each.head.deleted or self._closed.is_set())
-                if is_wanted and each.agent_id not in self and self._make_room(size_bytes):
-                    self._keep(each, size_bytes)
+                if recovered.head.deleted or self._closed.is_set():
+                    continue
+                if recovered.agent_id not in self and self._make_room(size_bytes):
+                    self._keep(recovered, size_bytes)
 
     def read(self, agent_id: str, offset: int, deadline_s: float) -> ReplicaState | None:
         """An agent with every record of its partition below ``offset``; waits for them.
@@ -123,9 +137,9 @@ class StateReplicas:
         """
         until = 0
         while (held := self._held.get(agent_id)) is not None:
-            held.was_read, held.read_s = True, suspended_clock()
+            held.is_shared, held.read_s = True, suspended_clock()
             job = self._advance(held, until)
-            if self._held.get(agent_id) is not held:
+            if self._held.get(agent_id) is not held:  # it was dropped
                 break
             if held.state.end >= offset:
                 return held.state
@@ -141,23 +155,27 @@ class StateReplicas:
                 with suppress(TimeoutError):
                     job.exception(min(left_s, _WAIT_S))
             elif not held.log.subscription.wait(offset, left_s):
-                until = offset
+                until = offset  # the follower will not get there soon, so ask the brokers
         return None
 
     def newest(self, agent_id: str) -> Recovered:
-        """An agent at the end of its log, whether it exists or not; it is followed from now on.
-        For one that is followed already, or new in a followed partition, this only asks
-        where the log ends.
+        """An agent at the end of its log, whether it exists or not. It is followed from now on.
 
-        The caller may fold the agent. Any other change needs :func:`copied`.
+        If the agent is already followed, or is new in a followed partition, the only request is for
+        the end of the log. The caller may fold records into the result. For any other change, it
+        must use :func:`copied`.
         """
         recovery = self._recovery
         if agent_id in self:
             end = recovery.events_end(recovery.partition_of(agent_id))
             deadline_s = time.monotonic() + recovery.config.read_timeout.total_seconds()
             if (state := self.read(agent_id, end, deadline_s)) is not None:
-                agent, size = state.agent.share(), state.size_bytes
-                return replace(state.found, agent=agent, next_offset=state.end, _state_bytes=size)
+                return replace(
+                    state.found,
+                    agent=state.agent.share(),
+                    next_offset=state.end,
+                    _state_bytes=state.size_bytes,
+                )
         if (found := recovery.recover_recent(agent_id, None)) is None:
             found = recovery.recover_or_empty(agent_id)
         recovery.check_position(found.partition)
@@ -165,20 +183,24 @@ class StateReplicas:
         return found
 
     def copy(self, agent_id: str) -> Recovered | None:
-        """A copy of an agent, the caller's own."""
-        state = self.read(agent_id, 0, 0.0)
+        """A copy of an agent that the caller may change; None if the agent is not held."""
+        state = self.read(agent_id, offset=0, deadline_s=0.0)
         return None if state is None else copied(state.recovered)
 
     def take(self, agent_ids: Iterable[str]) -> Mapping[str, Recovered]:
-        """Remove these agents, and return those that it had."""
+        """Remove these agents, and return the ones that were held. The caller may change them."""
         taken = {}
         for agent_id in agent_ids:
-            if (held := self._held.get(agent_id)) is not None:
-                self._advance(held)
-                with held.lock:
-                    if self._drop(held):
-                        is_used, found = held.was_read or held.is_torn, held.state.recovered
-                        taken[agent_id] = copied(found) if is_used else found
+            held = self._held.get(agent_id)
+            if held is None:
+                continue
+            self._advance(held)
+            with held.lock:
+                if self._drop(held):
+                    # A reader, or a job that is still folding, may share parts of the document.
+                    needs_copy = held.is_shared or held.is_torn
+                    recovered = held.state.recovered
+                    taken[agent_id] = copied(recovered) if needs_copy else recovered
         return taken
 
     def close(self) -> None:
@@ -191,26 +213,45 @@ class StateReplicas:
         self._jobs.retire()
 
     def _keep(self, found: Recovered, size_bytes: int) -> None:
-        agent_id, end, is_shared = found.agent_id, found.next_offset, found.agent.is_shared
-        notify = partial(self._due.__setitem__, agent_id, None)
-        place = agent_id, found.partition, end
-        records = AgentLog(self._recovery, *place, notify, relaxed=self._standby)
-        records.subscription.add_past(_unknown_past(found.partition, end))
-        past = records.subscription.past
-        state = ReplicaState(found, found.agent.share(), end, end, past, size_bytes)
-        now_s = suspended_clock()
-        self._held[agent_id] = _Held(state, found.agent, records, size_bytes, now_s, is_shared)
+        """Begin to follow an agent. The caller holds the lock, and has made room."""
+        agent_id, end = found.agent_id, found.next_offset
+        is_shared = found.agent.is_shared  # read first, since `share` below sets it
+        mark_due = partial(self._due.__setitem__, agent_id, None)
+        agent_log = AgentLog(
+            self._recovery, agent_id, found.partition, end, mark_due, relaxed=self._standby
+        )
+        agent_log.subscription.add_past(_unknown_past(found.partition, end))
+        past = agent_log.subscription.past
+        state = ReplicaState(
+            found=found,
+            agent=found.agent.share(),
+            next_offset=end,
+            end=end,
+            past=past,
+            size_bytes=size_bytes,
+        )
+        self._held[agent_id] = _HeldAgent(
+            state=state,
+            agent=found.agent,
+            log=agent_log,
+            size_bytes=size_bytes,
+            read_s=suspended_clock(),
+            is_shared=is_shared,
+        )
         self._size_bytes += size_bytes
-        notify()
+        mark_due()
         # A restart is safe: a failed fold leaves its agent torn, which drops it. Readers fold for
         # themselves meanwhile.
         self._loops.on_demand("replica", self._run, Restart(), self._lock)
 
     def _make_room(self, size_bytes: int) -> bool:
-        """Drop the least recently read agents if needed; whether the bytes fit. Needs the lock."""
+        """Drop the least recently read agents if needed, and return whether ``size_bytes`` more
+        fit. A standby drops none. The caller holds the lock.
+        """
         room_bytes = self._limit_bytes - size_bytes
         is_full = self._size_bytes > room_bytes or len(self) >= _MOST_AGENTS
-        if is_full and room_bytes >= 0 and not self._standby:
+        can_ever_fit = room_bytes >= 0
+        if is_full and can_ever_fit and not self._standby:
             by_age = sorted(self._held.values(), key=lambda held: held.read_s)
             for number, held in enumerate(by_age):
                 # An eighth at least, so that sorting is rare.
@@ -218,10 +259,11 @@ class StateReplicas:
                     self._drop(held)
         return self._size_bytes <= room_bytes
 
-    def _is_held(self, held: _Held) -> bool:
+    def _is_held(self, held: _HeldAgent) -> bool:
         return self._held.get(held.agent.head.agent_id) is held
 
-    def _drop(self, held: _Held) -> bool:
+    def _drop(self, held: _HeldAgent) -> bool:
+        """Stop following an agent. Returns False if it was already dropped."""
         with self._lock:
             if not self._is_held(held):
                 return False
@@ -231,26 +273,41 @@ class StateReplicas:
         return True
 
     def _run(self, stop: threading.Event) -> None:
-        sweep_s = 0.0
+        """The background thread, which ends when no agent is held."""
+        next_sweep_s = 0.0
         while self._held and not stop.wait(_FOLD_S):
-            for agent_id in list(self._due):
-                self._due.pop(agent_id, None)
-                if (held := self._held.get(agent_id)) is not None and self._advance(held):
-                    self._due[agent_id] = None
+            self._fold_due()
             with self._lock:
-                if not self._standby and (now_s := suspended_clock()) > sweep_s:
-                    sweep_s = now_s + _SWEEP_S
-                    for held in [h for h in self._held.values() if now_s - h.read_s > _IDLE_S]:
+                if self._standby:
+                    continue
+                now_s = suspended_clock()
+                if now_s > next_sweep_s:
+                    next_sweep_s = now_s + _SWEEP_S
+                    idle = [held for held in self._held.values() if now_s - held.read_s > _IDLE_S]
+                    for held in idle:
                         self._drop(held)
 
-    def _advance(self, held: _Held, until: int = 0) -> Future[None] | None:
-        """Fold what has arrived, without waiting. Returns the job that reads further, if one is
-        needed for that or to reach ``until``.
+    def _fold_due(self) -> None:
+        for agent_id in list(self._due):
+            self._due.pop(agent_id, None)
+            held = self._held.get(agent_id)
+            if held is None:
+                continue
+            job = self._advance(held)
+            if job is not None:  # look again after the job, for the records that came meanwhile
+                self._due[agent_id] = None
+
+    def _advance(self, held: _HeldAgent, until: int = 0) -> Future[None] | None:
+        """Fold the records that have arrived, without waiting.
+
+        If the brokers are needed for them, or to reach ``until``, this returns the job that reads
+        on.
         """
         with held.lock:
             if held.job is not None and not held.job.done():
                 return held.job
-            held.job, subscription = None, held.log.subscription
+            held.job = None
+            subscription = held.log.subscription
             if held.is_torn or subscription.is_broken or not self._is_held(held):
                 self._drop(held)
             elif held.state.end < max(until, subscription.position):
@@ -261,17 +318,27 @@ class StateReplicas:
                     held.job = self._jobs.submit(self._fold, held, until, block=True)
             return held.job
 
-    def _fold(self, held: _Held, until: int, *, block: bool) -> None:
-        found, shared, next_offset, *_ = held.state
-        agent, records, added_bytes = held.agent, held.log, 0
-        is_fetched = block or records.has_read_ahead
+    def _fold(self, held: _HeldAgent, until: int, *, block: bool) -> None:
+        """Fold records into the working copy, and publish a new ``held.state``.
+
+        The caller sets ``held.is_torn``. It is cleared here once the state is published.
+        """
+        state = held.state
+        found, shared, next_offset = state.found, state.agent, state.next_offset
+        agent, records = held.agent, held.log
+        added_bytes = 0
+        # The follower knows the causal past only of the records that it has seen itself.
+        may_bypass_follower = block or records.has_read_ahead
         losers = found._losers.copy()
         try:
             for offset, change in records.read(agent, until, block=block):
-                note_race(losers, agent.head, change, admission := fold(agent, change))
+                head_before = agent.head
+                admission = fold(agent, change)
+                note_race(losers, head_before, change, admission)
                 if admission is not Admission.ADMITTED:
                     continue
-                next_offset, added_bytes = offset + 1, added_bytes + len(change.patch)
+                next_offset = offset + 1
+                added_bytes += len(change.patch)
                 if agent.head.deleted:
                     self._drop(held)
                     return
@@ -282,18 +349,29 @@ class StateReplicas:
             log.debug("agent %s is not followed any more: %s", found.agent_id, error)
             self._drop(held)
             return
-        if agent.head is not shared.head:
+        if agent.head is not shared.head:  # a record was admitted
             shared = agent.share()
-            if is_fetched:
+            if may_bypass_follower:
                 records.subscription.add_past(_unknown_past(found.partition, next_offset))
             self._grow(held, added_bytes)
         if losers != found._losers:
             found = replace(found, _losers=losers)
-        end, past = records.next_offset, records.subscription.past
-        held.state = ReplicaState(found, shared, next_offset, end, past, held.size_bytes)
+        held.state = ReplicaState(
+            found=found,
+            agent=shared,
+            next_offset=next_offset,
+            end=records.next_offset,
+            past=records.subscription.past,
+            size_bytes=held.size_bytes,
+        )
         held.is_torn = False
 
-    def _grow(self, held: _Held, added_bytes: int) -> None:
+    def _grow(self, held: _HeldAgent, added_bytes: int) -> None:
+        """Add the size of new patches to an agent's size, and drop agents that do not fit any more.
+
+        The sum overestimates, since a patch may replace values. So once it exceeds the limit, the
+        state itself is measured.
+        """
         if self._size_bytes + added_bytes > self._limit_bytes:
             added_bytes = len(pack(held.agent.document)) - held.size_bytes
         with self._lock:
@@ -310,12 +388,13 @@ class StandbyAgents(StateReplicas):
     def __init__(self, recovery: Recovery, limit_bytes: int) -> None:
         super().__init__(recovery, limit_bytes, standby=True)
         self._inbox_ids: dict[str, str] = {}
+        """The id of each held agent's inbox, by agent, whether or not the inbox is held."""
 
     def __len__(self) -> int:
         return len(self._inbox_ids)
 
     def agent_ids(self) -> list[str]:
-        """The agents that it has, without their inboxes."""
+        """The ids of the agents that are held, without their inboxes."""
         return list(self._inbox_ids)
 
     def load(self, agent_ids: Iterable[str]) -> Iterator[Recovered | Failed]:
@@ -325,7 +404,8 @@ class StandbyAgents(StateReplicas):
         recovery = self._recovery
         for _, keys in recovery.by_partition(agent_ids):
             names = sorted(map(bytes.decode, keys or ()))
-            owners, inboxes = {inbox_id(name, recovery.partitions): name for name in names}, []
+            owners = {inbox_id(name, recovery.partitions): name for name in names}
+            inboxes = []  # followed after the agents, which get the room first
             for found in look_many(recovery, [*names, *owners]):
                 if found.agent_id in owners:
                     inboxes.append(found)
@@ -344,18 +424,21 @@ class StandbyAgents(StateReplicas):
     def take(self, agent_ids: Iterable[str]) -> Mapping[str, Recovered]:
         """Remove these agents, and return them and their inboxes, each under its own id."""
         names = list(agent_ids)
-        return super().take([*filter(None, map(self._inbox_ids.get, names)), *names])
+        inboxes = [inbox for inbox in map(self._inbox_ids.get, names) if inbox is not None]
+        # Inboxes come first, because removing an agent drops its inbox.
+        return super().take([*inboxes, *names])
 
     def _keep(self, found: Recovered, size_bytes: int) -> None:
         if not is_inbox(found.agent_id):
             self._inbox_ids[found.agent_id] = inbox_id(found.agent_id, self._recovery.partitions)
         super()._keep(found, size_bytes)
 
-    def _drop(self, held: _Held) -> bool:
+    def _drop(self, held: _HeldAgent) -> bool:
         with self._lock:
             if not super()._drop(held):
                 return False
-            if inbox := self._held.get(self._inbox_ids.pop(held.agent.head.agent_id, "")):
+            inbox_name = self._inbox_ids.pop(held.agent.head.agent_id, None)
+            if inbox_name is not None and (inbox := self._held.get(inbox_name)) is not None:
                 super()._drop(inbox)
         return True
 
@@ -370,6 +453,6 @@ def copied(found: Recovered) -> Recovered:
 
 def _unknown_past(partition: int, next_offset: int) -> CausalPast:
     """The causal past of snapshots, transactions, and records that the follower has not seen. All
-    that is known of it is that it was acknowledged by now.
+    that is known about it is that it was acknowledged before this call.
     """
     return CausalPast({partition: next_offset}, suspended_clock(), frozenset({partition}))
