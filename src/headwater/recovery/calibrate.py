@@ -6,7 +6,6 @@ import logging
 import random
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -38,8 +37,9 @@ log = logging.getLogger("headwater.recovery")
 _SAMPLE = 64
 """The most agents that are recovered to measure the rates."""
 _CANDIDATES = 256
-"""The agents of which those are a sample, so that it has all sizes."""
+"""The most agents from which that sample is chosen, so that it covers all sizes."""
 _SAMPLED_FROM = 8192
+"""Candidates are drawn from this many agents at the start of a partition's list."""
 _BULK_BYTES = 32_000_000
 """The bytes that are recovered at once to measure the bulk rate."""
 
@@ -51,10 +51,9 @@ class _Candidate:
 
 
 class Predictor:
-    """Predicts recoveries by a :class:`Recovery`, and measures the rates when they are first
-    needed.
+    """Predicts how long a :class:`Recovery` takes, with rates that are measured on first use.
 
-    The rates are those of this object: if it does not follow the index, they include reading an
+    The rates are specific to that object: if it does not follow the index, they include reading an
     index partition. Thread-safe.
     """
 
@@ -68,7 +67,8 @@ class Predictor:
     def predict(self, agent_id: str) -> Prediction:
         """Predict the recovery of one agent.
 
-        Raises :class:`AgentNotFound` if neither index nor tail can have it.
+        Raises :class:`AgentNotFound` if the index lacks the agent and its partition has no unread
+        tail.
         """
         reading = self._reading_of(agent_id)
         return predict(agent_id, reading, self._known_rates(self._recovery.partition_of(agent_id)))
@@ -76,27 +76,25 @@ class Predictor:
     def fleet(self, entries: Iterable[IndexEntry] | None = None) -> FleetPrediction:
         """Predict the recovery of each agent of ``entries``, and of all at once.
 
-        None: all agents in the index, which lacks those that the compactor has not reached.
+        None means all agents in the index, which lacks the agents that the compactor has not
+        reached.
         """
         recovery = self._recovery
-        tails: dict[int, int] = {}
-        if entries is None:
-            entries = self._indexed(tails)
-        found = list(entries)
+        tails: dict[int, int] = {}  # the number of unread events, by partition
+        entries = list(self._indexed_entries(tails) if entries is None else entries)
         readings = []
-        for entry in found:
+        for entry in entries:
             partition = recovery.partition_of(entry.head.agent_id)
             if partition not in tails:
-                tails[partition] = recovery.unread(
-                    partition, recovery.lookup(partition, POSITION_KEY)[1]
-                )
+                _, position = recovery.lookup(partition, POSITION_KEY)
+                tails[partition] = recovery.unread(partition, position)
             readings.append(Reading.of(entry.snapshots, tails[partition]))
         rates = self._known_rates(0)
         agents = [
             predict(entry.head.agent_id, reading, rates)
-            for entry, reading in zip(found, readings, strict=True)
+            for entry, reading in zip(entries, readings, strict=True)
         ]
-        return predict_fleet(agents, readings, tails.values(), self._bulk_rates(found, tails))
+        return predict_fleet(agents, readings, tails.values(), self._bulk_rates(entries, tails))
 
     def calibrate(self, agent_ids: Iterable[str] | None = None, *, seconds: float = 1.0) -> Rates:
         """Measure the rates again: recover small and large agents of ``agent_ids`` (None: of all)
@@ -105,26 +103,31 @@ class Predictor:
         if agent_ids is None:
             candidates = list(self._candidates(0))
         else:
-            candidates = [_Candidate(each, self._reading_of(each)) for each in agent_ids]
-        rates = fit(list(self._measured(candidates, seconds)))
+            candidates = [
+                _Candidate(agent_id, self._reading_of(agent_id)) for agent_id in agent_ids
+            ]
+        rates = fit(list(self._measure(candidates, seconds)))
         with self._lock:
             self._rates = rates
         return rates
 
-    def _known_rates(self, near: int, seconds: float = 1.0) -> Rates:
+    def _known_rates(self, first_partition: int, seconds: float = 1.0) -> Rates:
+        """The rates, which the first call measures on agents from ``first_partition`` on."""
         with self._lock:
             if self._rates is None:
-                self._rates = fit(list(self._measured(list(self._candidates(near)), seconds)))
+                candidates = list(self._candidates(first_partition))
+                self._rates = fit(list(self._measure(candidates, seconds)))
             return self._rates
 
-    def _measured(
+    def _measure(
         self, candidates: Sequence[_Candidate], seconds: float
     ) -> Iterator[tuple[Reading, float]]:
+        """Recover candidates for about ``seconds``, and yield the reading and time of each."""
         deadline: float | None = None
         for candidate in _spread(candidates):
             started = self._clock()
             try:
-                found = self._recovery.recover_or_empty(candidate.agent_id)
+                recovered = self._recovery.recover_or_empty(candidate.agent_id)
             except HeadwaterError as error:
                 log.debug("agent %r not measured: %s", candidate.agent_id, error)
                 continue
@@ -133,19 +136,22 @@ class Predictor:
                 # The first one also connects, and does not count.
                 deadline = ended + seconds
             elif ended <= deadline:
-                # Of a tail that was read before, only newer events were read.
+                # The tail may have been cached, so count the events that were really read.
                 chain = candidate.reading
-                tail = max(0, found.records - chain.records)
+                tail = max(0, recovered.records - chain.records)
                 yield replace(chain, tail_records=tail), ended - started
             if ended > deadline:
                 return
 
-    def _candidates(self, near: int) -> Iterator[_Candidate]:
-        """Up to _CANDIDATES agents, beginning with partition ``near``."""
-        partitions, left = self._recovery.partitions, _CANDIDATES
+    def _candidates(self, first_partition: int) -> Iterator[_Candidate]:
+        """Yield up to ``_CANDIDATES`` random agents that have snapshots. This begins with
+        ``first_partition``, and reads further partitions until it has half that number.
+        """
+        partitions = self._recovery.partitions
+        left = _CANDIDATES
         for number in range(partitions):
-            partition = (near + number) % partitions
-            index = self._recovery.index_of(partition, self._some_keys(partition, left))
+            partition = (first_partition + number) % partitions
+            index = self._recovery.index_of(partition, self._sample_keys(partition, left))
             tail = self._recovery.unread(partition, index.next_offset)
             values = random.Random(partition).sample(
                 list(index.entries.values()), min(left, len(index.entries))
@@ -158,11 +164,12 @@ class Predictor:
             if left <= _CANDIDATES // 2:
                 return
 
-    def _some_keys(self, partition: int, count: int) -> list[bytes] | None:
+    def _sample_keys(self, partition: int, count: int) -> list[bytes] | None:
         """A sample of a partition's first agents; None if it has no lists."""
         with suppress(PagesOutdated):
-            if (found := self._recovery.lists(partition)) is not None:
-                keys = list(map(key_in, found[0].rows(EXISTING, limit=_SAMPLED_FROM)))
+            if (listed := self._recovery.lists(partition)) is not None:
+                lists, _ = listed
+                keys = [key_in(row) for row in lists.rows(EXISTING, limit=_SAMPLED_FROM)]
                 return random.Random(partition).sample(keys, min(count, len(keys)))
         return None
 
@@ -170,11 +177,15 @@ class Predictor:
         partition = self._recovery.partition_of(agent_id)
         entry, start = self._recovery.lookup(partition, agent_id.encode())
         tail = self._recovery.unread(partition, start)
-        if not tail and (entry is None or not entry.head.exists):
+        is_indexed = entry is not None and entry.head.exists
+        if not is_indexed and not tail:  # otherwise the tail may have the agent
             raise AgentNotFound(f"agent {agent_id!r} is not in the log, or was deleted")
         return Reading.of(entry.snapshots if entry is not None else (), tail)
 
-    def _indexed(self, tails: dict[int, int]) -> Iterator[IndexEntry]:
+    def _indexed_entries(self, tails: dict[int, int]) -> Iterator[IndexEntry]:
+        """Yield the entry of every existing agent, and store each partition's tail length in
+        ``tails``.
+        """
         for partition in range(self._recovery.partitions):
             index: IndexPartition = self._recovery.index(partition)
             tails[partition] = self._recovery.unread(partition, index.next_offset)
@@ -190,31 +201,41 @@ class Predictor:
             return self._bulk
 
     def _measure_bulk(self, entries: Sequence[IndexEntry], tails: dict[int, int]) -> Rates:
-        """The typical rates, scaled by the time that some agents of one partition take at once."""
+        """The typical bulk rates, scaled by the time of a real bulk recovery. That recovers some
+        agents of the partition that has the most.
+        """
         recovery = self._recovery
-        shares: dict[int, list[IndexEntry]] = {}
+        by_partition: dict[int, list[IndexEntry]] = {}
         for entry in entries:
             if entry.snapshots:
-                shares.setdefault(recovery.partition_of(entry.head.agent_id), []).append(entry)
-        if not shares:
+                partition = recovery.partition_of(entry.head.agent_id)
+                by_partition.setdefault(partition, []).append(entry)
+        if not by_partition:
             return TYPICAL_BULK
-        partition, share = max(shares.items(), key=lambda item: len(item[1]))
-        chosen = list(_newest_chains(share))
+        partition = max(by_partition, key=lambda number: len(by_partition[number]))
+        chosen = list(_newest_chains(by_partition[partition]))
         expected = bulk_seconds(
             [Reading.of(entry.snapshots) for entry in chosen], [tails[partition]], TYPICAL_BULK
         )
         keys = {entry.head.agent_id.encode() for entry in chosen}
-        deque(recover_partition(recovery, partition, keys), maxlen=0)  # connects: does not count
+
+        def recover_all() -> None:
+            for _ in recover_partition(recovery, partition, keys):
+                pass
+
+        recover_all()  # the first run also connects, so it is not timed
         started = self._clock()
-        deque(recover_partition(recovery, partition, keys), maxlen=0)
+        recover_all()
         return TYPICAL_BULK.scaled((self._clock() - started) / expected)
 
 
 def _spread(candidates: Sequence[_Candidate]) -> list[_Candidate]:
-    """Up to _SAMPLE candidates, evenly spread over the predicted times and shuffled, so that any
-    first part of them is spread, too. The first comes twice, see :meth:`Predictor._measured`.
+    """Up to ``_SAMPLE`` candidates, evenly spread over the predicted times.
+
+    They are shuffled, so that a measurement that ends early still covers all sizes. The first one
+    comes twice, because :meth:`Predictor._measure` does not count the first recovery.
     """
-    ordered = sorted(candidates, key=lambda each: TYPICAL.seconds(each.reading))
+    ordered = sorted(candidates, key=lambda candidate: TYPICAL.seconds(candidate.reading))
     count = min(_SAMPLE, len(ordered))
     if not count:
         return []
@@ -225,11 +246,12 @@ def _spread(candidates: Sequence[_Candidate]) -> list[_Candidate]:
 
 
 def _newest_chains(entries: Sequence[IndexEntry]) -> Iterator[IndexEntry]:
-    """The agents with the newest chains, up to _BULK_BYTES in total: their records are neighbours,
-    as in a recovery of all agents, and few others lie between them.
+    """The agents with the newest chains, up to ``_BULK_BYTES`` in total.
+
+    Their records lie close together with few others between them, as in a recovery of all agents.
     """
     left = _BULK_BYTES
-    for entry in sorted(entries, key=lambda each: each.snapshots[0].offset, reverse=True):
+    for entry in sorted(entries, key=lambda entry: entry.snapshots[0].offset, reverse=True):
         if left <= 0:
             return
         left -= Reading.of(entry.snapshots).size_bytes

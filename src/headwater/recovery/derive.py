@@ -68,26 +68,29 @@ class Derivations:
     """
 
     def __init__(self) -> None:
-        self._ours: dict[str, Derivation] = {}
+        self._local: dict[str, Derivation] = {}
+        """The derivations that this process has declared. They override installed ones."""
 
     @property
     def _declared(self) -> dict[str, Derivation]:
-        return self._installed | self._ours
+        return self._installed | self._local
 
     @cached_property
     def _installed(self) -> dict[str, Derivation]:
-        found: dict[str, Derivation] = {}
-        for name, made in installed_plugins(ENTRY_POINTS):
-            derivations = list(made) if isinstance(made, Iterable) else [made]
-            for each in derivations:
-                if not isinstance(each, Derivation):
-                    raise ConfigError(f"{name}: {describe(each)} is not a Derivation")
-                _check(each)
-                if each.agent_id in found:
-                    raise ConfigError(f"{name}: agent {each.agent_id!r} has another derivation")
-                found[each.agent_id] = each
-        _order(found)
-        return found
+        installed: dict[str, Derivation] = {}
+        for name, provided in installed_plugins(ENTRY_POINTS):
+            derivations = list(provided) if isinstance(provided, Iterable) else [provided]
+            for derivation in derivations:
+                if not isinstance(derivation, Derivation):
+                    raise ConfigError(f"{name}: {describe(derivation)} is not a Derivation")
+                _check(derivation)
+                if derivation.agent_id in installed:
+                    raise ConfigError(
+                        f"{name}: agent {derivation.agent_id!r} has another derivation"
+                    )
+                installed[derivation.agent_id] = derivation
+        _topological_order(installed)  # raises for a cycle
+        return installed
 
     def declare(self, derivation: Derivation) -> None:
         """Add a derivation, or replace the agent's earlier one.
@@ -95,8 +98,9 @@ class Derivations:
         Raises :class:`ConfigError` if it names no dependency, or would close a cycle.
         """
         _check(derivation)
-        _order({**self._declared, derivation.agent_id: derivation})
-        self._ours[derivation.agent_id] = derivation
+        declared = {**self._declared, derivation.agent_id: derivation}
+        _topological_order(declared)  # raises for a cycle
+        self._local[derivation.agent_id] = derivation
 
     def get(self, agent_id: str) -> Derivation | None:
         """An agent's derivation, if it has one."""
@@ -107,13 +111,14 @@ class Derivations:
         first.
         """
         declared = self._declared
-        order = [declared[name] for name in _order(declared) if name in declared]
+        order = [declared[name] for name in _topological_order(declared) if name in declared]
         if agent_ids is None:
             return order
         wanted = set(agent_ids)
         unknown = sorted(wanted - declared.keys())
         if unknown:
             raise ConfigError(f"no derivation is declared for {', '.join(unknown)}")
+        # Dependents come first here, so one pass also finds the indirect dependencies.
         for derivation in reversed(order):
             if derivation.agent_id in wanted:
                 wanted.update(derivation.agents)
@@ -129,18 +134,21 @@ def _check(derivation: Derivation) -> None:
         )
 
 
-def _order(declared: Mapping[str, Derivation]) -> Sequence[str]:
+def _topological_order(declared: Mapping[str, Derivation]) -> Sequence[str]:
+    """All agent ids, dependencies first. Raises :class:`ConfigError` for a cycle."""
     graph = {name: derivation.agents for name, derivation in declared.items()}
     try:
         return tuple(TopologicalSorter(graph).static_order())
     except CycleError as error:
-        circle = " -> ".join(reversed(error.args[1]))
-        raise ConfigError(f"the dependencies of states have a cycle: {circle}") from error
+        _, agent_ids = error.args
+        cycle = " -> ".join(reversed(agent_ids))
+        raise ConfigError(f"the dependencies of states have a cycle: {cycle}") from error
 
 
 def source_topics() -> list[str]:
     """The topics from which states derive, by the declarations of installed packages."""
-    return sorted({topic for each in Derivations().ordered() for topic in each.topics})
+    derivations = Derivations().ordered()
+    return sorted({topic for derivation in derivations for topic in derivation.topics})
 
 
 class TopicRecords:
@@ -170,7 +178,7 @@ class TopicRecords:
         timeout_s = self._config.read_timeout.total_seconds()
         with mapped(f"asking for the partitions of {self._topic}"):
             metadata = clients.admin(self._config).list_topics(self._topic, timeout=timeout_s)
-        found = sorted(metadata.topics[self._topic].partitions)
-        if not found:
+        partitions = sorted(metadata.topics[self._topic].partitions)
+        if not partitions:
             raise ConfigError(f"topic {self._topic!r}, from which a state derives, does not exist")
-        return found
+        return partitions

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from headwater.kafka.consume.reader import ReaderPool
 
 COUNTS = ("repeats", "stale", "conflicts", "dead_letters")
-_NEW_TOPICS = (
+_LOST_EVENTS_ADVICE = (
     "if the index was truncated, or the backup has these events, stop all processes and run "
     "`headwater rebuild`. If that reports them as missing, "
     "their changes are lost. Stop all agents, run `headwater backup once --to URL`, set another "
@@ -23,16 +23,17 @@ _NEW_TOPICS = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PartitionState:
-    """How far the compactor is in one partition of events: its ``position``, the ``lag`` in
-    records, and how many records of each kind it refused. ``blocked_by`` is the problem that stops
-    the compactor there, if there is one, and ``advice`` what to do about it.
-    """
+    """How far the compactor is in one partition of events."""
 
     partition: int
     position: int
     lag: int
+    """The number of records after ``position``."""
     blocked_by: str | None = None
+    """The problem that stops the compactor here, if there is one."""
     advice: str = ""
+    """What to do about that problem."""
+    # The numbers of records that the compactor has refused, by reason.
     repeats: int = 0
     stale: int = 0
     conflicts: int = 0
@@ -52,17 +53,21 @@ def partition_states(config: Config, partitions: int) -> list[PartitionState]:
 
 
 def truncated_tables(config: Config, partitions: int) -> list[str]:
-    """The partitions of the changelog tables that do not begin at offset 0. Compaction does not
-    move their start, and neither does Headwater.
+    """The partitions of the changelog tables that do not begin at offset 0.
+
+    Neither compaction nor Headwater moves the start of these topics, so something else has
+    truncated them.
     """
     from headwater.kafka.consume.offset_survey import OffsetSurvey
     from headwater.kafka.topics.guard import TABLES
 
-    survey, found = OffsetSurvey(config, soon_s=None), list[str]()
+    survey = OffsetSurvey(config, soon_s=None)
+    truncated: list[str] = []
     for name in TABLES:
         starts = survey.firsts(name, range(partitions))
-        found += (f"{config.topic(name)}[{p}]" for p in range(partitions) if starts[p])
-    return found
+        topic = config.topic(name)
+        truncated += [f"{topic}[{number}]" for number in range(partitions) if starts[number]]
+    return truncated
 
 
 def _partition_state(scans: ReaderPool, points: ReaderPool, number: int) -> PartitionState:
@@ -73,7 +78,7 @@ def _partition_state(scans: ReaderPool, points: ReaderPool, number: int) -> Part
     problem, advice = None, ""
     if position < first:
         problem = f"events up to offset {first - 1} were deleted before the compactor read them"
-        advice = _NEW_TOPICS
+        advice = _LOST_EVENTS_ADVICE
     elif lag and (problem := _problem_of(points, number, position, skips)) is not None:
         advice = (
             "upgrade the compactor; if no release can read that record: "
@@ -96,14 +101,20 @@ def _read_position(readers: ReaderPool, number: int) -> tuple[dict[str, Any], se
     from headwater.recovery.index import read_newest
     from headwater.wire import codec
 
-    found = read_newest(readers, number)
-    position = found.pop(POSITION_KEY, None)
-    skips = {decode_skip(v).digest for k, v in found.items() if k.startswith(SKIP_KEY) and v}
-    return {} if position is None else codec("Position").decode(position), skips
+    newest = read_newest(readers, number)
+    position = newest.pop(POSITION_KEY, None)
+    skips = {
+        decode_skip(value).digest
+        for key, value in newest.items()
+        if key.startswith(SKIP_KEY) and value
+    }
+    if position is None:
+        return {}, skips
+    return codec("Position").decode(position), skips
 
 
 def _problem_of(readers: ReaderPool, number: int, offset: int, skips: set[bytes]) -> str | None:
-    """Why no compactor of this release can read a record; None if one can."""
+    """Why the record at ``offset`` stops a compactor of this release; None if it does not."""
     from headwater.log.records import parse
 
     message = readers.topic("events").get(number, offset)

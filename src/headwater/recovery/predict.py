@@ -6,6 +6,7 @@ the partition's tail, other agents' included. The four rates are fitted to measu
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import astuple, dataclass
 from datetime import timedelta
@@ -19,17 +20,20 @@ CHUNK_BYTES = 900_000
 """Larger payloads are stored in several records."""
 
 _PARTITION_AGENTS = 100
-"""Reading a partition takes as long as the fixed part of so many agents."""
+"""Reading a partition takes as long as the fixed part of this many agents."""
 _PRIOR_WEIGHT = 1e-4
-_LEAST = 1e-3
-_SWEEPS = 1000
-_CLOSE = 1e-10
+"""The weight of the prior rates in a fit, where one measured recovery has the weight 1."""
+_MIN_FACTOR = 1e-3
+"""The smallest factor by which a fit may multiply a prior rate."""
+# The coordinate descent ends after this many sweeps, or once no factor moves by the tolerance.
+_MAX_SWEEPS = 1000
+_TOLERANCE = 1e-10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reading:
     """What the recovery of an agent reads: snapshot records, their bytes, and the events in its
-    partition after the compactor's position, without those that the client has kept.
+    partition after the compactor's position. Events that the client has cached do not count.
     """
 
     records: int
@@ -49,12 +53,16 @@ class Reading:
 
 def records_of(size_bytes: int) -> int:
     """The number of records of a snapshot with that payload, chunks included."""
-    return 1 if size_bytes <= CHUNK_BYTES else 1 - -size_bytes // CHUNK_BYTES
+    if size_bytes <= CHUNK_BYTES:
+        return 1
+    return 1 + math.ceil(size_bytes / CHUNK_BYTES)  # the snapshot's own record, and its chunks
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rates:
-    """Seconds for each recovery, snapshot record, byte, and event in the tail. None is negative."""
+    """The seconds that each recovery, snapshot record, byte, and event in the tail takes. No rate
+    is negative.
+    """
 
     fixed_s: float
     record_s: float
@@ -120,7 +128,7 @@ class FleetPrediction:
     @property
     def longest(self) -> Prediction | None:
         """The agent with the longest recovery; None if there are no agents."""
-        return max(self.agents, key=lambda each: each.seconds, default=None)
+        return max(self.agents, key=lambda agent: agent.seconds, default=None)
 
 
 def predict(agent_id: str, reading: Reading, rates: Rates) -> Prediction:
@@ -137,20 +145,28 @@ def predict(agent_id: str, reading: Reading, rates: Rates) -> Prediction:
 def predict_fleet(
     agents: Sequence[Prediction], readings: Iterable[Reading], tails: Iterable[int], bulk: Rates
 ) -> FleetPrediction:
-    """The prediction for a fleet, from each agent's and the tails of its partitions."""
-    read, behind = list(readings), list(tails)
+    """The prediction for a fleet, from the predictions and readings of its agents, and the length
+    of the tail in each of its partitions.
+    """
+    readings, tails = list(readings), list(tails)
     return FleetPrediction(
         agents=tuple(agents),
-        records=sum(r.records for r in read) + sum(behind),
-        size_bytes=sum(r.size_bytes for r in read),
-        seconds=bulk_seconds(read, behind, bulk),
+        records=sum(reading.records for reading in readings) + sum(tails),
+        size_bytes=sum(reading.size_bytes for reading in readings),
+        seconds=bulk_seconds(readings, tails, bulk),
     )
 
 
 def bulk_seconds(readings: Iterable[Reading], tails: Sequence[int], bulk: Rates) -> float:
     """The predicted time of recovering many agents at once from partitions with these tails."""
-    each = sum(bulk.seconds(Reading(records=r.records, size_bytes=r.size_bytes)) for r in readings)
-    return each + bulk.tail_record_s * sum(tails) + bulk.fixed_s * _PARTITION_AGENTS * len(tails)
+    # A tail is read once for its partition, and not for each agent.
+    agents_s = sum(
+        bulk.seconds(Reading(records=reading.records, size_bytes=reading.size_bytes))
+        for reading in readings
+    )
+    tails_s = bulk.tail_record_s * sum(tails)
+    partitions_s = bulk.fixed_s * _PARTITION_AGENTS * len(tails)
+    return agents_s + tails_s + partitions_s
 
 
 def fit(measured: Sequence[tuple[Reading, float]], prior: Rates = TYPICAL) -> Rates:
@@ -161,40 +177,49 @@ def fit(measured: Sequence[tuple[Reading, float]], prior: Rates = TYPICAL) -> Ra
     rates which the sample does not determine stay near it. Finally scales all rates so that half of
     the recoveries took longer than predicted, because relative errors favour fast ones.
     """
-    known = [(reading, seconds) for reading, seconds in measured if seconds > 0]
-    if not known:
+    usable = [(reading, seconds) for reading, seconds in measured if seconds > 0]
+    if not usable:
         return prior
-    base = astuple(prior)
+    prior_rates = astuple(prior)
+    # One row for each recovery: each part of the prior prediction, as a share of the measured time.
     rows = [
-        [rate * amount / seconds for rate, amount in zip(base, _amounts(reading), strict=True)]
-        for reading, seconds in known
+        [
+            rate * amount / seconds
+            for rate, amount in zip(prior_rates, _amounts(reading), strict=True)
+        ]
+        for reading, seconds in usable
     ]
-    factors = _nonnegative(rows)
-    rates = _rates(rate * factor for rate, factor in zip(base, factors, strict=True))
+    factors = _fit_factors(rows)
+    rates = _rates(rate * factor for rate, factor in zip(prior_rates, factors, strict=True))
     # No rate is 0, so no prediction is 0 either.
-    return rates.scaled(median(seconds / rates.seconds(reading) for reading, seconds in known))
+    return rates.scaled(median(seconds / rates.seconds(reading) for reading, seconds in usable))
 
 
 def _amounts(reading: Reading) -> tuple[float, ...]:
     return 1.0, reading.records, reading.size_bytes, reading.tail_records
 
 
-def _nonnegative(rows: Sequence[Sequence[float]]) -> list[float]:
-    """The factors x, none below _LEAST, that minimise |rows x - 1|^2 + weight |x - 1|^2."""
+def _fit_factors(rows: Sequence[Sequence[float]]) -> list[float]:
+    """The factors x that minimise ``|rows x - 1|^2 + _PRIOR_WEIGHT |x - 1|^2``, each at least
+    ``_MIN_FACTOR``.
+    """
+    # The normal equations are (gram + _PRIOR_WEIGHT I) x = targets.
     columns = list(zip(*rows, strict=True))
-    products = [
-        [sum(a * b for a, b in zip(one, other, strict=True)) for other in columns]
-        for one in columns
-    ]
-    wanted = [sum(column) + _PRIOR_WEIGHT for column in columns]
+    gram = [[_dot(column, other) for other in columns] for column in columns]
+    targets = [sum(column) + _PRIOR_WEIGHT for column in columns]
     factors = [1.0] * len(columns)
-    for _ in range(_SWEEPS):
-        moved = 0.0
-        for j, row in enumerate(products):
+    for _ in range(_MAX_SWEEPS):
+        largest_move = 0.0
+        for j, row in enumerate(gram):
+            # Solve equation j for factor j, with the other factors fixed.
             others = sum(row[k] * factors[k] for k in range(len(row)) if k != j)
-            value = max(_LEAST, (wanted[j] - others) / (row[j] + _PRIOR_WEIGHT))
-            moved = max(moved, abs(value - factors[j]))
+            value = max(_MIN_FACTOR, (targets[j] - others) / (row[j] + _PRIOR_WEIGHT))
+            largest_move = max(largest_move, abs(value - factors[j]))
             factors[j] = value
-        if moved < _CLOSE:
+        if largest_move < _TOLERANCE:
             break
     return factors
+
+
+def _dot(left: Sequence[float], right: Sequence[float]) -> float:
+    return sum(a * b for a, b in zip(left, right, strict=True))
