@@ -1,8 +1,9 @@
 """Reads of many agents at once, which scan each topic partition once, in order.
 
-:func:`recover_many` and :func:`look_many` recover states. The other readers return only heads or
-life entries, for which the index and the tail are enough. A *portion* is the agents of one
-partition whose snapshots have arrived, so that they can be verified while more are fetched.
+:func:`recover_many`, :func:`look_many` and :func:`recover_partition` recover states, from the
+snapshots that :func:`read_chains` fetches. The other readers return only heads or life entries, for
+which the index and the tail are enough. A *portion* is the agents of one partition whose snapshots
+have arrived, so that they can be verified while more are fetched.
 """
 
 from __future__ import annotations

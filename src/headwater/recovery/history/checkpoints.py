@@ -224,28 +224,24 @@ class _AgentCheckpoints:
             self.checkpoints[checkpoint_id] = value
 
     def take_event(self, change: StateChange) -> None:
-        """Apply an event after the compactor's position."""
+        """Apply an event after the compactor's position. The steps are inlined for speed."""
         if change.kind not in OUTSIDE:  # a barrier is never admitted, but may carry a note
             if admit(self.head, change) is not Admission.ADMITTED:
                 return
-            self._advance(change)
+            self.head = advance(self.head, change)
+            # A DELETE leaves a mark that keeps the policy. A repeated one passes on the policy that
+            # the earlier one has kept.
+            if change.kind == "DELETE" and (earlier := self.deletion()) is not None:
+                self.policy = earlier.returning_policy(self.head.version - 1, self.policy)
+            if (marked := deletion_mark(self.head, change, self.policy)) is not None:
+                self.checkpoints[marked.checkpoint_id] = marked
+
         if change.kind == "DELETE":
             self.policy = b""
         elif (own := read_policy(change)) is not None:
             self.policy = merge_own_policy(self.policy, own.policy, own.names)
-        self._take_note(change)
 
-    def _advance(self, change: StateChange) -> None:
-        """Move the head past an admitted record. A DELETE leaves a mark that keeps the policy."""
-        self.head = advance(self.head, change)
-        if change.kind == "DELETE" and (earlier := self.deletion()) is not None:
-            # A repeated deletion passes on the policy that the earlier one has kept.
-            self.policy = earlier.returning_policy(self.head.version - 1, self.policy)
-        if (marked := deletion_mark(self.head, change, self.policy)) is not None:
-            self.checkpoints[marked.checkpoint_id] = marked
-
-    def _take_note(self, change: StateChange) -> None:
-        """Make or delete a checkpoint, if the record has a note that says so."""
+        # A note in the record makes or deletes a checkpoint.
         note = read_note(change)
         if note is None or not self.head.exists:
             return
