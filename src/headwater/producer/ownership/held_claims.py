@@ -24,33 +24,35 @@ from headwater.recovery.recover import HeadsOnly
 
 log = logging.getLogger("headwater.release")
 
-_FIRST_S, _LONGEST_S = 0.05, 5.0
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.05, 5.0
 _REPORTED = 500
 """The most agents in a client's heartbeat."""
 _RESTART = Restart(longest_s=0.5)
-"""Soon, since other agents wait. The agents that failed have a back-off of their own."""
+"""The thread restarts soon, since other agents wait. Each failed agent has its own back-off."""
 
 
 @dataclass(slots=True)
-class _Unused:
-    """An agent with claims that no session uses. ``recovered`` is the agent as it was last read.
-    ``late``: a claim whose acknowledgement was lost may arrive in the log until ``until_s``.
-    """
+class _UnusedClaims:
+    """The claims of one agent that no session uses."""
 
     nonces: set[bytes] = field(default_factory=set)
     recovered: Recovered | None = None
+    """The agent as it was last read."""
     late: bool = False
-    until_s: float = 0.0
-    next_s: float = 0.0
+    """Whether a claim whose acknowledgement was lost may still arrive in the log."""
+    late_until_s: float = 0.0
+    """When such a claim can no longer arrive."""
+    next_attempt_s: float = 0.0
     attempts: int = 0
 
 
 class Claims:
-    """The claims that this process has made, by nonce. Safe for any thread.
+    """The claims that this process has made, by nonce. Thread-safe.
 
-    A claim is *live* from before it is written until its session ends. While it is, nothing else in
-    this process takes the agent. A thread releases the agents of ended claims, and retries until
-    the log confirms it: otherwise no other process could claim them while this one's lease holds.
+    A claim is *live* from before it is written until its session ends. During that time, nothing
+    else in this process takes the agent. A thread releases the agents of ended claims, and retries
+    until the log confirms the release. Otherwise no other process could claim them while this
+    process's lease holds.
     """
 
     def __init__(self, config: Config, partitions: int, lease: Lease) -> None:
@@ -59,11 +61,15 @@ class Claims:
         self._lease = lease
         self._live: dict[bytes, AgentReport] = {}
         self._reported_through = ""
-        # Its put() may be called by destructors, at any instruction of any thread.
-        self._given_up: queue.SimpleQueue[tuple[str, _Unused] | None] = queue.SimpleQueue()
-        self._left: dict[str, _Unused] = {}
+        """The next heartbeat lists the agents whose ids sort after this one."""
+        # A SimpleQueue, because destructors call its put(), at any instruction of any thread.
+        self._given_up: queue.SimpleQueue[tuple[str, _UnusedClaims] | None] = queue.SimpleQueue()
+        """Hands claims to the thread, with their agent's id. None asks the thread to end."""
+        self._unreleased: dict[str, _UnusedClaims] = {}
+        """By agent id. Only the thread uses this."""
         self._lock = threading.Lock()
         self._heads: HeadsOnly | None = None
+        """The thread's reader while it reads, so that :meth:`close` can interrupt it."""
         self._loops = LoopThreads()
         self._is_closing = False
 
@@ -88,11 +94,13 @@ class Claims:
         """
         if not detailed:
             return {}
-        live = {each.agent_id: each for each in list(self._live.values())}
+        reports = list(self._live.values())  # a copy, since other threads change the claims
+        live = {report.agent_id: report for report in reports}
         after = self._reported_through
-        left = sorted(agent_id for agent_id in live if agent_id > after)
-        listed = left[:_REPORTED]
-        self._reported_through = listed[-1] if len(listed) < len(left) else ""
+        remaining = sorted(agent_id for agent_id in live if agent_id > after)
+        listed = remaining[:_REPORTED]
+        has_more = len(listed) < len(remaining)
+        self._reported_through = listed[-1] if has_more else ""
         return {
             "agents_complete": True,
             "agents_after": after,
@@ -109,9 +117,11 @@ class Claims:
         late: bool = False,
     ) -> None:
         """Release an agent in the background, because no session will use these claims.
-        ``recovered`` is the agent as it was last read; the caller must not use it any more.
+
+        ``recovered`` is the agent as it was last read. The caller must not use it any more.
+        ``late`` says that a claim may not have reached the log yet.
         """
-        unused = _Unused(set(nonces), recovered, late)
+        unused = _UnusedClaims(set(nonces), recovered, late)
         self._given_up.put((agent_id, unused))
         self.discard(*unused.nonces)
 
@@ -121,81 +131,102 @@ class Claims:
         self._loops.join(timeout_s)  # before the stop, which could prevent the last attempt
         self._loops.stop(0.0)
         if (heads := self._heads) is not None:
-            heads.close()  # which shortens a read that gets no answer
+            heads.close()  # cuts a read short that gets no answer
 
     def _run(self, _: threading.Event) -> None:
+        """The thread's loop. When the connection closes, every agent gets one last attempt."""
         while not self._is_closing:
-            self._is_closing = closing = self._take()
+            self._is_closing = self._await_work()
             now_s = time.monotonic()
-            due = {name: e for name, e in self._left.items() if closing or e.next_s <= now_s}
-            for each in due.values():
-                each.attempts += 1
-                each.next_s = now_s + back_off(each.attempts, _FIRST_S, _LONGEST_S)
+            due = {
+                agent_id: unused
+                for agent_id, unused in self._unreleased.items()
+                if self._is_closing or unused.next_attempt_s <= now_s
+            }
+            for unused in due.values():
+                unused.attempts += 1
+                pause_s = back_off(unused.attempts, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+                unused.next_attempt_s = now_s + pause_s
             self._release(due)
 
-    def _take(self) -> bool:
-        """Wait until there is something to do; whether the connection is being closed."""
-        due_s = min((each.next_s for each in self._left.values()), default=None)
+    def _await_work(self) -> bool:
+        """Wait until an attempt is due or claims are given up, and collect those claims. Returns
+        whether the connection is being closed.
+        """
+        due_s = min((unused.next_attempt_s for unused in self._unreleased.values()), default=None)
         timeout_s = None if due_s is None else max(0.0, due_s - time.monotonic())
         with suppress(queue.Empty):
-            while (given := self._given_up.get(timeout=timeout_s)) is not None:
-                agent_id, unused = given
-                if (known := self._left.get(agent_id)) is not None:
-                    unused.nonces |= known.nonces
-                    unused.late |= known.late
+            while (item := self._given_up.get(timeout=timeout_s)) is not None:
+                agent_id, unused = item
+                if (earlier := self._unreleased.get(agent_id)) is not None:
+                    unused.nonces |= earlier.nonces
+                    unused.late |= earlier.late
                 self._expect_late(unused)
-                self._left[agent_id] = unused
-                timeout_s = 0.0
+                self._unreleased[agent_id] = unused
+                timeout_s = 0.0  # empty the queue without waiting again
             return True
         return False
 
-    def _expect_late(self, unused: _Unused) -> None:
+    def _expect_late(self, unused: _UnusedClaims) -> None:
         # A claim arrives before its producer gives up on it, or soon after.
-        unused.until_s = time.monotonic() + 2 * self._config.send_timeout.total_seconds()
+        unused.late_until_s = time.monotonic() + 2 * self._config.send_timeout.total_seconds()
 
-    def _release(self, due: Mapping[str, _Unused]) -> None:
+    def _release(self, due: Mapping[str, _UnusedClaims]) -> None:
         """Read the heads of these agents, and release the agents that unused claims own."""
         if not due:
             return
         heads = self._heads = HeadsOnly(self._config, self._partitions)
         try:
-            parts = [[key.decode() for key in keys or ()] for _, keys in heads.by_partition(due)]
-            # One that cannot be read takes a whole timeout, so it comes last.
-            for names in sorted(parts, key=lambda names: min(due[name].attempts for name in names)):
+            partitions = []
+            for _, keys in heads.by_partition(due):
+                agent_ids = [key.decode() for key in keys or ()]
+                partitions.append({agent_id: due[agent_id] for agent_id in agent_ids})
+            # A partition that cannot be read takes a whole timeout, so it comes last.
+            partitions.sort(key=lambda agents: min(unused.attempts for unused in agents.values()))
+            for agents in partitions:
                 if self._loops.stopping.is_set():
                     return
-                self._release_in(heads, {name: due[name] for name in names})
+                self._release_in(heads, agents)
         finally:
             self._heads = None
             heads.close()
 
-    def _release_in(self, heads: HeadsOnly, due: Mapping[str, _Unused]) -> None:
+    def _release_in(self, heads: HeadsOnly, due: Mapping[str, _UnusedClaims]) -> None:
         """:meth:`_release` for the agents of one partition."""
         try:
-            known = [
-                each.recovered or heads.recover_or_empty(agent_id) for agent_id, each in due.items()
+            behind = [
+                unused.recovered or heads.recover_or_empty(agent_id)
+                for agent_id, unused in due.items()
             ]
-            for group in heads.advance_many(known):
-                self._release_owned({r.agent_id: r for r in group}, due)
+            for group in heads.advance_many(behind):
+                self._release_owned({recovered.agent_id: recovered for recovered in group}, due)
         except HeadwaterError as error:
             log.debug("%d agents are not released yet: %s", len(due), error)
-            for each in due.values():
-                self._expect_late(each)
+            for unused in due.values():
+                self._expect_late(unused)
 
-    def _release_owned(self, found: Mapping[str, Recovered], due: Mapping[str, _Unused]) -> None:
-        owned = []
-        for agent_id, recovered in found.items():
-            each = due[agent_id]
-            each.recovered = recovered
-            if recovered.head.nonce in each.nonces:
-                owned.append(self._record(recovered))
-                each.late = False  # it has arrived; the next look sees whether the release counts
-            elif not each.late or time.monotonic() > each.until_s:
-                del self._left[agent_id]
-        self._lease.send_claims(owned)
+    def _release_owned(
+        self, agents: Mapping[str, Recovered], due: Mapping[str, _UnusedClaims]
+    ) -> None:
+        """Send a RELEASE for each agent that an unused claim owns. Forget each other agent, unless
+        a late claim may still arrive.
+        """
+        releases = []
+        for agent_id, recovered in agents.items():
+            unused = due[agent_id]
+            unused.recovered = recovered
+            if recovered.head.nonce in unused.nonces:
+                releases.append(self._record(recovered))
+                # The claim has arrived. The next attempt checks whether the release was admitted.
+                unused.late = False
+            elif not unused.late or time.monotonic() > unused.late_until_s:
+                del self._unreleased[agent_id]
+        self._lease.send_claims(releases)
 
     def _record(self, recovered: Recovered) -> tuple[int, bytes, bytes]:
-        """Partition, key and value of a RELEASE. It extends this head, so ends no later claim."""
+        """The partition, key and value of a RELEASE. The record extends this head, so it cannot end
+        a later claim.
+        """
         head = recovered.head
         log.info("agent %s: releasing it, no session here uses it", head.agent_id)
         encoder = Encoder(

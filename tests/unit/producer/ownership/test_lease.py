@@ -87,7 +87,7 @@ def test_it_is_strained_by_a_slow_answer_and_by_none() -> None:
     lease.round_trip_s = 0.16
     assert lease.strained
     lease.round_trip_s = 0.01
-    lease._waiting.append(clock.now_s)
+    lease._in_flight_s.append(clock.now_s)
     assert not lease.strained
     clock.now_s += 0.16
     assert lease.strained
