@@ -1,6 +1,7 @@
 """Appends messages to an inbox by compare-and-set, and reads each record back.
 
-A record extends one head, so it counts once at most, and never after a later one of its sender.
+A record extends one particular head. So it is admitted at most once, and never after a later record
+of the same sender.
 """
 
 from __future__ import annotations
@@ -85,23 +86,31 @@ from headwater.state.runtime.lifecycle import cancel_reason
 log = logging.getLogger("headwater.inbox")
 
 _TRIM_MESSAGES, _TRIM_BYTES = 32, 256 << 10
-"""Each time an inbox has grown by so much, its sender reads which messages were taken."""
-_HELD_MS, _HELD_BYTES = 60_000, 100
-"""While old keys are held, a sender reads the agent so often; and its memory for each held key."""
+"""Each time an inbox has grown by this much, its sender reads which messages were taken."""
+_HELD_KEYS_CHECK_MS = 60_000
+"""While an agent holds old keys, a sender reads the agent at this interval."""
+_HELD_KEY_BYTES = 100
+"""The memory that a writer is taken to need for each held key."""
 _BATCH_BYTES = 512 << 10
+"""The payloads in one record, unless its first parcel alone is larger."""
 _SKIPPED_AT_ONCE = 2000
+"""The most records that one attempt sends to raise the version of an inbox."""
 
 
 class _Parcel(NamedTuple):
-    """Letters that go into one record, so that none is stored without those before it."""
+    """One caller's letters. They go into one record, so none is stored without the earlier ones."""
 
     letters: Sequence[Letter]
     limits: InboxLimits | None
+    """None if the letters are stored even in a full inbox."""
     life: int | None
+    """A version of the agent. The parcel is refused if the agent was deleted after it."""
     asks_run: bool = False
+    """Whether the letters reopen a finished agent."""
     released: Collection[int] = ()
+    """The ids of messages whose keys count as unused."""
     needs_reader: bool = False
-    """Whether it is refused if the agent can never read it."""
+    """Whether the parcel is refused if the agent can never read it."""
     screens_name: bool = False
     """Whether `MayNeedId` applies. The parcel then has one letter, and ``needs_reader``."""
 
@@ -110,28 +119,50 @@ _Outgoing = QueuedWrite[_Parcel]
 _Outcomes = dict[_Outgoing, InboxReceipt | HeadwaterError]
 
 
+class _InboxPlan(NamedTuple):
+    """What a batch would do to the inbox, as far as the inbox was read."""
+
+    change: InboxChange
+    outcomes: _Outcomes
+    """They hold only if the change is admitted."""
+    should_trim: bool
+    """Whether the agent should be read first, so that the change removes more messages and keys."""
+
+
+class _LifeStart(NamedTuple):
+    """Where the life began to which an inbox belongs."""
+
+    inbox_step: int
+    """The inbox's ``step``: the agent's version when the inbox was created. -1 without an inbox."""
+    deleted_version: int
+    """The version of the agent's last deletion; 0 if there was none."""
+
+
 def portions(letters: Sequence[Letter]) -> Iterator[Sequence[Letter]]:
     """The letters in order, as many at a time as one record takes."""
     while letters:
-        count = _fitting([[each] for each in letters[:MAX_BATCH]])
+        count = _count_fitting([[letter] for letter in letters[:MAX_BATCH]])
         yield letters[:count]
         letters = letters[count:]
 
 
-def _fitting(parcels: Sequence[Sequence[Letter]]) -> int:
-    """How many of the first fit into one record; at least one."""
+def _count_fitting(parcels: Sequence[Sequence[Letter]]) -> int:
+    """How many parcels, counted from the first, fit into one record. The first always does."""
     messages = size_bytes = 0
     for count, letters in enumerate(parcels):
         messages += len(letters)
         size_bytes += sum(len(message.payload) for message, _ in letters)
-        if count and (messages > MAX_BATCH or size_bytes > _BATCH_BYTES):
+        is_too_much = messages > MAX_BATCH or size_bytes > _BATCH_BYTES
+        if count > 0 and is_too_much:
             return count
     return len(parcels)
 
 
 def _has_ended(known: KnownLife | None) -> bool:
-    """Whether an agent's deletion has begun, or it is cancelled and has cleaned up. Any other one
-    may read a message: a send with ``start`` or a restore lets even a finished one run again.
+    """Whether an agent's deletion has begun, or it is cancelled and has cleaned up.
+
+    Any other agent may still read a message: a send with ``start``, or a restore, lets even a
+    finished agent run again.
     """
     if known is None:
         return False
@@ -150,13 +181,14 @@ class _Refusal(NamedTuple):
         return message_id is None or self.cursor.is_unread(message_id)
 
 
-def _refusal_by(found: Recovered, known: KnownLife | None) -> _Refusal | None:
-    """None if the agent may still read a message."""
-    agent_id, document = found.agent_id, found.agent.document
+def _refusal_of(agent: Recovered, known: KnownLife | None) -> _Refusal | None:
+    """Why this agent can read no more messages; None if it may still read one."""
+    agent_id, document = agent.agent_id, agent.agent.document
     cursor = InboxCursor.of(runtime_of(document))
-    if found.head.deleted:
+    if agent.head.deleted:
         return _Refusal(AgentNotFound(f"agent {agent_id!r} was deleted"), cursor)
-    if known and known.life.is_being_deleted and known.head.version == found.version:
+    # The life entry was read separately, so it counts only if it is of the same version.
+    if known and known.life.is_being_deleted and known.head.version == agent.version:
         return _Refusal(AgentBeingDeleted(f"agent {agent_id!r} is being deleted"), cursor)
     if RULES[situation_in(document), LifeEvent.MESSAGE] is Reaction.REFUSE:
         return _Refusal(AgentCancelled(agent_id, cancel_reason(document) or ""), cursor)
@@ -164,12 +196,17 @@ def _refusal_by(found: Recovered, known: KnownLife | None) -> _Refusal | None:
 
 
 def _certain_version(head: Head) -> int:
-    """0 if the agent does not exist, or perhaps not."""
+    """The agent's version; 0 if it does not exist, or if a claim that revived it may be undone."""
     return head.version if head.exists and not may_be_undone(head) else 0
 
 
 def _needs_reader(batch: Iterable[_Outgoing]) -> bool:
-    return any(each.write.needs_reader for each in batch)
+    return any(queued.write.needs_reader for queued in batch)
+
+
+def _trim_level(change: InboxChange) -> tuple[int, int]:
+    """A value that changes each time the inbox has grown by `_TRIM_MESSAGES` or `_TRIM_BYTES`."""
+    return change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
 
 
 class AgentBeingDeleted(AgentNotFound):
@@ -177,37 +214,43 @@ class AgentBeingDeleted(AgentNotFound):
 
 
 class MayNeedId(HeadwaterError):
-    """Nothing was sent: by the agent's life entry, the message may be an answer by a name that
-    no longer answers. Only the agent's state tells.
+    """Nothing was sent. According to the agent's life entry, the message may be an answer that is
+    addressed by a name where an id is needed. Only the agent's state can decide that.
     """
 
 
 def call_off_expiry(context: Context, seal: ExpirySeal) -> bool:
-    """Whether an expiry erases nothing from now on. Does not wait for its process."""
+    """Call off an expiry, without waiting for its process. Returns True if the expiry will erase
+    nothing, and False if it is already final.
+    """
 
     def attempt() -> bool:
-        root = noted_agent(context.recovery, seal.root)
-        if not seal.is_decided(*root):
+        head, life = noted_agent(context.recovery, seal.root)
+        if not seal.is_decided(head, life):
             context.directory.write(seal.root, {}, LifeNote(at=wall_ms(), spared_epoch=seal.epoch))
-            root = noted_agent(context.recovery, seal.root)
-        if not seal.is_decided(*root):  # an isolated broker has an older log
+            head, life = noted_agent(context.recovery, seal.root)
+        if not seal.is_decided(head, life):  # an isolated broker has an older log
             raise TryAgain(Unavailable(f"agent {seal.root!r} may be expiring; try again"))
-        return not seal.is_final(*root)
+        return not seal.is_final(head, life)
 
     return repeat(attempt, context.config.send_timeout.total_seconds())
 
 
 class _InboxAppender(Appender):
     def keep_offsets(self, more: dict[str, list[int]]) -> None:
-        """Before a DELETE: have it keep the offsets of the inbox that it extends, and ``more``."""
+        """Make the next record, which must be a DELETE, keep the inbox's source offsets and the
+        entries in ``more``. They are stored in the record's request id.
+        """
         kept = kept_by_deletion(self.agent, more=more)
         who = Claimant(agent_id=self._agent_id, session_id="inbox", request_id=kept)
         self._encoder = AttemptEncoder(self._context.lease, who)
 
 
 class InboxWriter(GroupCommit[_Parcel]):
-    """Writes to one inbox. Thread-safe: one caller at a time writes the messages of all that wait,
-    in one record. If that caller is interrupted, the next one reads the record back.
+    """Writes to one inbox. Thread-safe.
+
+    One caller at a time is the *leader*, and writes the messages of all waiting callers in one
+    record. If the leader is interrupted, the next leader reads that record back.
     """
 
     def __init__(self, context: Context, barriers: Barriers, agent_id: str) -> None:
@@ -218,30 +261,37 @@ class InboxWriter(GroupCommit[_Parcel]):
         name = inbox_id(agent_id, context.recovery.partitions)
         who = Claimant(agent_id=name, session_id="inbox", request_id=None)
         self._inbox = _InboxAppender(context, who, self._timeout_s)
-        self._cursor, self._held, self._read_ms = InboxCursor.of(None), HeldKeys(), 0
-        """Of the agent's last state that was read, and when that was."""
-        self._least_version = self._warned_version = 0
+        # The cursor and the held keys are from one state of the agent. Old ones only remove less.
+        self._cursor = InboxCursor.of(None)
+        self._held = HeldKeys()
+        self._agent_read_ms = 0
+        """When the last read of the agent's state began."""
+        self._least_version = 0
         """The inbox has lost records if it is below this version, which its agent has seen."""
+        self._warned_version = 0
+        """The `_least_version` for which that loss was last logged."""
         self._needs_agent = context.recovery.guard.was_rebuilt
-        """Only a rebuild loses such records, so only then is the agent read to find that out."""
+        """Whether the agent must be read before a write, to learn `_least_version`. Only a rebuild
+        loses such records.
+        """
         self._outcomes: _Outcomes = {}
-        """Those that hold if the record that was sent is admitted."""
+        """The outcomes that hold if the record that was sent is admitted."""
         self._life = FollowedLife(context.recovery, agent_id)
         self._refusal: _Refusal | None = None
         """Why the agent can never read a message of the present batch."""
-        self._born: tuple[int, int] = -1, 0
-        """The ``step`` of an inbox, and the version of the deletion that came before its life."""
+        self._life_start = _LifeStart(inbox_step=-1, deleted_version=0)
+        """The cache of :meth:`_life_start_version`."""
         self.used_s = time.monotonic()
         self.next_offset = 0
-        """After the last message that this writer has acknowledged."""
+        """The offset after the last message that this writer has acknowledged."""
         self.messages: Sequence[StoredMessage] = ()
         """The inbox as of that offset, or later. Any thread may read both."""
 
     @property
     def size_bytes(self) -> int:
-        """The size of the payloads and held keys that it keeps in memory."""
-        held_bytes = _HELD_BYTES * len(self._held.ids)
-        return held_bytes + sum(len(each.payload) for each in self.messages)
+        """The size of the payloads and held keys that the writer keeps in memory."""
+        held_bytes = _HELD_KEY_BYTES * len(self._held.ids)
+        return held_bytes + sum(len(message.payload) for message in self.messages)
 
     def note_agent(self, agent: Document) -> None:
         """See ``InboxStore.note_agent``."""
@@ -277,7 +327,8 @@ class InboxWriter(GroupCommit[_Parcel]):
         parcel = _Parcel(
             [(message, None)], limits, life, released=released, needs_reader=needs_reader
         )
-        return (yield from self._storing(parcel)).only_id()
+        receipt = yield from self._storing(parcel)
+        return receipt.only_id()
 
     def delivering(
         self,
@@ -290,36 +341,53 @@ class InboxWriter(GroupCommit[_Parcel]):
     ) -> Staged[InboxReceipt]:
         """See ``InboxStore.delivering``."""
         parcel = _Parcel(letters, limits, life, asks_run=True, needs_reader=needs_reader)
-        return self._storing(parcel, int(is_new))
+        return self._storing(parcel, agent_version=1 if is_new else 0)
 
     def _storing(self, parcel: _Parcel, agent_version: int = 0) -> Staged[InboxReceipt]:
+        """Store a parcel. ``agent_version`` is 0 if the caller does not know it.
+
+        In a batch of staged calls, the reads come first, so that the calls share requests. Each
+        `in_wave` lets the other calls catch up, and shows whether a read has moved this call out of
+        the batch.
+        """
         recovery, inbox = self._context.recovery, self._inbox
-        found = None
-        # Reports have no limits, and come in crowds: only their leader reads the inbox.
+        glanced = None
+        # Reports of children have no limits, and come many at once. Only their leader reads the
+        # inbox.
         if (yield from in_wave()) and parcel.limits is not None and not inbox.is_loaded:
-            found = yield from glancing(recovery, inbox.head.agent_id, inbox.next_offset)
+            glanced = yield from glancing(recovery, inbox.head.agent_id, inbox.next_offset)
             if self._needs_agent:
                 with suppress(Unprovable):
-                    self.note_agent((yield from glancing(recovery, self._agent_id)).agent.document)
+                    agent = yield from glancing(recovery, self._agent_id)
+                    self.note_agent(agent.agent.document)
+        newest = glanced or inbox
         if (yield from in_wave()) and parcel.needs_reader:
-            agent_version = yield from self._reading_life((found or inbox).next_offset)
+            agent_version = yield from self._reading_life(newest.next_offset)
         if not (yield from in_wave()):
             receipt: InboxReceipt = self._write_all([parcel])[0]
             return receipt
-        if not (agent_version or (found or inbox).head.sequence):
+        # The first record of an inbox stores its agent's version.
+        if not agent_version and newest.head.sequence == 0:
             agent_version = yield from reading_version(recovery, self._agent_id)
 
-        def ahead(lead: Lead) -> Staged[None]:
-            lead(partial(self._send_ahead, found, agent_version, parcel.needs_reader))
-            if (sent := inbox.sent) is not None:
-                yield from awaiting_report(self._context, sent)
-                lead(lambda: self._lead_once() if inbox.sent is sent else None)
+        def sending_ahead(lead: Lead) -> Staged[None]:
+            lead(partial(self._send_ahead, glanced, agent_version, parcel.needs_reader))
+            sent = inbox.sent
+            if sent is None:
+                return
 
-        written: InboxReceipt = yield from self._writing(parcel, ahead)
+            def read_back() -> None:
+                if inbox.sent is sent:  # else another leader has done so meanwhile
+                    self._lead_once()
+
+            yield from awaiting_report(self._context, sent)
+            lead(read_back)
+
+        written: InboxReceipt = yield from self._writing(parcel, sending_ahead)
         return written
 
     def _reading_life(self, next_offset: int) -> Staged[int]:
-        """:meth:`_read_life` in a wave, after the inbox was read to ``next_offset``."""
+        """:meth:`_read_life` as a staged call, after the inbox was read to ``next_offset``."""
         with suppress(UndecodableRecord, Unprovable):
             if self._life.glance() is None:
                 head, life = yield from reading_life(self._context.recovery, self._agent_id)
@@ -327,33 +395,42 @@ class InboxWriter(GroupCommit[_Parcel]):
                 return _certain_version(head)
         return 0
 
-    def _send_ahead(self, found: Recovered | None, agent_version: int, knows_life: bool) -> None:
-        """:meth:`_propose`, if that needs no request. The next leader reads the record back.
-        ``knows_life``: the caller has just brought the agent's life up to date.
+    def _send_ahead(self, glanced: Recovered | None, agent_version: int, knows_life: bool) -> None:
+        """Do what :meth:`_propose` does, but only if that needs no request. The next leader reads
+        the record back.
+
+        ``glanced`` is the inbox, if the caller has read it. ``knows_life`` says that the caller has
+        just brought the agent's life up to date.
         """
         inbox = self._inbox
         if inbox.sent is not None:
             return
-        if found is not None and not inbox.is_loaded and found.next_offset >= inbox.next_offset:
-            inbox.adopt(found)
+        if glanced is not None and not inbox.is_loaded and glanced.next_offset >= inbox.next_offset:
+            inbox.adopt(glanced)
         if not inbox.read_arrived() or inbox.rivals.is_contended or self._needs_further_reads():
             return
-        if not (inbox.head.exists or agent_version):
+        if not inbox.head.exists and not agent_version:  # a new inbox needs that version
             return
         with self._changed:
-            self._batch = self._choose([each for each in self._waiting if not each.done])
-        if _needs_reader(self._batch) and (not knows_life or _has_ended(self._life.known)):
+            self._batch = self._choose([queued for queued in self._waiting if not queued.done])
+        may_be_refused = not knows_life or _has_ended(self._life.known)
+        if may_be_refused and _needs_reader(self._batch):
             self._batch = ()
             return
         self._refusal = None
-        change, outcomes, has_grown = self._plan(self._batch)
-        if (ops := change.ops(agent_version)) and not (has_grown and inbox.head.exists):
-            self._outcomes = outcomes
+        plan = self._plan(self._batch)
+        ops = plan.change.ops(agent_version)
+        must_read_agent = plan.should_trim and inbox.head.exists
+        if ops and not must_read_agent:
+            self._outcomes = plan.outcomes
             self._append("CHANGE", encode_patch(ops))
         else:
             self._batch = ()
 
     def _needs_further_reads(self) -> bool:
+        """Whether the inbox alone is not enough to plan a write: it may have lost records, is
+        sealed by an expiry, or may belong to a later life of the id.
+        """
         inbox = self._inbox
         return (
             self._needs_agent
@@ -363,9 +440,10 @@ class InboxWriter(GroupCommit[_Parcel]):
         )
 
     def _choose(self, waiting: list[_Outgoing]) -> Sequence[_Outgoing]:
-        if self._inbox.sent is not None:
+        if self._inbox.sent is not None:  # that record must be read back before the next is sent
             return list(self._outcomes)
-        return waiting[: _fitting([each.write.letters for each in waiting[:MAX_BATCH]])]
+        count = _count_fitting([queued.write.letters for queued in waiting[:MAX_BATCH]])
+        return waiting[:count]
 
     def _contest(self) -> Contest:
         inbox = self._inbox
@@ -375,132 +453,169 @@ class InboxWriter(GroupCommit[_Parcel]):
         return self._in_doubt() if write in self._batch else self._timed_out()
 
     def _commit(self, batch: Sequence[_Outgoing]) -> None:
-        outcomes = self._propose(batch) if self._inbox.sent is None else {}
-        if self._inbox.sent is not None:
+        """Send a record unless one is in flight, read it back, and end the writes it decides."""
+        inbox = self._inbox
+        outcomes: _Outcomes = {}
+        if inbox.sent is None:
+            outcomes = self._propose(batch)
+        if inbox.sent is not None:  # sent just now, or by an earlier leader
             try:
                 outcomes = self._outcomes if self._is_admitted() else {}
             except HeadwaterError as error:
                 outcomes = dict.fromkeys(batch, self._failure_after_sending(error))
-        if self._inbox.next_offset > self.next_offset:
-            self.messages = messages_of(self._inbox.agent.document)
-            self.next_offset = self._inbox.next_offset
-        until = self.next_offset if self._inbox.sent is None else self._inbox.sent.offset + 1
-        for each, outcome in (outcomes | self._refusals_after_write(outcomes, until)).items():
+        if inbox.next_offset > self.next_offset:
+            # The messages are set first: other threads expect them to be as new as the offset.
+            self.messages = messages_of(inbox.agent.document)
+            self.next_offset = inbox.next_offset
+        until = self.next_offset if inbox.sent is None else inbox.sent.offset + 1
+        refusals = self._refusals_after_write(outcomes, until)
+        for queued, outcome in (outcomes | refusals).items():
             if isinstance(outcome, HeadwaterError):
-                each.end(error=outcome)
+                queued.end(error=outcome)
             else:
-                each.end(outcome._replace(until=until))
-        self._inbox.sent, self._outcomes = None, {}
+                queued.end(outcome._replace(until=until))
+        inbox.sent, self._outcomes = None, {}
         if not outcomes:
             raise TryAgain(self._timed_out())
 
     def _refusals_after_write(self, outcomes: _Outcomes, until: int) -> _Outcomes:
-        """The errors for stored messages that the agent can never read, by its records below
-        ``until``. The follower may have lacked some of these records before the write.
+        """The errors for stored messages that the agent can never read, judging by its records
+        below ``until``. The follower may have lacked some of these records before the write.
         """
-        stored = {
-            each: outcome.ids
-            for each, outcome in outcomes.items()
-            if each.write.needs_reader and isinstance(outcome, InboxReceipt) and outcome.ids
-        }
-        with suppress(HeadwaterError):  # the message is stored, which another error would deny
-            if stored and _has_ended(known := self._life.catch_up(until - 1)):
-                found = self._context.recovery.recover_or_empty(self._agent_id, until=until - 1)
-                if found.head.deleted and found.next_offset >= until:
-                    return {}  # it may have taken the messages before its deletion
-                if found.head.deleted:  # a delivery follows its agent, and is sent to the next one
-                    stored = {each: ids for each, ids in stored.items() if not each.write.asks_run}
-                if refusal := _refusal_by(found, known):
-                    unread = (e for e, ids in stored.items() if all(map(refusal.applies_to, ids)))
-                    return dict.fromkeys(unread, refusal.error)
+        stored: dict[_Outgoing, list[int]] = {}
+        for queued, outcome in outcomes.items():
+            if queued.write.needs_reader and isinstance(outcome, InboxReceipt) and outcome.ids:
+                stored[queued] = outcome.ids
+        if not stored:
+            return {}
+        # The messages are stored. An error of this check would tell their senders otherwise.
+        with suppress(HeadwaterError):
+            return self._refuse_unread(stored, until)
         return {}
 
+    def _refuse_unread(self, stored: dict[_Outgoing, list[int]], until: int) -> _Outcomes:
+        """If the agent ended below ``until``: an error for each write of which it took nothing.
+        ``stored`` has the ids of each write's messages.
+        """
+        known = self._life.catch_up(until - 1)
+        if not _has_ended(known):
+            return {}
+        agent = self._context.recovery.recover_or_empty(self._agent_id, until=until - 1)
+        if agent.head.deleted:
+            if agent.next_offset >= until:
+                return {}  # it may have taken the messages before its deletion
+            # A delivery follows its agent: its sender sends it again to the id's next life.
+            stored = {queued: ids for queued, ids in stored.items() if not queued.write.asks_run}
+        refusal = _refusal_of(agent, known)
+        if refusal is None:
+            return {}
+        unread = [queued for queued, ids in stored.items() if all(map(refusal.applies_to, ids))]
+        return dict.fromkeys(unread, refusal.error)
+
     def _confirmed_refusal(self) -> _Refusal | None:
+        """Check in the agent's state, after a barrier, that it can read no more messages."""
         self._sync()  # an isolated broker may not know that the id was reused
-        with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
-            found = self._context.recovery.recover_or_empty(
-                self._agent_id, until=self._inbox.next_offset
-            )
-            return _refusal_by(found, self._life.known)
+        # A damaged agent is not refused: it gets its messages after its repair.
+        with suppress(UndecodableRecord, Unprovable):
+            return _refusal_of(self._recover_agent_with_inbox(), self._life.known)
         return None
 
+    def _recover_agent_with_inbox(self) -> Recovered:
+        """The agent, read at least as far as its inbox, which is in the same partition."""
+        until = self._inbox.next_offset
+        return self._context.recovery.recover_or_empty(self._agent_id, until=until)
+
     def _propose(self, batch: Sequence[_Outgoing]) -> _Outcomes:
-        """Send a record; or, if there is nothing to add, return the outcomes."""
+        """Send the record for a batch. Returns outcomes only if there is nothing to write.
+
+        If it neither sends a record nor returns outcomes, the batch needs another attempt.
+        """
         if self._needs_agent:
             with suppress(AgentNotFound):
                 self._read_agent()
-        self._refusal, needs_reader = None, _needs_reader(batch)
+        self._refusal = None
+        needs_reader = _needs_reader(batch)
         known_version = self._load(with_life=needs_reader)
         if needs_reader and _has_ended(self._life.known):
             self._refusal = self._confirmed_refusal()
-        if self._inbox.rivals.wait_s():  # loading the inbox has revealed a queue
+        if self._inbox.rivals.wait_s():  # loading the inbox has revealed a queue of other senders
             return {}
-        head, agent_version = self._inbox.head, 0
-        if not head.exists:
+
+        inbox_exists = self._inbox.head.exists
+        agent_version = 0  # only the record that creates an inbox stores it
+        if not inbox_exists:
             agent_version = known_version or self._agent_version()
-        change, outcomes, has_grown = self._plan(batch)
-        if has_grown and head.exists:
+        plan = self._plan(batch)
+        if plan.should_trim and inbox_exists:
             agent = self._read_agent()
             self._inbox.read_arrived(block=True)
-            if not self._inbox.head.exists:
+            if not self._inbox.head.exists:  # deleted meanwhile
                 return {}
             needs = None if agent is None else AgentNeeds.of(agent, self._inbox.agent.document)
-            change, outcomes, _ = self._plan(batch, needs)
+            plan = self._plan(batch, needs)
         if self._inbox.head.version < self._least_version:
             self._skip_lost_versions(agent_version)
             return {}
-        if ops := change.ops(agent_version):
+
+        if ops := plan.change.ops(agent_version):
             if not self._may_unseal():
                 return {}
-            self._outcomes = outcomes
+            self._outcomes = plan.outcomes
             self._append("CHANGE", encode_patch(ops))
             return {}
-        self._sync()  # no record proves that these outcomes are from the newest inbox
-        change, outcomes, _ = self._plan(batch)
-        return {} if change.ops() else outcomes
+        # Without a record to read back, only a barrier shows that the inbox was the newest.
+        self._sync()
+        plan = self._plan(batch)
+        return {} if plan.change.ops() else plan.outcomes
 
     def _load(self, *, with_life: bool) -> int:
-        """Read the inbox. Returns its agent's version if the inbox is new, and that was read
-        meanwhile; else 0. ``with_life``, it also reads the agent's life.
+        """Read the inbox and, if ``with_life``, the agent's life.
+
+        Returns the agent's version if the inbox has no records yet and that version was read along
+        the way; else 0.
         """
 
-        def load() -> None:
+        def read_inbox() -> None:
             self._inbox.glance()
             self._inbox.read_arrived(block=True)
 
-        def version() -> int:
-            if with_life and (known := self._read_life()):
-                return known
-            with suppress(HeadwaterError):  # reported if the inbox needs it
+        def read_version() -> int:
+            if with_life and (version := self._read_life()):
+                return version
+            with suppress(HeadwaterError):  # raised later if the inbox needs the version
                 return self._version_at(None)
             return 0
 
         if self._inbox.is_loaded or not self._context.recovery.is_distant:
-            load()
-            found = self._read_life() if with_life else 0
+            read_inbox()
+            agent_version = self._read_life() if with_life else 0
         else:
-            found = together(load, version)[1]
-        return 0 if self._inbox.head.sequence else found
+            # Round trips are slow, so the version is read at the same time, in case it is needed.
+            _, agent_version = together(read_inbox, read_version)
+        return agent_version if self._inbox.head.sequence == 0 else 0
 
     def _read_life(self) -> int:
         """Bring the agent's life up to date, which needs no request while the follower has its
-        records. Returns the agent's version if it did need one; else 0.
+        records. Returns the agent's version if a request was needed; else 0.
         """
-        with suppress(UndecodableRecord, Unprovable):  # it gets its messages after its repair
+        # A damaged agent gets its messages after its repair.
+        with suppress(UndecodableRecord, Unprovable):
             if self._life.glance() is None:
                 return _certain_version(self._life.read().head)
         return 0
 
     def _skip_lost_versions(self, agent_version: int) -> None:
-        """Raise the inbox's version, from which senders of all releases compute their ids. An id
-        that the agent has seen would count as taken, and a call would get its former reply.
+        """Raise the inbox's version to `_least_version`, since senders of all releases compute
+        their ids from it. Otherwise a new message could get an id that the agent has seen. It would
+        count as taken, and a call would get the reply to the earlier message.
         """
         inbox, head = self._inbox, self._inbox.head
-        self._sync()  # the copy may only be older than that of the agent
+        self._sync()  # perhaps nothing is lost, and this copy of the inbox is only behind
         if inbox.head != head or not self._may_unseal():
             return
         self._check_unowned()
-        if self._warned_version != (least := self._least_version):
+        least = self._least_version
+        if self._warned_version != least:
             self._warned_version = least
             log.warning(
                 "agent %s: its cursor is above its inbox, which has lost versions %d to %d and any "
@@ -515,8 +630,10 @@ class InboxWriter(GroupCommit[_Parcel]):
         self._sync()
 
     def _agent_version(self) -> int:
-        """Raises :class:`AgentNotFound` only after a barrier: an isolated broker has an older log,
-        and a child drops its report for that error.
+        """The agent's version, for a new inbox.
+
+        Raises :class:`AgentNotFound` only after a barrier has confirmed it. An isolated broker has
+        an older log, and a child drops its report if it gets that error.
         """
         recovery = self._context.recovery
         with suppress(AgentNotFound):
@@ -529,59 +646,71 @@ class InboxWriter(GroupCommit[_Parcel]):
             raise TryAgain(error) from None
 
     def _version_at(self, until: int | None) -> int:
+        """The agent's version below the offset ``until``. Raises :class:`AgentNotFound`, also if
+        the agent only exists because a claim has arrived after its deletion.
+        """
         recovery = self._context.recovery
         head = head_of(recovery, self._agent_id, until)
-        last = recovery.deletions.last(self._agent_id) if may_be_undone(head) else None
-        if last is not None and last.version == head.version:
-            raise AgentNotFound(f"agent {self._agent_id!r} was deleted")
+        if may_be_undone(head):
+            deletion = recovery.deletions.last(self._agent_id)
+            if deletion is not None and deletion.version == head.version:
+                raise AgentNotFound(f"agent {self._agent_id!r} was deleted")
         return head.version
 
     def _may_unseal(self) -> bool:
-        """Call off the expiry that has sealed the inbox, if any. Raises :class:`AgentNotFound` if
-        it is too late for that; False if the inbox has changed meanwhile.
+        """Call off the expiry that has sealed the inbox, if any, and return whether to write.
+
+        Returns False if the inbox has changed meanwhile. Raises :class:`AgentNotFound` if it is too
+        late to call the expiry off.
         """
-        if (seal := seal_of(self._inbox.agent.document)) is None:
+        seal = seal_of(self._inbox.agent.document)
+        if seal is None:
             return True
-        head, is_over = self._inbox.head, call_off_expiry(self._context, seal)
+        sealed_head = self._inbox.head
+        is_spared = call_off_expiry(self._context, seal)
         self._sync()
-        if self._inbox.head != head:
+        if self._inbox.head != sealed_head:
             return False
-        last = self._context.recovery.deletions.last(self._agent_id)
-        if last is not None and predates(self._inbox.agent, last.version):
-            self._context.inboxes.delete(self._agent_id, last.version, erase=last.erases)
+        deletion = self._context.recovery.deletions.last(self._agent_id)
+        if deletion is not None and predates(self._inbox.agent, deletion.version):
+            # The agent is deleted, and its inbox was left over.
+            self._context.inboxes.delete(self._agent_id, deletion.version, erase=deletion.erases)
             return False
-        with suppress(Unprovable):  # `last` may be from an isolated broker
-            found = self._context.recovery.recover_or_empty(
-                self._agent_id, until=self._inbox.next_offset
-            )
-            is_over = is_over and found.head.exists
-        if not is_over:
+        with suppress(Unprovable):  # `deletion` may be from an isolated broker, so check the agent
+            agent = self._recover_agent_with_inbox()
+            is_spared = is_spared and agent.head.exists
+        if not is_spared:
             raise AgentBeingDeleted(f"agent {self._agent_id!r} has expired, and is being erased")
         return True
 
-    def _plan(
-        self, batch: Sequence[_Outgoing], needs: AgentNeeds | None = None
-    ) -> tuple[InboxChange, _Outcomes, bool]:
-        """The change, its outcomes, and whether the agent should be read first, to remove more."""
+    def _plan(self, batch: Sequence[_Outgoing], needs: AgentNeeds | None = None) -> _InboxPlan:
+        """Work out the change for a batch, without writing it."""
         change = InboxChange(self._agent_id, self._inbox.agent, self._cursor, needs, self._held)
-        before = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
-        outcomes: _Outcomes = {each: self._add(change, each.write) for each in batch}
-        after = change.count // _TRIM_MESSAGES, change.size_bytes // _TRIM_BYTES
-        is_full = any(isinstance(each, InboxReceipt) and each.full for each in outcomes.values())
-        is_due = self._context.now_ms() >= self._read_ms + _HELD_MS
-        is_held = is_due and any(change.old_keys().values())
-        return change, outcomes, is_full or is_held or after != before
+        level_before = _trim_level(change)
+        outcomes: _Outcomes = {queued: self._add(change, queued.write) for queued in batch}
+        has_grown = _trim_level(change) != level_before
+        is_full = any(
+            isinstance(outcome, InboxReceipt) and outcome.full for outcome in outcomes.values()
+        )
+        is_check_due = self._context.now_ms() >= self._agent_read_ms + _HELD_KEYS_CHECK_MS
+        holds_old_keys = is_check_due and any(change.old_keys().values())
+        return _InboxPlan(change, outcomes, should_trim=is_full or holds_old_keys or has_grown)
 
     def _add(self, change: InboxChange, parcel: _Parcel) -> InboxReceipt | HeadwaterError:
-        if parcel.life is not None and parcel.life < self._born_version():
+        """Add a parcel to a change. Returns its receipt, or the error that refuses it."""
+        if parcel.life is not None and parcel.life < self._life_start_version():
             return AgentNotFound(f"agent {self._agent_id!r} was deleted")
         if parcel.needs_reader and self._refusal is not None:
-            first_ids = [change.sent_before(each, parcel.released) for each, _ in parcel.letters]
-            if any(map(self._refusal.applies_to, first_ids)):
+            # The repetition of a message that the agent has taken still succeeds.
+            earlier_ids = [
+                change.sent_before(message, parcel.released) for message, _ in parcel.letters
+            ]
+            if any(map(self._refusal.applies_to, earlier_ids)):
                 return self._refusal.error
-        known = self._life.known if parcel.screens_name else None
-        if known and may_need_id(parcel.letters[0][0].topic, known.life.waits_for):
-            return MayNeedId()
+        if parcel.screens_name and (known := self._life.known):
+            message, _ = parcel.letters[0]
+            if may_need_id(message.topic, known.life.waits_for):
+                return MayNeedId()
         try:
             return change.add_all(
                 parcel.letters, parcel.limits, asks_run=parcel.asks_run, released=parcel.released
@@ -589,31 +718,43 @@ class InboxWriter(GroupCommit[_Parcel]):
         except KeyReused as error:
             return error
 
-    def _born_version(self) -> int:
-        """Read after the inbox, whose head a later life moves before it begins."""
+    def _life_start_version(self) -> int:
+        """The version of the deletion after which the agent's present life began; 0 in its first.
+
+        This must be read after the inbox. A later life moves the inbox's head before it begins, so
+        a write that is based on an outdated answer is not admitted.
+        """
         inbox = self._inbox.agent
         if not may_be_successors(inbox):
             return 0
         step = inbox.document["step"] if inbox.head.exists else -1
-        if step < 0 or step != self._born[0]:
-            last = self._context.recovery.deletions.last(self._agent_id)
-            self._born = step, 0 if last is None else last.version
-        return self._born[1]
+        is_cached = step >= 0 and step == self._life_start.inbox_step
+        if not is_cached:
+            deletion = self._context.recovery.deletions.last(self._agent_id)
+            self._life_start = _LifeStart(step, 0 if deletion is None else deletion.version)
+        return self._life_start.deleted_version
 
     def _read_agent(self) -> Document | None:
-        """The agent's state, whose cursor and held keys are used from now on."""
-        self._read_ms = self._context.now_ms()
+        """Read the agent's state, and use its cursor and held keys from here on. Returns None if
+        the state cannot be verified.
+        """
+        self._agent_read_ms = self._context.now_ms()
         replica = self._context.replica  # has the agents that are called, with all their replies
         try:
-            found = replica.newest(self._agent_id) if self._agent_id in replica else None
-            if found is None or not found.head.exists:
-                found = self._context.recovery.recover(self._agent_id)
+            recovered = replica.newest(self._agent_id) if self._agent_id in replica else None
+            if recovered is None or not recovered.head.exists:
+                recovered = self._context.recovery.recover(self._agent_id)
         except Unprovable:  # the agent gets its messages after its repair
             return None
-        self.note_agent(found.agent.document)
-        runtime = runtime_of(found.agent.document)
-        self._held, self._cursor = HeldKeys.of(runtime, self._read_ms), InboxCursor.of(runtime)
-        return found.agent.document
+        document = recovered.agent.document
+        self.note_agent(document)
+        runtime = runtime_of(document)
+        # One statement, since both must be from the same state.
+        self._held, self._cursor = (
+            HeldKeys.of(runtime, self._agent_read_ms),
+            InboxCursor.of(runtime),
+        )
+        return document
 
     def _check_unowned(self) -> None:
         if (head := self._inbox.head).owned:
@@ -622,25 +763,24 @@ class InboxWriter(GroupCommit[_Parcel]):
                 f"{head.agent_id!r}; if that process has ended, open and release this id"
             )
 
-    def _append(self, kind: str, patch: bytes) -> None:
+    def _append(self, record_type: str, patch: bytes) -> None:
         self._check_unowned()
-        self._inbox.append(kind, patch)
+        self._inbox.append(record_type, patch)
         crash_point("inbox.after_send")
 
     def _append_deletion(
         self, version: int, *, erase: bool, cursor: InboxCursor | None = None
     ) -> None:
-        """For an agent that was deleted at ``version``. Without its ``cursor``, all stored messages
-        count as unread.
+        """Send the DELETE for the inbox of an agent that was deleted at ``version``. Without the
+        agent's ``cursor``, all stored messages count as unread.
         """
         cursor = cursor or InboxCursor.of(None)
-        self._inbox.keep_offsets(
-            {} if erase else deletion_entries(self._inbox.agent, version, cursor)
-        )
+        entries = {} if erase else deletion_entries(self._inbox.agent, version, cursor)
+        self._inbox.keep_offsets(entries)
         self._append("DELETE", ERASES if erase else KEEPS)
 
     def _is_admitted(self) -> bool:
-        """Whether the record counts; raises if that cannot be determined."""
+        """Read the sent record back: whether it is admitted. Raises if that is unknown."""
         try:
             is_admitted = self._inbox.outcome()
         except InDoubt as error:
@@ -652,29 +792,37 @@ class InboxWriter(GroupCommit[_Parcel]):
         return is_admitted
 
     def _failure_after_sending(self, error: HeadwaterError) -> HeadwaterError:
+        """The error for the callers of a record whose outcome could not be read. It is `InDoubt`,
+        unless the brokers have refused the record for lack of rights.
+        """
         sent = self._inbox.sent
         was_refused = sent is not None and sent.error is not None
         is_certain = was_refused and isinstance(error, AuthenticationFailed)
         return error if is_certain else self._in_doubt(error)
 
     def _sync(self) -> None:
+        """Append a barrier and read the inbox up to it, which includes every acknowledged write."""
         deadline_s = time.monotonic() + self._timeout_s
         barrier = self._barriers.append(self._inbox.partition, deadline_s)
         self._inbox.read_through(barrier.offset, barrier.message)
 
     def deleting(self, version: int, cursor: InboxCursor | None, *, erase: bool) -> Staged[None]:
-        """Delete the inbox if it was created before the agent's ``version``. Not thread-safe."""
+        """Delete the inbox if it was created before the agent's ``version``. With ``erase``, also
+        erase an inbox that is deleted already. Not thread-safe.
+        """
         deadline_s = time.monotonic() + self._timeout_s
         context, name = self._context, self._inbox.head.agent_id
         if (yield from in_wave()):
-            self._inbox.load((yield from looking_after_barrier(context, name)))
+            recovered = yield from looking_after_barrier(context, name)
+            self._inbox.load(recovered)
         else:
             self._sync()
         while predates(self._inbox.agent, version) or (erase and self._inbox.head.deleted):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
             self._append_deletion(version, erase=erase, cursor=cursor)
-            if (yield from seeing_admitted(context, name, self._inbox.sent)) or self._is_admitted():
+            was_seen = yield from seeing_admitted(context, name, self._inbox.sent)
+            if was_seen or self._is_admitted():
                 return
 
     def renew(self, version: int) -> None:
@@ -683,17 +831,22 @@ class InboxWriter(GroupCommit[_Parcel]):
         """
         deadline_s = time.monotonic() + self._timeout_s
         self._sync()
-        last = self._inbox.head.sequence and self._context.recovery.deletions.last(self._agent_id)
+        erase = False
+        if self._inbox.head.sequence > 0:  # an inbox without records has nothing to erase
+            deletion = self._context.recovery.deletions.last(self._agent_id)
+            erase = deletion is not None and deletion.erases
         while not self._inbox.head.exists or predates(self._inbox.agent, version):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
-            self._append_deletion(version, erase=bool(last and last.erases))
+            self._append_deletion(version, erase=erase)
             if self._is_admitted():
                 return
 
     def bring_back(self, returning: Document, version: int, check: Callable[[], object]) -> None:
-        """See ``InboxStore.bring_back``. It always writes, and calls ``check`` after it has read
-        the inbox. So of this and :meth:`take_back`, one sees the other. Not thread-safe.
+        """See ``InboxStore.bring_back``. Not thread-safe.
+
+        It always writes, and calls ``check`` after it has read the inbox. So if it races with
+        :meth:`take_back`, one of the two sees the other.
         """
         deadline_s = time.monotonic() + self._timeout_s
         self._sync()
@@ -712,9 +865,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         while has_returned(self._inbox.agent, blank.version):
             if time.monotonic() >= deadline_s:
                 raise self._timed_out()
-            head = self._context.recovery.recover_or_empty(
-                self._agent_id, until=self._inbox.next_offset
-            ).head
+            head = self._recover_agent_with_inbox().head
             if (head.version, head.epoch) != (blank.version, blank.epoch):
                 return  # another process has claimed the agent, perhaps to complete the undoing
             self._append_deletion(blank.version, erase=False)

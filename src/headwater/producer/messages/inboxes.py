@@ -44,7 +44,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Mapping, 
 from contextlib import suppress
 from functools import cached_property, partial
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from headwater.concurrency.loops import LoopThreads, Restart, as_headwater_error
@@ -88,22 +88,40 @@ log = logging.getLogger("headwater.inbox")
 MAX_NAME_BYTES = 1024
 
 _MOST_WRITERS, _WRITERS_BYTES = 4096, 64 << 20
-_IDLE_S, _SWEEP_S, _RETRY_S = 60.0, 5.0, 0.5
+"""Beyond either limit, the writers that were used least recently are dropped."""
+_IDLE_S = 60.0
+"""A writer that was not used for this long is dropped."""
+_SWEEP_S = 5.0
+"""The interval at which the thread looks for writers to drop."""
+_RETRY_S = 0.5
 BULK_FROM = 8
+"""At least this many inboxes are read together, with one read for each partition."""
+
+
+class _InboxLag(NamedTuple):
+    """A followed inbox that lacks records which the follower cannot supply."""
+
+    copy: Recovered
+    """The inbox as far as it was read, for the caller to advance."""
+    until: int
+    """The offset up to which it has to be read."""
 
 
 def new_message(
     types: Types, payload: Any, topic: str, key: object, sender: object, now_ms: int
 ) -> StoredMessage:
     """A message without an id. Raises :class:`ConfigError` and :class:`UnsupportedValue`."""
-    name = message_key(key)
+    key_text = message_key(key)
     _, packed = types.store(payload, ("payload",))
-    topic, sender = _as_name(topic, "topic"), _as_name(sender, "sender")
-    return StoredMessage(0, topic, packed, name, sender, now_ms, trace=current_traceparent())
+    topic = _as_name(topic, "topic")
+    sender = _as_name(sender, "sender")
+    return StoredMessage(0, topic, packed, key_text, sender, now_ms, trace=current_traceparent())
 
 
 def as_request(message: StoredMessage, payload: Any, types: Types) -> StoredMessage:
-    """A caller's :func:`new_message`, which is compared with any earlier one that has its key."""
+    """Add the digests of its content to a caller's message that has a key. The inbox then refuses
+    the message if an earlier one has the same key and other content.
+    """
     if message.key is None:
         return message
     return KeyedMessage.of(message, request_digests(payload, types, message.topic))
@@ -111,7 +129,11 @@ def as_request(message: StoredMessage, payload: Any, types: Types) -> StoredMess
 
 def message_key(key: object) -> str | None:
     """A message's key as text. Raises :class:`ConfigError`."""
-    name = None if key is None else _as_name(str(key) if type(key) is int else key, "key")
+    if key is None:
+        return None
+    if type(key) is int:  # not a bool
+        key = str(key)
+    name = _as_name(key, "key")
     if name == "":
         raise ConfigError("key is empty; pass None for a message without one")
     return name
@@ -119,15 +141,15 @@ def message_key(key: object) -> str | None:
 
 def message_types(config: Config, types: Types, agent_id: str) -> Types:
     """``types`` with the limit of a payload, for :func:`new_message`."""
-    most = min(config.max_message_bytes, config.max_inbox_bytes, types.max_bytes)
-    return types.limited(most, f"a message to agent {agent_id!r}")
+    max_bytes = min(config.max_message_bytes, config.max_inbox_bytes, types.max_bytes)
+    return types.limited(max_bytes, f"a message to agent {agent_id!r}")
 
 
 def limits_for(config: Config, agent_id: str, message: StoredMessage) -> InboxLimits:
-    """The limits of an inbox; :class:`TooLarge` for a message that no inbox takes."""
-    most = min(config.max_message_bytes, config.max_inbox_bytes)
-    if len(message.payload) > most:
-        raise TooLarge(f"a message to agent {agent_id!r}", len(message.payload), most)
+    """The limits of an inbox. Raises :class:`TooLarge` for a message that no inbox accepts."""
+    max_bytes = min(config.max_message_bytes, config.max_inbox_bytes)
+    if len(message.payload) > max_bytes:
+        raise TooLarge(f"a message to agent {agent_id!r}", len(message.payload), max_bytes)
     return InboxLimits(config.max_inbox_messages, config.max_inbox_bytes)
 
 
@@ -139,26 +161,30 @@ def _as_name(value: object, name: str) -> str:
 
 
 def delete_inherited_inbox(context: Context, found: Recovered, *, is_owner: bool) -> None:
-    """After a claim that may have revived an id: delete the inbox, if an interrupted deletion or
-    undoing has left it. ``is_owner``: the claim is the caller's, so no undoing is under way.
+    """After a claim that may have revived an id: delete the inbox that an interrupted deletion, or
+    the interrupted undoing of one, has left behind.
+
+    ``is_owner`` says that the claim is the caller's, so that no undoing can be under way.
     """
     recovery, agent_id = context.recovery, found.agent_id
-    if not found.version or found.agent.document["session_id"]:
+    is_blank_after_deletion = found.version > 0 and not found.agent.document["session_id"]
+    if not is_blank_after_deletion:
         return
     inbox = recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions)).agent
-    if predates(inbox, found.version) and (last := recovery.deletions.last(agent_id)):
-        context.inboxes.delete(agent_id, last.version, erase=last.erases)
-    elif has_returned(inbox, found.version) and (is_owner or not found.head.owned):
+    may_be_undoing = found.head.owned and not is_owner
+    if predates(inbox, found.version) and (deletion := recovery.deletions.last(agent_id)):
+        context.inboxes.delete(agent_id, deletion.version, erase=deletion.erases)
+    elif has_returned(inbox, found.version) and not may_be_undoing:
         context.inboxes.take_back(found.head)
 
 
 def offsets_in_inbox(context: Context, agent_id: str) -> dict[str, list[int]]:
     """The offsets of source records that were delivered to an id; none if its inbox is damaged."""
-    recovery, name = context.recovery, inbox_id(agent_id, context.recovery.partitions)
+    recovery = context.recovery
+    name = inbox_id(agent_id, recovery.partitions)
     with suppress(Unprovable):
-        return offsets_of(
-            (recovery.recover_recent(name, None) or recovery.recover_or_empty(name)).agent
-        )
+        inbox = recovery.recover_recent(name, None) or recovery.recover_or_empty(name)
+        return offsets_of(inbox.agent)
     return {}
 
 
@@ -167,10 +193,13 @@ class RepeatedLetters(Exception):
 
 
 def refuse_repeats(context: Context, letters: Sequence[Letter], found: Recovered) -> None:
-    """Before a start that extends ``found``: raise :class:`RepeatedLetters` if it would get none of
-    these letters. Reads nothing for a new id. Also refuses an id that no record may start.
+    """Before a start that extends ``found``: raise :class:`RepeatedLetters` if the new agent would
+    get none of these letters. Reads nothing for a new id.
+
+    It also refuses an id that the record of a source may not start.
     """
-    if letters[0][1] is None:
+    _, first_position = letters[0]
+    if first_position is None:  # the letters are not from a source
         return
     check_id_of_record(found.agent_id)
     if not found.version:
@@ -186,33 +215,35 @@ def refuse_repeats(context: Context, letters: Sequence[Letter], found: Recovered
 class Inboxes:
     """Implements :class:`InboxStore` on the log. Thread-safe.
 
-    Its thread, which runs only while there is work, reads for callers that must not block, and
-    drops idle writers.
+    Its thread reads inboxes for callers that must not block, and drops idle writers. The thread
+    runs only while it has work.
     """
 
     def __init__(self, context: Callable[[], Context]) -> None:
         self._get_context = context
         self._changed = threading.Condition()
         self._writers: OrderedDict[str, InboxWriter] = OrderedDict()
-        self._behind: dict[FollowedInbox, None] = {}
+        """By agent id, the least recently used first."""
+        self._to_read: dict[FollowedInbox, None] = {}
+        """The inboxes that the thread reads in its next round, as an ordered set."""
         self._prefetched: WeakValueDictionary[str, FollowedInbox] = WeakValueDictionary()
-        self._sweep_s = 0.0
+        self._next_sweep_s = 0.0
         self._loops = LoopThreads()
 
     @cached_property
     def context(self) -> Context:
-        """The connection's resources, of which this is one."""
+        """The connection's resources. They include this object, so they are fetched lazily."""
         return self._get_context()
 
     @cached_property
     def barriers(self) -> Barriers:
-        """Shared by all inboxes."""
+        """The barriers that all inboxes share."""
         return Barriers(self.context)
 
     def true_ends(self, partitions: Iterable[int], deadline_s: float) -> dict[int, int]:
         """See :class:`InboxStore`."""
         barriers = self.barriers.append_all(partitions, deadline_s)
-        return {partition: each.offset + 1 for partition, each in barriers.items()}
+        return {partition: barrier.offset + 1 for partition, barrier in barriers.items()}
 
     def reply_terms(self) -> ReplyTerms:
         """See :class:`InboxStore`."""
@@ -231,27 +262,31 @@ class Inboxes:
         young: Container[str] = (),
         replicas: Mapping[str, Recovered] = MappingProxyType({}),
     ) -> object:
-        """Begin to load inboxes, which :meth:`open` takes while the result is referenced. It takes
-        over those among ``replicas``. Those of ``young`` agents are loaded at once, if the follower
-        has them.
+        """Begin to load the inboxes of agents. :meth:`open` uses them for as long as the caller
+        keeps a reference to the result.
+
+        An inbox that is among ``replicas`` is taken from there. The inbox of a ``young`` agent is
+        loaded at once if the follower has its records. The thread loads the others.
         """
         inboxes = {agent_id: FollowedInbox(self, agent_id) for agent_id in agent_ids}
         self._prefetched.update(inboxes)
         behind = []
-        for name, each in inboxes.items():
-            if (found := replicas.get(each.copy.inbox_id)) is not None:
-                each.adopt(found)
-            elif not (name in young and each.glance()):
-                behind.append(each)
+        for agent_id, inbox in inboxes.items():
+            if (replica := replicas.get(inbox.copy.inbox_id)) is not None:
+                inbox.adopt(replica)
+                continue
+            is_loaded = agent_id in young and inbox.glance()
+            if not is_loaded:
+                behind.append(inbox)
         if behind:
             with self._changed:
-                self._behind |= dict.fromkeys(behind)
+                self._to_read |= dict.fromkeys(behind)
                 self._changed.notify()
                 self._start()
         return inboxes
 
     def send(self, agent_id: str, payload: Any, **options: Any) -> int:
-        """Run :meth:`sending` outside of a wave."""
+        """Run :meth:`sending` by itself, outside of a batch."""
         return alone(self.sending(agent_id, payload, **options))
 
     def sending(
@@ -266,7 +301,7 @@ class Inboxes:
         life: int | None = None,
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
-        message, limits = self._prepare(agent_id, payload, topic, key, sender, unlimited)
+        message, limits = self._prepare(agent_id, payload, topic, key, sender, unlimited=unlimited)
         return self._writer(agent_id).sending(message, limits, life)
 
     def sending_checked(
@@ -280,7 +315,7 @@ class Inboxes:
         screens_name: bool = False,
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
-        message, limits = self._prepare(agent_id, payload, topic, key, sender, False)
+        message, limits = self._prepare(agent_id, payload, topic, key, sender)
         message = as_request(message, payload, self.context.recovery.types)
         writer = self._writer(agent_id)
         return writer.sending(message, limits, needs_reader=True, screens_name=screens_name)
@@ -297,20 +332,30 @@ class Inboxes:
         needs_reader: bool,
     ) -> Staged[int]:
         """See :class:`InboxStore`."""
-        message, limits = self._prepare(agent_id, payload, topic, key, CALLER, False)
+        message, limits = self._prepare(agent_id, payload, topic, key, CALLER)
         message = as_request(message, payload, self.context.recovery.types)
         return self._writer(agent_id).calling(
             message, limits, life, released, needs_reader=needs_reader
         )
 
     def _prepare(
-        self, agent_id: str, payload: Any, topic: str, key: object, sender: object, unlimited: bool
+        self,
+        agent_id: str,
+        payload: Any,
+        topic: str,
+        key: object,
+        sender: object,
+        *,
+        unlimited: bool = False,
     ) -> tuple[StoredMessage, InboxLimits | None]:
-        types, now_ms = self.context.recovery.types, self.context.now_ms()
-        if not unlimited:
-            types = message_types(self.context.config, types, agent_id)
+        """The message in its stored form, and the limits that apply to it."""
+        types = self.context.recovery.types
+        now_ms = self.context.now_ms()
+        if unlimited:
+            return new_message(types, payload, topic, key, sender, now_ms), None
+        types = message_types(self.context.config, types, agent_id)
         message = new_message(types, payload, topic, key, sender, now_ms)
-        return message, None if unlimited else limits_for(self.context.config, agent_id, message)
+        return message, limits_for(self.context.config, agent_id, message)
 
     def delivering(
         self,
@@ -331,18 +376,17 @@ class Inboxes:
         recovery = self.context.recovery
         name = inbox_id(agent_id, recovery.partitions)
         try:
-            found = recovery.recover_recent(name, until) or recovery.recover_or_empty(name)
-        except Unprovable as error:  # must not cost the agent its result
+            inbox = recovery.recover_recent(name, until) or recovery.recover_or_empty(name)
+        except Unprovable as error:  # a damaged inbox must not cost the agent its result
             log.warning("agent %s: its inbox cannot be read: %s", agent_id, error)
             return ()
-        return run_requests(found.agent.document)
+        return run_requests(inbox.agent.document)
 
     def has_key(self, agent_id: str, key: str) -> bool:
         """See :class:`InboxStore`."""
         recovery = self.context.recovery
-        return has_key(
-            recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions)).agent.document, key
-        )
+        inbox = recovery.recover_or_empty(inbox_id(agent_id, recovery.partitions))
+        return has_key(inbox.agent.document, key)
 
     def renew(self, deleted: Head) -> None:
         """See :class:`InboxStore`."""
@@ -391,7 +435,7 @@ class Inboxes:
     def read_soon(self, inbox: FollowedInbox) -> None:
         """Bring an inbox up to date in the background."""
         with self._changed:
-            self._behind[inbox] = None
+            self._to_read[inbox] = None
             self._changed.notify()
             self._start()
 
@@ -404,6 +448,7 @@ class Inboxes:
         self._loops.stop(_SWEEP_S)  # a read from brokers that do not answer ends by itself
 
     def _writer(self, agent_id: str) -> InboxWriter:
+        """The writer that this connection's senders to an agent share."""
         with self._changed:
             writer = self._writers.get(agent_id)
             if writer is None:
@@ -412,46 +457,61 @@ class Inboxes:
             self._writers.move_to_end(agent_id)
             writer.used_s = time.monotonic()
             if len(self._writers) > _MOST_WRITERS:
-                self._writers.popitem(last=False)  # its callers continue, as rivals of the next one
+                # Its callers continue with it, and compete with the agent's next writer.
+                self._writers.popitem(last=False)
             self._start()
         return writer
 
     def _start(self) -> None:
+        """Start the thread unless it runs. The caller holds `_changed`."""
         self._loops.on_demand("inboxes", self._run, Restart(longest_s=_RETRY_S), self._changed)
 
     def _run(self, stop: threading.Event) -> None:
         while inboxes := self._await_work(stop):
-            offsets = {each: each.offset for each in inboxes}
-            try:
-                with suppress(HeadwaterError):  # each reports its own error below
-                    self._load([each for each in inboxes if not each.copy.is_loaded])
-                    self._advance(inboxes)
-            finally:  # also after a bug in the shared reads: sessions wait for these inboxes
+            self._read_round(inboxes, stop)
+            del inboxes  # an inbox is followed as long as it is referenced
+
+    def _read_round(self, inboxes: list[FollowedInbox], stop: threading.Event) -> None:
+        """Read inboxes: first together, where that saves requests, and then each by itself."""
+        offsets = {inbox: inbox.offset for inbox in inboxes}
+        try:
+            with suppress(HeadwaterError):  # each inbox reports its own error in `catch_up`
+                self._load([inbox for inbox in inboxes if not inbox.copy.is_loaded])
+                self._advance(inboxes)
+        finally:  # also after a bug in the shared reads: sessions wait for these inboxes
+            failed = []
+            for inbox, offset in offsets.items():
                 # An agent that was claimed meanwhile asks again, and shares the next round's reads.
-                same = (each for each, offset in offsets.items() if each.offset == offset)
-                failed = [each for each in same if not (stop.is_set() or each.catch_up())]
-                with self._changed:
-                    if failed and not self._behind:
-                        self._changed.wait(_RETRY_S)
-                    self._behind |= dict.fromkeys(failed)
-            del inboxes, offsets, failed  # an inbox is followed as long as it is referenced
+                was_claimed = inbox.offset != offset
+                if was_claimed or stop.is_set():
+                    continue
+                if not inbox.catch_up():
+                    failed.append(inbox)
+            with self._changed:
+                if failed and not self._to_read:
+                    self._changed.wait(_RETRY_S)
+                self._to_read |= dict.fromkeys(failed)
 
     def _await_work(self, stop: threading.Event) -> list[FollowedInbox]:
-        """The inboxes to read next; none once it is stopped, or has no writers to drop either."""
+        """Wait for the inboxes to read next, and drop idle writers meanwhile. Returns an empty list
+        once the thread is stopped, or has neither inboxes nor writers.
+        """
         with self._changed:
-            while not stop.is_set() and (self._behind or self._writers):
+            while not stop.is_set() and (self._to_read or self._writers):
                 self._drop_writers()
-                if self._behind:
-                    inboxes, self._behind = self._behind, {}
+                if self._to_read:
+                    inboxes, self._to_read = self._to_read, {}
                     return list(inboxes)
                 self._changed.wait(_SWEEP_S)
             return []
 
     def _drop_writers(self) -> None:
-        now_s, size_bytes = time.monotonic(), 0
-        if now_s < self._sweep_s:
+        """Drop the idle writers, and the least recently used ones that exceed the memory limit."""
+        now_s = time.monotonic()
+        if now_s < self._next_sweep_s:
             return
-        self._sweep_s = now_s + _SWEEP_S
+        self._next_sweep_s = now_s + _SWEEP_S
+        size_bytes = 0
         for agent_id, writer in list(reversed(self._writers.items())):
             size_bytes += writer.size_bytes
             if size_bytes > _WRITERS_BYTES or now_s - writer.used_s > _IDLE_S:
@@ -459,26 +519,37 @@ class Inboxes:
 
     def _load(self, inboxes: Sequence[FollowedInbox]) -> None:
         """Recover many inboxes with one read of each partition at most."""
-        if len(inboxes) >= BULK_FROM:
-            by_id = {each.copy.inbox_id: each for each in inboxes}
-            for found in look_many(self.context.recovery, by_id, glancing=True):
-                if isinstance(found, Recovered):
-                    by_id[found.agent_id].adopt(found)
-                    by_id[found.agent_id].announce()  # its step need not wait for other partitions
-
-    def _advance(self, inboxes: Sequence[FollowedInbox]) -> None:
-        """Read what many inboxes lack once for all, since the follower may be behind the claims."""
         if len(inboxes) < BULK_FROM:
             return
-        recovery, untils = self.context.recovery, dict[int, int]()
-        lagging = {each.copy.inbox_id: (each, lag) for each in inboxes if (lag := each.lag())}
-        for _, (found, until) in lagging.values():
-            untils[found.partition] = max(until, untils.get(found.partition, 0))
-        for group in recovery.advance_many([lag[0] for _, lag in lagging.values()], untils):
-            for found in group:
-                inbox, _ = lagging[found.agent_id]
-                inbox.adopt(found)
-                inbox.announce()
+        by_id = {inbox.copy.inbox_id: inbox for inbox in inboxes}
+        for result in look_many(self.context.recovery, by_id, glancing=True):
+            if isinstance(result, Recovered):
+                inbox = by_id[result.agent_id]
+                inbox.adopt(result)
+                inbox.notify_if_current()  # its step need not wait for other partitions
+
+    def _advance(self, inboxes: Sequence[FollowedInbox]) -> None:
+        """Read the missing records of many inboxes together. The follower may still be behind the
+        claims of their agents.
+        """
+        if len(inboxes) < BULK_FROM:
+            return
+        by_id: dict[str, FollowedInbox] = {}
+        lags: dict[str, _InboxLag] = {}
+        for inbox in inboxes:
+            if (lag := inbox.lag()) is not None:
+                by_id[inbox.copy.inbox_id] = inbox
+                lags[inbox.copy.inbox_id] = lag
+        untils: dict[int, int] = {}
+        for lag in lags.values():
+            partition = lag.copy.partition
+            untils[partition] = max(lag.until, untils.get(partition, 0))
+        copies = [lag.copy for lag in lags.values()]
+        for group in self.context.recovery.advance_many(copies, untils):
+            for recovered in group:
+                inbox = by_id[recovered.agent_id]
+                inbox.adopt(recovered)
+                inbox.notify_if_current()
 
 
 class FollowedInbox:
@@ -491,55 +562,61 @@ class FollowedInbox:
         self._inboxes = inboxes
         self._agent_id = agent_id
         self.offset = 0
+        """The session has to see all records below this offset."""
         self._lock = threading.RLock()
+        """Guards ``copy``. It is held during reads, so calls that must not block only try it."""
         self._read_until = -1
         """``copy.messages`` has at least the records below this offset; -1 until it is loaded."""
-        self._broken: HeadwaterError | None = None
+        self._terminal_error: HeadwaterError | None = None
+        """Why the thread could not read the inbox. The next successful read clears it."""
         self._is_closed = False
 
     def attach(self, offset: int, notify: Notify) -> None:
         """Serve a session, which has to see the records below ``offset``."""
         with self._lock:
-            self.offset, self._read_until, self._broken = offset, -1, None
+            self.offset, self._read_until, self._terminal_error = offset, -1, None
             self._listeners.append(notify)
 
     def messages(self) -> Sequence[StoredMessage]:
         """See :class:`InboxFeed`."""
         sent_until, sent = self._inboxes.sent(self._agent_id)
-        if asyncio._get_running_loop() is not None:
-            if (error := self._broken) is not None:
+        if asyncio._get_running_loop() is not None:  # once loaded, it must not block the loop
+            if (error := self._terminal_error) is not None:
                 self._inboxes.read_soon(self)  # it may have been repaired
                 raise error
             if self._read_until >= 0:
                 self.arrived()
+                # This connection's writer may have a newer copy, with the messages that it sent.
                 return sent if sent_until > self._read_until else self.copy.messages
         return self._read(max(self.offset, sent_until))
 
     def is_ready(self) -> bool:
         """See :class:`InboxFeed`."""
-        if not (is_ready := self._read_until >= 0 or self._broken is not None):
+        is_ready = self._read_until >= 0 or self._terminal_error is not None
+        if not is_ready:
             self._inboxes.read_soon(self)
         return is_ready
 
     def glance(self) -> bool:
-        """Load it from the follower, if that is enough; whether it is loaded."""
+        """Load the inbox if the follower has its records. Returns whether it is loaded."""
         with self._lock, suppress(HeadwaterError):
             return self.copy.glance()
         return False
 
     def version(self) -> int | None:
         """See :class:`InboxFeed`."""
-        return self.copy.version if self.is_ready() and self._broken is None else None
+        return self.copy.version if self.is_ready() and self._terminal_error is None else None
 
     def run_requests(self, until: int) -> Sequence[StoredMessage] | None:
         """See :class:`InboxFeed`."""
-        if self._lock.acquire(blocking=False):
-            try:
-                with suppress(HeadwaterError):
-                    if self.copy.read_arrived() and self.copy.has_read(until):
-                        return run_requests(self.copy.agent.document)
-            finally:
-                self._lock.release()
+        if not self._lock.acquire(blocking=False):
+            return None
+        try:
+            with suppress(HeadwaterError):
+                if self.copy.read_arrived() and self.copy.has_read(until):
+                    return run_requests(self.copy.agent.document)
+        finally:
+            self._lock.release()
         return None
 
     def wake_request(self) -> WakeRequest:
@@ -548,27 +625,30 @@ class FollowedInbox:
         return wake_of(self.copy.agent.document)
 
     def _read(self, until: int) -> Sequence[StoredMessage]:
+        """The messages, after a blocking read of the records below ``until``."""
         with self._lock:
             try:
                 self.copy.read(until)
             except BaseException:
                 self._inboxes.read_soon(self)  # it is no longer followed, and others may wait
                 raise
-            self._broken, self._read_until = None, self.copy.next_offset
+            self._terminal_error, self._read_until = None, self.copy.next_offset
             return self.copy.messages
 
     def arrived(self) -> Sequence[StoredMessage] | None:
         """See :class:`InboxFeed`."""
-        if self._broken is not None:
+        if self._terminal_error is not None:
             return None
         is_current = False
         try:
             with suppress(HeadwaterError):
-                is_current = self._lock.acquire(blocking=False) and self.copy.read_arrived()
+                if self._lock.acquire(blocking=False):
+                    is_current = self.copy.read_arrived()
+            # The inbox first counts as loaded when it has the records that the session must see.
             if is_current and (self._read_until >= 0 or self.copy.has_read(self.offset)):
                 self._read_until = self.copy.next_offset
         finally:
-            with suppress(RuntimeError):  # another thread has it
+            with suppress(RuntimeError):  # another thread holds the lock
                 self._lock.release()
             if not is_current:
                 self._inboxes.read_soon(self)
@@ -577,50 +657,52 @@ class FollowedInbox:
     def sync(self) -> None:
         """See :class:`InboxFeed`."""
         deadline_s = time.monotonic() + self._inboxes.context.config.read_timeout.total_seconds()
-        self._read(self._inboxes.barriers.append(self.copy.partition, deadline_s).offset + 1)
+        barrier = self._inboxes.barriers.append(self.copy.partition, deadline_s)
+        self._read(barrier.offset + 1)
 
-    def adopt(self, found: Recovered) -> None:
-        """Take a recovery of the inbox, unless it was read further meanwhile."""
+    def adopt(self, recovered: Recovered) -> None:
+        """Continue from a recovery of the inbox, unless the inbox was read as far meanwhile."""
         with self._lock:
-            copy, end = self.copy, found.next_offset
-            if end >= copy.next_offset and not copy.has_read(end):
-                copy.adopt(found)
+            end = recovered.next_offset
+            if end >= self.copy.next_offset and not self.copy.has_read(end):
+                self.copy.adopt(recovered)
 
-    def lag(self) -> tuple[Recovered, int] | None:
-        """A copy to advance, and up to which offset, if the follower lacks its records."""
+    def lag(self) -> _InboxLag | None:
+        """What a loaded inbox still has to read, if the follower lacks its records; else None."""
         with self._lock:
             copy = self.copy
             if self._is_closed or self._is_current() or not copy.is_loaded:
                 return None
             position = self._inboxes.context.recovery.follower.position(copy.partition)
-            return copy.as_recovered(), max(self.offset, position)
+            return _InboxLag(copy.as_recovered(), until=max(self.offset, position))
 
-    def announce(self) -> None:
-        """:meth:`catch_up`, if that needs no request."""
+    def notify_if_current(self) -> None:
+        """Call :meth:`catch_up`, if that needs no request."""
         with self._lock:
             is_current = self._is_current()
         if is_current:
             self.catch_up()
 
     def _is_current(self) -> bool:
+        """Take in the records that have arrived; return whether the session needs no others."""
         with suppress(HeadwaterError):  # catch_up reports it
             return self.copy.read_arrived() and self.copy.has_read(self.offset)
         return False
 
     def catch_up(self) -> bool:
-        """Read, and notify the session; False if that has to be tried again."""
+        """Read the inbox, and notify the session. Returns False if the read has to be retried."""
         if self._is_closed:
             return True
         try:
             with self._lock:
                 self.copy.read(self.offset)
-                self._broken, self._read_until = None, self.copy.next_offset
+                self._terminal_error, self._read_until = None, self.copy.next_offset
         except Exception as cause:  # noqa: BLE001 - a bug fails this session, and no other
             error = as_headwater_error("reading an inbox", cause)
             log.warning("agent %s: its inbox cannot be read: %s", self._agent_id, error)
             if not isinstance(error, TerminalError):
                 return False
-            self._broken = error
+            self._terminal_error = error
         self._notify()
         return True
 

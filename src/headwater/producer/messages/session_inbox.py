@@ -32,25 +32,30 @@ class InboxFeed(Protocol):
     """One agent's inbox as this process follows it. Thread-safe."""
 
     def messages(self) -> Sequence[StoredMessage]:
-        """What has arrived, with all that this connection has sent. Blocks until it is loaded;
-        after that, never on an event loop.
+        """The messages that have arrived, including all that this connection has sent. Blocks until
+        the inbox is loaded. After that, it never blocks an event loop.
         """
 
     def is_ready(self) -> bool:
-        """Whether it is loaded, or cannot be. If not, a notification follows."""
+        """Whether the inbox is loaded, or has failed for good. If not, a notification follows."""
 
     def version(self) -> int | None:
-        """The inbox's version, whose messages later calls include; None until it is loaded."""
+        """The inbox's version, or None until it is loaded. Later calls return at least the messages
+        of this version.
+        """
 
     def run_requests(self, until: int) -> Sequence[StoredMessage] | None:
-        """As that of :class:`InboxStore`, if those records have arrived. Never blocks."""
+        """As :meth:`InboxStore.run_requests`, but it never blocks. Returns None unless the records
+        below ``until`` have arrived.
+        """
 
     def wake_request(self) -> WakeRequest:
-        """The newest that has arrived. Does not block."""
+        """The newest request to wake the agent that has arrived. Does not block."""
 
     def arrived(self) -> Sequence[StoredMessage] | None:
-        """The same without blocking: what needs the brokers follows with a notification. None if
-        :meth:`messages` would raise a terminal error.
+        """As :meth:`messages`, but it never blocks. Records that need a request are read in the
+        background, and a notification follows. Returns None if :meth:`messages` would raise a
+        terminal error.
         """
 
     def sync(self) -> None:
@@ -83,7 +88,7 @@ class InboxStore(Protocol):
         unlimited: bool = False,
         life: int | None = None,
     ) -> Staged[int]:
-        """:meth:`send` as a call of a wave."""
+        """:meth:`send` as a staged call, which can share its requests with a batch of others."""
 
     def sending_checked(
         self,
@@ -95,9 +100,9 @@ class InboxStore(Protocol):
         *,
         screens_name: bool = False,
     ) -> Staged[int]:
-        """:meth:`sending` for ``Client.send``. Unlike Headwater's own messages, it raises
-        `KeyReused`, and is refused if the agent can never read it. If it ``screens_name``, it
-        may raise `MayNeedId` instead of sending.
+        """:meth:`sending` for ``Client.send``. Unlike a send of Headwater's own messages, it raises
+        `KeyReused`, and is refused if the agent can never read the message. With ``screens_name``,
+        it may raise `MayNeedId` instead of sending.
         """
 
     def calling(
@@ -111,14 +116,15 @@ class InboxStore(Protocol):
         *,
         needs_reader: bool,
     ) -> Staged[int]:
-        """:meth:`sending` for a call, which gets the stored id. The keys of the ``released``
-        messages count as unused. Raises `KeyReused`. If it ``needs_reader``, it is refused as in
-        :meth:`sending_checked`.
+        """:meth:`sending` for a call. It returns the id as it is stored, without the agent's shift.
+
+        The keys of the ``released`` messages count as unused. Raises `KeyReused`. With
+        ``needs_reader``, the call is refused as in :meth:`sending_checked`.
         """
 
     def note_agent(self, agent_id: str, agent: Document) -> None:
-        """Before a send by a caller that has the agent's state: the message gets an id above all
-        that this state has seen, even if the inbox has lost records.
+        """Pass on the agent's state before a send, if the caller has it. The message then gets an
+        id above all ids that this state has seen, even if the inbox has lost records.
         """
 
     def sent(self, agent_id: str) -> tuple[int, Sequence[StoredMessage]]:
@@ -137,8 +143,8 @@ class InboxStore(Protocol):
         unlimited: bool = False,
         life: int | None = None,
     ) -> int:
-        """Store a message, if ``unlimited`` even in a full inbox; returns its id. Raises
-        `AgentNotFound` if the agent was deleted after its version ``life``.
+        """Store a message, and return its id. With ``unlimited``, it is stored even in a full
+        inbox. Raises `AgentNotFound` if the agent was deleted after its version ``life``.
         """
 
     def delivering(
@@ -151,13 +157,15 @@ class InboxStore(Protocol):
         is_new: bool,
         needs_reader: bool,
     ) -> Staged[InboxReceipt]:
-        """Store messages that ask for a run, or redeliveries of one message each, in one record.
-        ``life`` is as in :meth:`send`. ``is_new``: the caller has just written the first version.
-        ``needs_reader`` is as in :meth:`calling`.
+        """Store letters in one record. Each is a message that asks for a run, or the redelivery of
+        one message.
+
+        ``life`` is as in :meth:`send`, and ``needs_reader`` as in :meth:`calling`. ``is_new`` says
+        that the caller has just written the agent's first version.
         """
 
     def run_requests(self, agent_id: str, until: int) -> Sequence[StoredMessage]:
-        """The messages that :meth:`delivering` has stored, at least those below the offset
+        """The messages that :meth:`delivering` has stored, including at least all below the offset
         ``until``. Some may have been taken. Usually needs no request.
         """
 
@@ -187,12 +195,13 @@ class InboxStore(Protocol):
 
     def take_back(self, blank: Head) -> None:
         """Before a new agent's first change: delete what :meth:`bring_back` has stored for a
-        RESTORE that never came. The caller must own the agent at this head, or no process must.
+        RESTORE that never came. At the head ``blank``, the agent must be owned by the caller or
+        have no owner.
         """
 
 
 class SessionInbox:
-    """The source of ``state.inbox``. It follows the inbox from its first use on."""
+    """The source of ``state.inbox``. It begins to follow the inbox at its first use."""
 
     __slots__ = (
         "_feed", "_listeners", "_lock", "_offset", "_open", "_store", "agent_id", "is_expected",
@@ -200,13 +209,16 @@ class SessionInbox:
     )  # fmt: skip
 
     def __init__(self, store: InboxStore, agent_id: str, offset: int, max_attempts: int) -> None:
-        self.agent_id, self.max_attempts = agent_id, max_attempts
+        self.agent_id = agent_id
+        self.max_attempts = max_attempts
         self.is_expected = False
         """Whether the next change probably takes messages, which are not loaded yet."""
         self.is_void = False
-        """Whether the agent is deleted: what its inbox still has is not for a successor."""
+        """Whether the agent is deleted. Messages left in its inbox are not for a successor."""
         self._store = store
-        self._open, self._offset = partial(store.open, agent_id), offset
+        self._open = partial(store.open, agent_id)
+        self._offset = offset
+        """The feed has to include all records below this offset."""
         self._feed: InboxFeed | None = None
         self._listeners: dict[object, Notify] = {}
         self._lock = threading.RLock()
@@ -235,8 +247,11 @@ class SessionInbox:
         return self._store.reply_terms()
 
     def begin_at(self, offset: int, *, is_void: bool) -> None:
-        """The id may have another life now: show no inbox from before ``offset``."""
-        self.is_expected |= self.is_used
+        """Drop the feed, because the id may have begun another life. The next feed shows the inbox
+        as of ``offset`` or later.
+        """
+        if self.is_used:
+            self.is_expected = True
         self._offset, self.is_void = offset, is_void
         self.close()
 
@@ -258,31 +273,37 @@ class SessionInbox:
         return partial(self._listeners.pop, token, None)
 
     def wait(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
-        """Wait until ``is_ready()``. False only after the brokers have confirmed that."""
-        deadline_s, wake = time.monotonic() + timeout_s, AgentWait("a message")
-        cancel = self.listen(wake.set)
+        """Wait until ``is_ready()``. At the timeout, it first reads all acknowledged messages, so
+        that False never means that a message was only slow to arrive.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        wake = AgentWait("a message")
+        stop_listening = self.listen(wake.set)
         try:
             while not is_ready():
-                if (left_s := deadline_s - time.monotonic()) <= 0:
+                left_s = deadline_s - time.monotonic()
+                if left_s <= 0:
                     self.feed.sync()
                     return is_ready()
                 wake.wait(left_s)
         finally:
-            cancel()
+            stop_listening()
         return True
 
     async def wait_async(self, is_ready: Callable[[], bool], timeout_s: float) -> bool:
-        """:meth:`wait` for a task; it takes no thread meanwhile."""
-        deadline_s, wake = time.monotonic() + timeout_s, AgentWait("a message")
-        cancel = self.listen(wake.set)
+        """:meth:`wait` for a task. It occupies no thread while it waits."""
+        deadline_s = time.monotonic() + timeout_s
+        wake = AgentWait("a message")
+        stop_listening = self.listen(wake.set)
         try:
             while not is_ready():
-                if (left_s := deadline_s - time.monotonic()) <= 0:
+                left_s = deadline_s - time.monotonic()
+                if left_s <= 0:
                     await in_session_thread(self.feed.sync)
                     return is_ready()
                 await wake.wait_async(left_s)
         finally:
-            cancel()
+            stop_listening()
         return True
 
     def wake(self) -> None:
@@ -290,7 +311,7 @@ class SessionInbox:
         call_all(self._listeners.values())
 
     def close(self) -> None:
-        """The session has ended. Takes no lock: a finalizer may call this."""
+        """Stop following, and notify the listeners. Takes no lock: a finalizer may call this."""
         feed, self._feed = self._feed, None
         if feed is not None:
             feed.close()
@@ -298,6 +319,6 @@ class SessionInbox:
 
 
 def call_all(listeners: Iterable[Notify]) -> None:
-    """Notify each, while others may be added or removed."""
+    """Call each listener. Listeners may be added or removed meanwhile."""
     for notify in list(listeners):
         notify()
