@@ -1,6 +1,7 @@
 """What surrounds a hosted agent's step: when it is due, and what its return value means.
 
-No threads and no timers: the caller schedules, and the session's clock tells the time.
+This module has no threads and no timers. The caller schedules the steps, and the time comes from
+the session's clock.
 """
 
 from __future__ import annotations
@@ -61,12 +62,19 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _LONGEST = timedelta(days=365_000)
 _UNSTORED = timedelta(seconds=1)
-"""A pause up to this is not worth a change: a takeover takes about as long."""
+"""A pause up to this length is not worth a change: a takeover takes about as long."""
 _WRONG_CLOCK_MS = 300_000
-"""A schedule computes its wait again if that was stored so far in the future."""
+"""If a schedule's wait was stored at a time this far in the future, one of the clocks was wrong,
+and the schedule computes its wait again.
+"""
 _TIMESTAMP_S = 1e9
-"""A number from this on, 31 years, was meant as a time since 1970."""
-_FREE_EMPTY_STEPS, _FIRST_SLOWDOWN_S, _LONGEST_SLOWDOWN_S = 4, 0.1, 30.0
+"""31 years. A number of seconds that is this large was meant as a time since 1970."""
+_FREE_EMPTY_STEPS = 4
+"""An agent is slowed down after more empty steps in a row than this."""
+_FIRST_SLOWDOWN_S, _LONGEST_SLOWDOWN_S = 0.1, 30.0
+
+_AwaitedUnread = tuple[tuple[str, ...] | None, list[tuple[int, int]]]
+"""The topics of a wait, and the id and failed attempts of each unread message that ends it."""
 
 
 class DeletedBySession(SessionClosed):
@@ -124,8 +132,8 @@ class Wait:
     ) -> None:
         if topics is None:
             topics = "*" if until is None else ()
-        several = isinstance(topics, Iterable) and not isinstance(topics, str)  # type: ignore[redundant-expr]
-        names = as_topics(topics if several else [topics])
+        is_collection = isinstance(topics, Iterable) and not isinstance(topics, str)  # type: ignore[redundant-expr]
+        names = as_topics(topics if is_collection else [topics])
         if not names and until is None:
             raise ConfigError("this wait would never end: pass topics, until, or neither")
         if isinstance(until, int | float) and until >= _TIMESTAMP_S:
@@ -133,21 +141,24 @@ class Wait:
                 f"until={until!r} looks like a timestamp, but a number is a duration in seconds; "
                 "pass a datetime, such as agent.now() + timedelta(hours=1)"
             )
-        if not (until is None or isinstance(until, datetime)):
+        if until is not None and not isinstance(until, datetime):
             until = _time_left(until)
         object.__setattr__(self, "topics", None if "*" in names else tuple(sorted(names)))
         object.__setattr__(self, "until", until)
 
     def _entry(self) -> dict[str, Any]:
         entry: dict[str, Any] = {"topics": None if self.topics is None else list(self.topics)}
-        if isinstance(until := self.until, datetime):
-            entry["until"] = _ceil_ms((until if until.tzinfo else until.astimezone()) - _EPOCH)
+        until = self.until
+        if isinstance(until, datetime):
+            with_zone = until if until.tzinfo else until.astimezone()
+            entry["until"] = _ceil_ms(with_zone - _EPOCH)
         elif until is not None:
             entry["after_ms"] = _ceil_ms(until)
         return entry
 
 
 def _time_left(until: object) -> timedelta:
+    """``until`` as a duration. Unlike `as_duration`, this accepts a negative number or text."""
     if isinstance(until, Real) and until < 0:
         return timedelta(0)
     if isinstance(until, str) and until.lstrip().startswith("-"):
@@ -157,7 +168,9 @@ def _time_left(until: object) -> timedelta:
 
 
 def _ceil_ms(duration: timedelta) -> int:
-    return -(-max(timedelta(0), min(duration, _LONGEST)) // _MILLISECOND)
+    """Whole milliseconds between 0 and `_LONGEST`, rounded up so that no wait ends early."""
+    bounded = max(timedelta(0), min(duration, _LONGEST))
+    return -(-bounded // _MILLISECOND)
 
 
 class _StepEnd(NamedTuple):
@@ -170,20 +183,16 @@ class _StepEnd(NamedTuple):
 
 
 class StepCycle:
-    """The steps of one session. Once :meth:`due_in_s` is 0: call the agent's step if :meth:`begin`
-    says so, and then :meth:`end` in either case. After an error, use a new session and cycle.
+    """The steps of one session.
 
-    With ``failure``, the agent takes no step, and fails for this reason. ``upgrade`` brings a state
-    to the code's version and marks it `STRICT`, in place of the first step that is due. The state
-    gets the runtime entries ``marks``, which say what clean-ups its kind has. Unless the kind
-    ``continues`` after an ``on_failure`` that made effects, its next step waits for a decision.
-    If it ``takes_stops``, a request to stop the turn ends any wait outside a clean-up.
+    When :meth:`due_in_s` returns 0, call :meth:`begin`, and call the agent's step if that returns
+    True. Then call :meth:`end` in either case. After an error, use a new session and a new cycle.
     """
 
     __slots__ = (
-        "_called", "_continues", "_empty_steps", "_failure", "_idle", "_marks", "_pause", "_seen",
-        "_session", "_takes_stops", "_upgrade", "_version", "_wait", "_woken_by",
-        "calls_on_failure", "only_ends", "only_upgrades",
+        "_calls_step", "_continues", "_empty_steps", "_failure", "_ids_at_begin", "_is_caught_up",
+        "_marks", "_pause", "_session", "_takes_stops", "_upgrade", "_version_at_begin", "_wait",
+        "_woken_by", "calls_on_failure", "only_ends", "only_upgrades",
     )  # fmt: skip
 
     def __init__(
@@ -198,11 +207,22 @@ class StepCycle:
         takes_stops: bool = False,
     ) -> None:
         self._upgrade = upgrade
-        self._marks, self._continues, self._takes_stops = marks, continues, takes_stops
+        """Brings the state to the code's version and marks it `STRICT`. It is called in place of
+        the first step that is due.
+        """
+        self._marks = marks
+        """The runtime entries that the state must have. They say which clean-ups its kind has."""
+        self._continues = continues
+        """Whether the agent may continue after an ``on_failure`` that made effects. Otherwise its
+        next step waits for a decision.
+        """
+        self._takes_stops = takes_stops
+        """Whether a request to stop the turn ends any wait outside a clean-up."""
         self._session = session
         self._pause = timedelta(seconds=pause_s)
         self._failure = "" if is_ending(session._document) else failure
-        self._called = False
+        """Unless this is empty, the agent takes no step, and fails with this reason."""
+        self._calls_step = False
         """Whether :meth:`begin` has asked for the agent's step to be called."""
         self.calls_on_failure = False
         """Whether that step is the class's ``on_failure``."""
@@ -210,17 +230,18 @@ class StepCycle:
         """Whether the state is upgraded in place of a step."""
         self.only_ends = False
         """Whether the step that has begun only decides effects, since the outcome is held back."""
-        self._version = 0
+        self._version_at_begin = 0
         """The agent's version when the step began."""
         self._empty_steps = 0
-        """Steps in a row that returned None and recorded nothing, of a kind without a pause."""
-        self._seen: object = None
-        """The messages when the step began, while steps are empty. Only compared."""
-        self._woken_by: object = None
-        """The awaited messages that were unread when the step began. Only compared."""
+        """How many steps in a row returned None and recorded nothing, in a kind without a pause."""
+        self._ids_at_begin: list[int] | None = None
+        """:meth:`_arrived_ids` when the step began. It is only kept while steps are empty."""
+        self._woken_by: _AwaitedUnread | None = None
+        """:meth:`_awaited_unread` when the step began."""
         self._wait = None if failure else wait_of(session._document)
-        self._idle = not self._has_duties()
-        """Whether :meth:`end` has nothing to catch up on."""
+        """The stored wait, as of the end of the last step."""
+        self._is_caught_up = not self._has_pending_work()
+        """False while :meth:`_catch_up` has work. No step is called until that is done."""
 
     @property
     def is_deleted(self) -> bool:
@@ -229,16 +250,19 @@ class StepCycle:
 
     @property
     def is_cleaning(self) -> bool:
-        """Whether its steps are those of a clean-up."""
+        """Whether the agent's steps belong to a clean-up."""
         return is_cleaning(self._session._document)
 
     @property
     def _ledger(self) -> LedgerEntries:
-        return self._session._peek_ledger()[0]
+        entries, _ = self._session._peek_ledger()
+        return entries
 
     def undecided_clean_up(self) -> RecordedEffect | None:
         """The unknown effect that forbids a step after ``on_failure``."""
-        return None if self.is_cleaning or self.only_ends else self._ledger.get(CLEAN_UP)
+        if self.is_cleaning or self.only_ends:
+            return None
+        return self._ledger.get(CLEAN_UP)
 
     def due_in_s(self) -> float:
         """Seconds until the next step, unless a message arrives; may be infinite. No I/O."""
@@ -248,43 +272,51 @@ class StepCycle:
         return left_s
 
     def _left_s(self) -> float:
-        """:meth:`due_in_s` without wakes."""
+        """:meth:`due_in_s`, ignoring requests to wake the agent."""
         wait = self._wait
-        if wait is None or not self._idle:
+        if wait is None or not self._is_caught_up:
             return 0.0
         try:
-            unread = self._unread()
+            unread = self._awaited_unread()
         except HeadwaterError:
-            return 0.0  # begin() raises it
-        # A step that left the very messages unread for which it was called would do so forever.
+            return 0.0  # so that begin() raises the error
+        # Messages that have woken a step and are still unread do not wake it again, or the agent
+        # would spin forever.
         if unread and unread != self._woken_by:
             return 0.0
         if wait.due_at is None:
             return math.inf
-        session, now_ms = self._session, self._session._now_ms()
+        session = self._session
+        now_ms = session._now_ms()
         if session.agent_id.startswith(f"{SCHEDULE_KIND}:"):
             stored_ms = runtime_of(session._document).get(NEXT, {}).get("at", 0)
             if stored_ms > now_ms + _WRONG_CLOCK_MS:
                 return 0.0
         return max(0.0, (wait.due_at - now_ms) / 1000)
 
-    def _unread(self) -> object:
+    def _awaited_unread(self) -> _AwaitedUnread | None:
+        """The unread messages that end the stored wait; None if there are none."""
         if self._wait is None:
             return None
-        session, topics = self._session, self._wait.topics
-        ids = [] if topics == () else session._unread_ids(topics or ())
+        session = self._session
+        topics = self._wait.topics
+        # For a wait, () means no topic and None means any. For `_unread_ids`, () means any.
+        unread = [] if topics == () else session._unread_ids(topics or ())
         if self._takes_stops and not self.is_cleaning:
             stops = unread_stops(session._inbox.feed.arrived(), session._document)
-            ids += [(each.id, 0) for each in stops]
-        return (topics, ids) if ids else None
+            unread += [(stop.id, 0) for stop in stops]
+        return (topics, unread) if unread else None
 
     def sleep_note(self, shortest_s: float) -> SleepNote | None:
         """The note that lets the agent sleep after its release; None if a step may be due within
         ``shortest_s``. No I/O.
         """
         session = self._session
-        # First: what arrives while the wait is checked then wakes the agent.
-        inbox_version = None if session.ended else session._inbox.feed.version()
+        if session.ended:
+            return None
+        # The version is read before the wait is checked. A message that arrives in between is then
+        # above the version in the note, and wakes the agent.
+        inbox_version = session._inbox.feed.version()
         if inbox_version is None or self._wait is None or self.due_in_s() <= shortest_s:
             return None
         return SleepNote(
@@ -303,24 +335,30 @@ class StepCycle:
         return session.ended or session._inbox.feed.is_ready()
 
     def begin(self) -> bool:
-        """Whether to call the agent's step; else an earlier one has only to be completed."""
+        """Begin a step, and return whether to call the agent's code. If not, :meth:`end` only has
+        to complete an earlier step.
+        """
         session = self._session
         self.only_upgrades = self._needs_upgrade()
-        self._called = self._idle and self.may_step() and not self.only_upgrades
-        self.calls_on_failure = self._called and is_failing(session._document)
-        self.only_ends = self._called and is_ending(session._document)
+        self._calls_step = self._is_caught_up and self.may_step() and not self.only_upgrades
+        self.calls_on_failure = self._calls_step and is_failing(session._document)
+        self.only_ends = self._calls_step and is_ending(session._document)
         session._effects.cleans_up = self.calls_on_failure
-        if self._called:
-            session._watch.forget_edits()
-            wake = WakeRequest() if self._wait is None else session._wake_request()
-            session._origin = StepOrigin(session.version, wake.id, self._left_s() > 0)
-            self._woken_by, self._version = self._unread(), session.version
-            self._seen = self._messages() if self._empty_steps else None
-            wait = runtime_of(session._document).get(NEXT)
-            session._ended_wait = None if self.only_ends else wait  # which a change would remove
-            # Last: after a stall or a release in doubt, the agent may be cancelled by now.
-            session._check_blocked()
-        return self._called
+        if not self._calls_step:
+            return False
+        session._watch.forget_edits()
+        wake = WakeRequest() if self._wait is None else session._wake_request()
+        session._origin = StepOrigin(session.version, woken=wake.id, is_early=self._left_s() > 0)
+        self._woken_by = self._awaited_unread()
+        self._version_at_begin = session.version
+        self._ids_at_begin = self._arrived_ids() if self._empty_steps else None
+        # A change removes the wait that its step has ended. A held-back outcome is stored inside
+        # the wait, and has to stay.
+        stored_wait = runtime_of(session._document).get(NEXT)
+        session._ended_wait = None if self.only_ends else stored_wait
+        # This comes last: after a stall or a release in doubt, the agent may be cancelled by now.
+        session._check_blocked()
+        return True
 
     def slow_down(self) -> float:
         """After a step: the seconds to add before the next, if the agent seems to spin."""
@@ -331,21 +369,27 @@ class StepCycle:
                 "Is a `return` missing before Done() or Wait()? To poll, set `pause` in its class",
                 self._session.agent_id, self._empty_steps,
             )  # fmt: skip
-        return back_off(excess, _FIRST_SLOWDOWN_S, _LONGEST_SLOWDOWN_S) if excess > 0 else 0.0
+        if excess <= 0:
+            return 0.0
+        return back_off(excess, _FIRST_SLOWDOWN_S, _LONGEST_SLOWDOWN_S)
 
     def ends_slowdown(self) -> bool:
         """Whether a slowed agent that polls its inbox has a new message. No I/O."""
-        return self._empty_steps > _FREE_EMPTY_STEPS and self._messages() != self._seen
+        return self._empty_steps > _FREE_EMPTY_STEPS and self._arrived_ids() != self._ids_at_begin
 
-    def _messages(self) -> object:
+    def _arrived_ids(self) -> list[int] | None:
+        """The ids of all messages in the inbox; None if the agent has not used its inbox."""
         inbox = self._session._inbox
-        return inbox.is_used and [each.id for each in inbox.feed.arrived() or ()]
+        if not inbox.is_used:
+            return None
+        return [message.id for message in inbox.feed.arrived() or ()]
 
     def may_step(self) -> bool:
         """Whether the agent has neither finished nor used up its attempts."""
         return not self._failure and outcome_of(self._session._document) is None
 
     def _is_outdated(self) -> bool:
+        """Whether the state has another version than the code, or lacks its `STRICT` mark."""
         session = self._session
         if self._upgrade is None:
             return False
@@ -353,31 +397,38 @@ class StepCycle:
         return session._state_version != session._code_version or not is_marked
 
     def end(self, result: Any) -> timedelta | DoneType:
-        """Store what the step returned; :data:`DONE`, or a pause that the caller keeps."""
-        following, pause = self._interpret(result)
-        if following is not None or self._has_leftovers():
+        """Store what the step returned. Returns :data:`DONE` if the agent is to be released, and
+        otherwise a pause that the caller has to make before the next step.
+        """
+        next_step, pause = self._interpret(result)
+        if next_step is not None or self._has_leftovers():
             with self._session.change(level=EVENTUAL) as state:
-                self._store(state, following)
+                self._store(state, next_step)
         if self._review_state():
             self._catch_up()
         return DONE if outcome_of(self._session._document) else pause
 
     async def end_async(self, result: Any) -> timedelta | DoneType:
         """:meth:`end` without blocking the event loop."""
-        following, pause = self._interpret(result)
-        if following is not None or self._has_leftovers():
+        next_step, pause = self._interpret(result)
+        if next_step is not None or self._has_leftovers():
             async with self._session.change(level=EVENTUAL) as state:
-                self._store(state, following)
-        if self._review_state() and not self._has_only_to_leave():
+                self._store(state, next_step)
+        if self._review_state() and not self._needs_only_release():
             await in_thread(self._catch_up)
         return DONE if outcome_of(self._session._document) else pause
 
-    def _has_only_to_leave(self) -> bool:
-        """Whether it has finished, and :meth:`_catch_up` is known to have nothing to do. No I/O."""
-        session, document = self._session, self._session._document
-        if not outcome_of(document) or parent_of(document) or runtime_of(document).get(OUTBOX):
+    def _needs_only_release(self) -> bool:
+        """Whether the agent has finished, and :meth:`_catch_up` certainly has no work. No I/O."""
+        session = self._session
+        document = session._document
+        if not outcome_of(document):
             return False
-        if session._turn.first() or session._needs_settling or not session._flight.calm():
+        has_family_work = parent_of(document) or runtime_of(document).get(OUTBOX)
+        if has_family_work:
+            return False
+        needs_flush = session._turn.first() or session._needs_settling or not session._flight.calm()
+        if needs_flush:
             return False
         requests = session._inbox.feed.run_requests(_last_offset(session))
         return requests is not None and not reopening_message(document, requests)
@@ -389,7 +440,7 @@ class StepCycle:
             return _StepEnd(for_caller=DONE)
         if outcome_of(document) is not None:
             return _StepEnd()  # without a pause, in case a message reopens the agent
-        if not self._called:
+        if not self._calls_step:
             return _StepEnd(Failed(self._failure)) if self._failure else _StepEnd()
         self._session._watch.check_all()
         self._session._effects.attempt.failures.end_step()
@@ -403,7 +454,9 @@ class StepCycle:
 
     def _interpret_own(self, result: Any, document: Document) -> _StepEnd:
         """What follows from a result that the state does not overrule."""
-        is_empty = result is None and not self._pause and self._session.version == self._version
+        is_empty = (
+            result is None and not self._pause and self._session.version == self._version_at_begin
+        )
         self._empty_steps = self._empty_steps + 1 if is_empty else 0
         if result is None:
             if wait_of(document) is not None and not self._has_ended_wait():
@@ -427,19 +480,23 @@ class StepCycle:
         )
 
     def _stores_done(self) -> bool:
+        """Whether `DONE` is written to the state: if the agent has a start record, or effects
+        without an outcome.
+        """
         return START in runtime_of(self._session._document) or bool(self._ledger.unanswered())
 
     def _has_leftovers(self) -> bool:
         """Whether the state has entries that a completed step removes."""
-        if not self._called or self._session.ended:
+        if not self._calls_step or self._session.ended:
             return False
         return BLOCKS in runtime_of(self._session._document) or self._has_ended_wait()
 
-    def _store(self, state: Any, following: NextStep | None) -> None:
-        if following is not None and self.only_ends:
+    def _store(self, state: Any, next_step: NextStep | None) -> None:
+        """Write what follows the step, and remove the entries that the step has made obsolete."""
+        if next_step is not None and self.only_ends:
             release_outcome(state._recorder)
-        elif following is not None:
-            state.then(following)
+        elif next_step is not None:
+            state.then(next_step)
         elif self._has_ended_wait():
             set_runtime(state._recorder, NEXT, None)
         set_runtime(state._recorder, BLOCKS, None)
@@ -450,7 +507,7 @@ class StepCycle:
         entry = runtime_of(session._document).get(NEXT)
         return entry is not None and entry == session._ended_wait and not session.ended
 
-    def _has_duties(self) -> bool:
+    def _has_pending_work(self) -> bool:
         """Whether the state leaves work for :meth:`_catch_up`, before any further step."""
         document = self._session._document
         return (
@@ -463,57 +520,69 @@ class StepCycle:
         )
 
     def _late_outcomes(self) -> list[OutcomeId]:
+        """The calls of an interrupted step whose outcomes only this process knows. They are
+        collected only for a class's agent that cleans up or holds its outcome back.
+        """
         is_closing = self.is_cleaning or is_ending(self._session._document)
-        is_due = is_closing and not self._session._effects.is_replayed and self.may_step()
-        return late_outcomes(self._session._ledger_writer()) if is_due else []
+        if not is_closing or self._session._effects.is_replayed or not self.may_step():
+            return []
+        return late_outcomes(self._session._ledger_writer())
 
     def _lacks_mark(self) -> bool:
         runtime = runtime_of(self._session._document)
-        return any(each not in runtime for each in self._marks) and self.may_step()
+        return any(mark not in runtime for mark in self._marks) and self.may_step()
 
     def _follows_clean_up(self) -> bool:
-        """Whether it is about to run again after ``on_failure``, and nothing says yet if it may."""
-        if (note := self._ledger.clean_up) is None or not note.is_open:
+        """Whether the agent is about to run again after ``on_failure``, while the ledger neither
+        allows nor forbids that yet.
+        """
+        note = self._ledger.clean_up
+        if note is None or not note.is_open:
             return False
-        return self.may_step() and not (self.is_cleaning or self.undecided_clean_up())
+        return self.may_step() and not self.is_cleaning and not self.undecided_clean_up()
 
     def _review_state(self) -> bool:
         """After a step: read the stored wait. Returns whether :meth:`_catch_up` has work."""
         session = self._session
         self._wait = wait_of(session._document)
         if is_ending(session._document):
-            self._failure = ""  # the outcome that is held back has it
+            self._failure = ""  # the reason is stored in the outcome that is held back
         if awaits_on_failure(session._document):
             self._failure = ""  # the clean-up has its own attempts
         elif self.calls_on_failure and not is_failing(session._document):
             session._effects.attempt.reset()  # the ledger has the notes of the failed step again
-        # A wait from state.then() in a WEAK change may be lost, and no later change would tell.
-        unsettled = self._wait is not None and not session._flight.calm()
-        self._idle = not (unsettled or self._has_duties() or self._needs_upgrade())
-        return not (self._idle or session.ended)
+        # A wait from state.then() in a WEAK change may be lost, and no later change would show it.
+        is_wait_unconfirmed = self._wait is not None and not session._flight.calm()
+        has_work = is_wait_unconfirmed or self._has_pending_work() or self._needs_upgrade()
+        self._is_caught_up = not has_work
+        return has_work and not session.ended
 
     def _needs_upgrade(self) -> bool:
         return self._is_outdated() and self.may_step()
 
     def _catch_up(self) -> None:
-        complete_step(self._session)
-        # A failure would end the next run, too: then the compactor reopens the agent.
-        if not self._failure and reopen_if_asked(self._session):
-            self._session._sync_inbox()  # its one run for the message must not miss it
+        """Do the work that has to come between two steps. This may block."""
+        session = self._session
+        complete_step(session)
+        # With a failure, the next run of this cycle would fail too. The compactor reopens the agent
+        # in that case.
+        if not self._failure and reopen_if_asked(session):
+            session._sync_inbox()  # the message causes only one run, which must not miss it
         if self._upgrade is not None and self._needs_upgrade():
-            self._upgrade(self._session)
-        if self._lacks_mark():  # after the upgrade, which knows a new state by its version
-            with self._session.change(level=EVENTUAL) as state:
-                for each in self._marks:
-                    set_runtime(state._recorder, each, True)
+            self._upgrade(session)
+        # The marks follow the upgrade, which recognises a new state by its version.
+        if self._lacks_mark():
+            with session.change(level=EVENTUAL) as state:
+                for mark in self._marks:
+                    set_runtime(state._recorder, mark, True)
         if late := self._late_outcomes():
-            self._session._effects.unsent.update(late)
-            self._session._ledger_writer().write(level=EVENTUAL)
-        if awaits_on_failure(self._session._document):
+            session._effects.unsent.update(late)
+            session._ledger_writer().write(level=EVENTUAL)
+        if awaits_on_failure(session._document):
             self._begin_clean_up()
         elif self._follows_clean_up():
-            self._session._ledger_writer().write(self._continue_or_stop, EVENTUAL, expires=False)
-        self._idle = True
+            session._ledger_writer().write(self._continue_or_stop, EVENTUAL, expires=False)
+        self._is_caught_up = True
 
     def _begin_clean_up(self) -> None:
         """End the failed step. The effects of ``on_failure`` have a round of their own."""
@@ -524,8 +593,11 @@ class StepCycle:
         session._effects.returned.clear()
 
     def _continue_or_stop(self, entries: LedgerEntries, _: object) -> None:
-        note, writer = entries.clean_up, self._session._ledger_writer()
-        if self._continues and note and note.is_complete and not note.is_rewound:
+        """After ``on_failure``: let the agent take steps again, or have it wait for a decision."""
+        note = entries.clean_up
+        writer = self._session._ledger_writer()
+        has_cleaned_up = note is not None and note.is_complete and not note.is_rewound
+        if self._continues and has_cleaned_up:
             entries.decide_clean_up(has_undone=False)
         else:
             entries.stop_for_clean_up(writer.token, writer.local.now_ms())
@@ -552,20 +624,22 @@ def is_asked_again(context: Context, agent_id: str, document: Document, until: i
 
 
 def reopen_if_asked(session: Session) -> bool:
-    """After `complete_step`: remove the outcome if a message asks for a run; whether it did. It
-    sees all messages that precede the session's last record.
+    """After `complete_step`: remove the outcome if a message asks for a run, and return whether it
+    was removed. All messages that precede the session's last record are considered.
     """
     if outcome_of(session._document) is None:
         return False
-    context, until = session._context, _last_offset(session)
-    if message_id := is_asked_again(context, session.agent_id, session._document, until):
-        crash_point("reopen.before_change")
-        with session.change(level=EVENTUAL) as state:
-            reopen(state._recorder, message_id)
-    return bool(message_id)
+    until = _last_offset(session)
+    message_id = is_asked_again(session._context, session.agent_id, session._document, until)
+    if not message_id:
+        return False
+    crash_point("reopen.before_change")
+    with session.change(level=EVENTUAL) as state:
+        reopen(state._recorder, message_id)
+    return True
 
 
 def _last_offset(session: Session) -> int:
-    """That of the session's last record, or a later one."""
+    """The offset of the session's last record, or a later one."""
     seen = session._context.causality.past.offsets.get(session._partition, 0)
     return max(1, seen, session._flight.next_offset) - 1

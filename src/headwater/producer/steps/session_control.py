@@ -1,4 +1,4 @@
-"""What a node does with a session, and an agent's own code must not."""
+"""The operations on a session that are reserved for the node, and hidden from an agent's code."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from headwater.state.values.conversion import Types
 
 
 class SessionControl:
-    """A host's side of a session. It has no state of its own."""
+    """The node's interface to a session. It has no state of its own."""
 
     __slots__ = ("_session",)
 
@@ -38,7 +38,7 @@ class SessionControl:
 
     @staticmethod
     def session_of(agent: AsyncSession) -> Session:
-        """The session behind a hosted agent's async one."""
+        """The synchronous session behind a hosted agent's async session."""
         assert isinstance(agent._session, Session)
         return agent._session
 
@@ -62,7 +62,7 @@ class SessionControl:
         self._session._invalidate(error)
 
     def releasing(self) -> Staged[None]:
-        """Release the agent, as a call of a wave."""
+        """Release the agent. This is a staged call, so that a batch of releases shares requests."""
         return releasing_in_wave(self._session)
 
     def release_unread(self) -> None:
@@ -80,14 +80,17 @@ class SessionControl:
             set_runtime(state._recorder, BLOCKS, count)
 
     def emergency_copy(self, label: str) -> tuple[Checkpoint, Document]:
-        """A checkpoint that is not sent, and its state, including unacknowledged changes. Raises
-        RuntimeError if another thread changes the state meanwhile.
+        """A checkpoint that is not sent, and a copy of its state, including unacknowledged changes.
+        Raises RuntimeError if another thread changes the state meanwhile.
         """
-        session, document = self._session, self._session._copy_document()
+        session = self._session
+        document = session._copy_document()
         digest = state_hash(session.agent_id, document)
         note = new_note(CheckpointType.EMERGENCY.value, label, None, session.version, digest)
-        made = session._made(note, session.version, session._sequence, session._hash, wall_ms())
-        return made, document
+        checkpoint = session._made(
+            note, session.version, session._sequence, session._hash, wall_ms()
+        )
+        return checkpoint, document
 
     # State versions.
 
@@ -129,8 +132,14 @@ class SessionControl:
         """A function that returns the id of the newest unread stop, or 0. It makes no request, and
         keeps the inbox's subscription beyond the session's end.
         """
-        feed, document = self._session._inbox.feed, self.document
-        return lambda: max((each.id for each in unread_stops(feed.arrived(), document)), default=0)
+        feed = self._session._inbox.feed
+        document = self.document
+
+        def newest_stop() -> int:
+            stops = unread_stops(feed.arrived(), document)
+            return max((stop.id for stop in stops), default=0)
+
+        return newest_stop
 
     @property
     def inbox(self) -> SessionInbox:
@@ -142,7 +151,7 @@ class SessionControl:
         self._session._sync_inbox()
 
     def on_message(self, notify: Callable[[], None]) -> Callable[[], object]:
-        """Call ``notify`` whenever a message may have arrived. Returns a function to end that."""
+        """Call ``notify`` whenever a message may have arrived. Returns the cancelling function."""
         return self._session._on_message(notify)
 
     def arrived(self) -> Sequence[StoredMessage]:
@@ -163,11 +172,11 @@ class SessionControl:
 
     @property
     def max_state_bytes(self) -> int:
-        """The setting of that name."""
+        """The setting ``max_state_bytes``."""
         return self._session._max_state_bytes
 
     def has_room(self, size_bytes: int) -> bool:
-        """Whether the state may grow by so much."""
+        """Whether the state may grow by ``size_bytes``."""
         return self._session._has_room(size_bytes)
 
     def now_ms(self) -> int:
@@ -179,7 +188,9 @@ class SessionControl:
         return self._session._ledger_writer()
 
     def begin_turn(self, provisional: tuple[str, ...], *, cleans_up: bool) -> None:
-        """Name the path of the drafts, and say whether the effects belong to a clean-up."""
+        """Prepare the session for a turn. ``provisional`` is the path of the turn's drafts in the
+        state. ``cleans_up`` says that the turn's effects belong to a clean-up.
+        """
         self._session._provisional = provisional
         self._session._effects.cleans_up = cleans_up
 
@@ -200,18 +211,22 @@ class SessionControl:
     # Calls that are not idempotent.
 
     def is_in_call(self, since_s: float) -> bool:
-        """Whether one runs, or has raised since a time of :func:`suspended_clock`."""
+        """Whether a non-idempotent call is running, or has raised since ``since_s``, which is a
+        time of :func:`suspended_clock`.
+        """
         return self._session._effects.is_in_call(since_s)
 
     @property
     def has_open_call(self) -> bool:
-        """Whether the ledger has one without an outcome."""
-        effects = self._session._peek_ledger()[0].effects(with_result=False)
-        return not all(each.finished for each in effects)
+        """Whether the ledger has a non-idempotent call without an outcome."""
+        entries, _ = self._session._peek_ledger()
+        return not all(effect.finished for effect in entries.effects(with_result=False))
 
     @contextmanager
     def before_calls(self, hook: Callable[[], None]) -> Iterator[None]:
-        """Within the block, call ``hook`` before each; :meth:`is_in_call` sees the earlier ones."""
+        """Within the block, call ``hook`` before each non-idempotent call. Calls that began earlier
+        are seen by :meth:`is_in_call`.
+        """
         hooks = self._session._effects.before_call
         hooks.append(hook)
         try:
@@ -222,32 +237,34 @@ class SessionControl:
     # Effects at the end of a step.
 
     def keep_effects(self, *, in_step: bool) -> None:
-        """Say whether the effects that a step has used outlast ``effects_keep``."""
+        """Set whether the effects that a step has used outlast ``effects_keep``."""
         self._session._effects.keeps_effects = in_step
 
     def expect_replay(self) -> None:
-        """Say that the agent is a function, whose effects all belong to its calls."""
+        """Declare that the agent is a function, whose effects all belong to its calls."""
         self._session._effects.is_replayed = True
 
     def end_effects(self) -> None:
         """Record that a step has used the results of its effects."""
-        if (keys := self._spent_effects()) or self._has_notes():
+        keys = self._spent_effects()
+        if keys or self._has_unwritten_notes():
             self._session.effect._end_step(keys)
 
     async def end_effects_async(self) -> None:
         """:meth:`end_effects` without blocking the event loop."""
-        if (keys := self._spent_effects()) or self._has_notes():
+        keys = self._spent_effects()
+        if keys or self._has_unwritten_notes():
             await self._session.effect._end_step_async(keys)
 
     def fail_effects(self) -> None:
         """After a step has raised: try to record that its failure is not to be replayed."""
-        if self._has_notes():
+        if self._has_unwritten_notes():
             with suppress(HeadwaterError):
                 self._session.effect._writer.write(level=EVENTUAL)
 
     async def fail_effects_async(self) -> None:
         """:meth:`fail_effects` without blocking the event loop."""
-        if self._has_notes():
+        if self._has_unwritten_notes():
             with suppress(HeadwaterError):
                 await self._session.effect._writer.write_async(level=EVENTUAL)
 
@@ -255,8 +272,11 @@ class SessionControl:
         return isinstance(self._session._blocked, DeletedBySession)
 
     def _spent_effects(self) -> list[str]:
+        """The keys of the effects that have returned their results in this step."""
         return [] if self._is_deleted() else self._session.effect._returned_in_step()
 
-    def _has_notes(self) -> bool:
-        is_over = self._is_deleted() or self._session.ended
-        return not is_over and self._session._ledger_writer().lacks_notes()
+    def _has_unwritten_notes(self) -> bool:
+        """Whether the ledger lacks notes for the step's next attempt, and can still be written."""
+        if self._is_deleted() or self._session.ended:
+            return False
+        return self._session._ledger_writer().lacks_notes()

@@ -18,22 +18,29 @@ INTERVAL_S = 0.2
 
 
 class StreamBatches[K: Hashable]:
-    """The first piece of each draft is sent at once, and then what has gathered in `INTERVAL_S`.
-    ``change`` opens an internal change, and ``put`` appends text to a draft in the state.
-    Thread-safe.
+    """Batches the pieces of streamed text. Thread-safe.
+
+    The first piece of each draft is sent at once. After that, pieces are sent together, once every
+    `INTERVAL_S`. ``change`` opens an internal change, and ``put`` appends text to a draft in the
+    state.
     """
 
     def __init__(
         self, change: Callable[..., Change], put: Callable[[StateView, K, str], None]
     ) -> None:
-        self._change, self._put = partial(change, level=WEAK), put
+        self._change = partial(change, level=WEAK)
+        self._put = put
         self._lock = threading.Lock()
         self._pieces: dict[K, list[str]] = {}
+        """The pieces that are not sent yet, by draft."""
         self._begun: set[K] = set()
+        """The drafts that have had their first piece."""
         self._due_s = 0.0
+        """When the next batch is due."""
         self._timer: threading.Timer | asyncio.Task[None] | None = None
-        """Sends the pieces if no further one comes. A task clears this before it sends."""
+        """Sends the batch if no further piece comes."""
         self._error: BaseException | None = None
+        """The failure of a timer's send. Every later :meth:`write` raises it."""
 
     @property
     def has_pieces(self) -> bool:
@@ -51,7 +58,7 @@ class StreamBatches[K: Hashable]:
             await self.send_async()
 
     def _gather(self, draft: K, text: str, start_timer: Callable[[float], None]) -> bool:
-        """Returns whether the caller has to send the pieces."""
+        """Add a piece. Returns whether the caller has to send the batch; if not, a timer does."""
         with self._lock:
             self._pieces.setdefault(draft, []).append(text)
             left_s = self._due_s - time.monotonic()
@@ -66,7 +73,7 @@ class StreamBatches[K: Hashable]:
         def send() -> None:
             try:
                 self._send()
-            except BaseException as error:  # noqa: BLE001 - raised again, also a Harness's crash
+            except BaseException as error:  # noqa: BLE001 - `write` raises it, even a Harness crash
                 self._error = error
 
         self._timer = threading.Timer(delay_s, send)
@@ -75,7 +82,7 @@ class StreamBatches[K: Hashable]:
     def _start_task(self, delay_s: float) -> None:
         async def send() -> None:
             await asyncio.sleep(delay_s)
-            self._timer = None
+            self._timer = None  # or `_take_pieces` would cancel this task while it sends
             try:
                 await self.send_async()
             except HeadwaterError as error:
@@ -88,22 +95,23 @@ class StreamBatches[K: Hashable]:
             self.write(state)
 
     async def send_async(self) -> None:
-        """Send what has gathered."""
+        """Send the pieces that are waiting."""
         if self.has_pieces:
             async with self._change() as state:
                 self.write(state)
 
     def write(self, state: StateView) -> None:
-        """Put what has gathered into a change. Raises the error that a timer has met."""
+        """Put the waiting pieces into a change. Raises the error of a timer's failed send."""
         if self._error is not None:
             raise self._error
-        for draft, pieces in self._take().items():
+        for draft, pieces in self._take_pieces().items():
             self._put(state, draft, "".join(pieces))
 
-    def _take(self) -> dict[K, list[str]]:
-        """Remove what has gathered, and end its timer."""
+    def _take_pieces(self) -> dict[K, list[str]]:
+        """Remove and return the waiting pieces, cancel their timer, and begin the next interval."""
         with self._lock:
-            pieces, timer, self._pieces, self._timer = self._pieces, self._timer, {}, None
+            pieces, self._pieces = self._pieces, {}
+            timer, self._timer = self._timer, None
             self._due_s = time.monotonic() + INTERVAL_S
         if isinstance(timer, asyncio.Task):
             timer.get_loop().call_soon_threadsafe(timer.cancel)

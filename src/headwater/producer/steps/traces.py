@@ -1,8 +1,11 @@
 """The traces that an agent's steps belong to, as W3C ``traceparent``. Written only while tracing.
 
+They are stored in two runtime entries:
+
 ========== ===========================================================================
-trace      that of its start, or of the first message of the last change that took traced ones
-traces     that of each spawn in the outbox, by the child's id
+trace      the trace of the agent's start. A change that takes traced messages replaces
+           it with the trace of the first one
+traces     the trace of each spawn in the outbox, by the child's id
 ========== ===========================================================================
 """
 
@@ -21,25 +24,37 @@ TRACE = "trace"
 
 
 def seal_traces(draft: InboxDraft) -> None:
-    """At the end of a change, while tracing: note the traces of its messages and spawns."""
+    """At the end of a change, while tracing: store the traces of its messages and spawns."""
     if draft.taken and draft.source is not None:
-        messages = draft.source.messages()
-        if traces := [each.trace for each in messages if each.trace and each.id in draft.taken]:
+        traces = [
+            message.trace
+            for message in draft.source.messages()
+            if message.trace and message.id in draft.taken
+        ]
+        if traces:
             set_runtime(draft, TRACE, traces[0])
             link_to(traces)
     runtime = runtime_of(draft.document)
-    spawned = [name for name in runtime.get(OUTBOX, ()) if name not in runtime.get(TRACES, ())]
-    if spawned and (trace := current_traceparent()):
+    untraced = [child for child in runtime.get(OUTBOX, ()) if child not in runtime.get(TRACES, ())]
+    if untraced and (trace := current_traceparent()):
         entries = draft.tool_contexts[RUNTIME].setdefault(TRACES, {})
-        entries.update(dict.fromkeys(spawned, trace))
+        entries.update(dict.fromkeys(untraced, trace))
 
 
 def step_parent(document: Document, messages: Iterable[StoredMessage]) -> str:
-    """The trace of the next step: that of the message which it is for, or else the agent's."""
-    runtime, wait = runtime_of(document), wait_of(document)
-    if wait is None:
-        messages = (each for each in messages if each.id == runtime.get(REOPENED))
-    elif wait.topics == ():
+    """The trace of the next step: that of the message which causes the step, if that has one, and
+    otherwise the agent's own.
+    """
+    runtime = runtime_of(document)
+    wait = wait_of(document)
+    topics: tuple[str, ...] = ()  # any topic
+    if wait is None:  # only a message that has reopened the agent can be the cause
+        messages = (message for message in messages if message.id == runtime.get(REOPENED))
+    elif wait.topics == ():  # it waits only for a time
         messages = ()
-    first = next(InboxCursor.of(runtime).select(messages, (wait and wait.topics) or ()), None)
-    return (first and first.trace) or str(runtime.get(TRACE, ""))
+    elif wait.topics is not None:
+        topics = wait.topics
+    cause = next(InboxCursor.of(runtime).select(messages, topics), None)
+    if cause is not None and cause.trace:
+        return cause.trace
+    return str(runtime.get(TRACE, ""))

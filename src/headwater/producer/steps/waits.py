@@ -44,19 +44,38 @@ _warnings = Throttle(60.0)
 
 
 class AwaitedAgent(NamedTuple):
-    """The agent that has to act before a wait can end. ``is_open`` says whether it has yet to, by
-    its newest state; it is False for a wait that a timeout will end.
-    """
+    """The agent that has to act before a wait can end."""
 
     config: Config
     agent_id: str
     is_open: Callable[[Document], bool]
+    """Whether, given its newest state, the agent has yet to act. It returns False for a wait that
+    a timeout will end.
+    """
+
+
+class _AgentAddress(NamedTuple):
+    """Identifies an agent among all connections of this process."""
+
+    bootstrap_servers: str
+    prefix: str
+    agent_id: str
+
+
+class _BlockedStep(NamedTuple):
+    """A synchronous step that waits for another agent."""
+
+    session: Any
+    awaited: AwaitedAgent
 
 
 class AgentWait(WakeUp):
-    """A wait for ``what``, such as "a permit". If the caller's step is abandoned, it raises the
-    error of that step's session, unless it ``is_of_act``: a step that cancels or deletes its own
-    agent is abandoned halfway, and the act must still be completed.
+    """A wait for ``what``, such as "a permit".
+
+    If the caller's step is abandoned, the wait raises the error of that step's session. A wait that
+    ``is_of_act`` belongs to an act such as a cancellation or a deletion, and continues instead: a
+    step that cancels or deletes its own agent is abandoned halfway, and the act must still be
+    completed.
     """
 
     __slots__ = ("awaited", "is_of_act", "what")
@@ -65,7 +84,9 @@ class AgentWait(WakeUp):
         self, what: str, awaited: AwaitedAgent | None = None, *, is_of_act: bool = False
     ) -> None:
         super().__init__()
-        self.what, self.awaited, self.is_of_act = what, awaited, is_of_act
+        self.what = what
+        self.awaited = awaited
+        self.is_of_act = is_of_act
 
     def wait(self, timeout_s: float = math.inf) -> bool:
         """See `WakeUp`."""
@@ -77,7 +98,8 @@ class AgentWait(WakeUp):
         """Surrounds a wait that blocks this thread. Raises :class:`ConfigError` if it would close a
         cycle of waiting steps.
         """
-        if (step := _step.get()) is None or step.has_returned:
+        step = _step.get()
+        if step is None or step.has_returned:
             yield
         else:
             with step.waiting(self), step.blocking(self):
@@ -89,19 +111,23 @@ class AgentWait(WakeUp):
             return await super().wait_async(timeout_s)
 
     def lasting(self) -> AbstractContextManager[None]:
-        """Surrounds all rounds of a wait, so that a deadline names it between them, too."""
+        """Surrounds all rounds of a wait. If the step's deadline passes between two rounds, its
+        error then still names this wait.
+        """
         step = _step.get()
         return nullcontext() if step is None or step.has_returned else step.waiting(self)
 
 
 class StopPoints:
-    """Where effects and limits end a stopped turn. A function or a graph sets `stop_points`."""
+    """The points at which effects and limits end a turn that was stopped. This default stops
+    nothing. A function or a graph sets `stop_points` to its own subclass.
+    """
 
     def before_intent(self, block: Any) -> None:
-        """Gets each effect that is about to make its call, and may raise."""
+        """Is called with each effect that is about to make its call, and may raise."""
 
     def pauses_before_effect(self, session: object) -> Iterator[float]:
-        """How long to sleep each time, before a new effect. Raises if that must not begin."""
+        """Yields the seconds of each sleep before a new effect. Raises if it must not begin."""
         yield from ()
 
     def waits_for_permit(self, ticket: Ticket) -> Iterator[None]:
@@ -114,8 +140,10 @@ stop_points = ContextVar("headwater_stop_points", default=StopPoints())  # noqa:
 
 
 class StepWaits:
-    """The waits of one step, which runs within this block. Tasks and threads that inherit its
-    context count too. ``spare_thread`` lets another step run within its block; None for an async
+    """Tracks the waits of one step, which runs within this block. That includes the waits of tasks
+    and threads that inherit the step's context.
+
+    ``spare_thread`` returns a block within which another step may run. It is None for an async
     step, which holds no thread.
     """
 
@@ -124,20 +152,26 @@ class StepWaits:
     def __init__(
         self, session: Any, spare_thread: Callable[[], AbstractContextManager[None]] | None = None
     ) -> None:
-        self._session, self._spare_thread = session, spare_thread
+        self._session = session
+        self._spare_thread = spare_thread
         self._runner: object = None
+        """The thread or task that runs the step itself."""
         self._error: HeadwaterError | None = None
+        """Why the step was abandoned."""
         self.has_returned = False
-        """From then on, the waits of its background tasks are no longer the step's."""
+        """Whether the step has returned normally. Later waits of its background tasks do not count
+        as the step's.
+        """
         self.open: set[AgentWait] = set()
+        """The waits that are in progress."""
 
     def __enter__(self) -> None:
         self._runner = threading.current_thread() if self._spare_thread else _current_task()
         _step.set(self)
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
         _step.set(None)
-        self.has_returned = kind is None and self._error is None
+        self.has_returned = error_type is None and self._error is None
         self._session = self._runner = None  # a background task's context must not keep them alive
 
     def interrupt(self, error: HeadwaterError) -> None:
@@ -152,7 +186,8 @@ class StepWaits:
         """Surrounds each wait. Blocks for one wait may be nested."""
         is_outermost = wait not in self.open
         try:
-            self.open.add(wait)  # first, so that an interruption either wakes it or is seen here
+            # Added before the check, so that an interruption either wakes the wait or is seen here.
+            self.open.add(wait)
             self._check(wait)
             yield
             self._check(wait)
@@ -162,45 +197,58 @@ class StepWaits:
 
     def _check(self, wait: AgentWait) -> None:
         if self._error is not None and not wait.is_of_act:
-            raise copy.copy(self._error)  # many waits may get it
+            raise copy.copy(self._error)  # a copy, since many waits may raise it
 
     @contextmanager
     def blocking(self, wait: AgentWait) -> Iterator[None]:
         """Surrounds a wait that blocks a thread."""
         session = self._session
-        if asyncio._get_running_loop() and not self._spare_thread and _warnings.allow() is not None:
+        is_async_step = self._spare_thread is None
+        blocks_event_loop = is_async_step and asyncio._get_running_loop() is not None
+        if blocks_event_loop and _warnings.allow() is not None:
             log.warning(
                 "an async step blocks the event loop of its node while it waits for %s; await "
                 "that call on headwater.AsyncClient(self.hw)",
                 wait.what,
             )
-        is_own = session is not None and threading.current_thread() is self._runner
-        with (
-            _unless_in_cycle(session, wait.awaited) if is_own and wait.awaited else nullcontext(),
-            nullcontext() if self._spare_thread is None else self._spare_thread(),
-        ):
+        # Only a wait on the step's own thread blocks the step, and so can be part of a cycle.
+        blocks_step = session is not None and threading.current_thread() is self._runner
+        cycle_check: AbstractContextManager[None] = nullcontext()
+        if blocks_step and wait.awaited:
+            cycle_check = _unless_in_cycle(session, wait.awaited)
+        spare_thread = self._spare_thread or nullcontext
+        with cycle_check, spare_thread():
             yield
 
 
 _step: ContextVar[StepWaits | None] = ContextVar("headwater_step", default=None)
 
-_blocked: dict[tuple[str, str, str], tuple[Any, AwaitedAgent]] = {}
-"""The sessions of this process whose plain steps wait for an agent, by topics and agent id."""
+_blocked: dict[_AgentAddress, _BlockedStep] = {}
+"""The blocked steps of this process, by the address of their own agent."""
 _blocked_lock = threading.Lock()
 
 
-def _address(config: Config, agent_id: str) -> tuple[str, str, str]:
-    return config.bootstrap_servers, config.prefix, agent_id
+def _address(config: Config, agent_id: str) -> _AgentAddress:
+    return _AgentAddress(config.bootstrap_servers, config.prefix, agent_id)
 
 
 def _current_task() -> object:
-    return asyncio._get_running_loop() and asyncio.current_task()
+    """The running task; None outside of an event loop."""
+    if asyncio._get_running_loop() is None:
+        return None
+    return asyncio.current_task()
 
 
 def refuse_own_claim(config: Config, agent_id: str) -> None:
-    """Raise if a step would wait to claim its own agent. A background task may outlast the step."""
-    step, caller = _step.get(), _current_task() or threading.current_thread()
-    if step is None or step._runner is not caller or (session := step._session).ended:
+    """Raise if a step would wait to claim its own agent. A background task of the step may do so,
+    since it can outlast the step.
+    """
+    step = _step.get()
+    caller = _current_task() or threading.current_thread()
+    if step is None or step._runner is not caller:
+        return
+    session = step._session
+    if session.ended:
         return
     if _address(config, agent_id) == _address(session._context.config, session.agent_id):
         raise AgentOwned(
@@ -211,10 +259,14 @@ def refuse_own_claim(config: Config, agent_id: str) -> None:
 
 @contextmanager
 def _unless_in_cycle(session: Any, awaited: AwaitedAgent) -> Iterator[None]:
-    """Refuse a wait that provably never ends: each step of the cycle is blocked, so its state is
-    final. Steps in other processes, and async ones, may still act; their deadlines end a cycle.
+    """Register a step as blocked, and refuse its wait if that closes a cycle.
+
+    Such a wait can never end: each step of the cycle is blocked, so its state is final. Async steps
+    and the steps of other processes may still act, so only their deadlines end a cycle through
+    them.
     """
-    own, entry = _address(session._context.config, session.agent_id), (session, awaited)
+    own = _address(session._context.config, session.agent_id)
+    entry = _BlockedStep(session, awaited)
     try:
         with _blocked_lock:  # so that only the last step to join a cycle fails
             _blocked[own] = entry
@@ -231,14 +283,17 @@ def _unless_in_cycle(session: Any, awaited: AwaitedAgent) -> Iterator[None]:
                 del _blocked[own]
 
 
-def _cycle_from(start: tuple[str, str, str]) -> list[str]:
+def _cycle_from(start: _AgentAddress) -> list[str]:
+    """The quoted ids along the waits that lead from ``start`` back to it; empty if none do."""
     path = [start]
     while True:
-        awaited = _blocked[path[-1]][1]
+        awaited = _blocked[path[-1]].awaited
         address = _address(awaited.config, awaited.agent_id)
-        session, _ = _blocked.get(address, (None, None))
-        if session is None or session.ended or not awaited.is_open(session._document):
+        step = _blocked.get(address)
+        if step is None or step.session.ended or not awaited.is_open(step.session._document):
             return []
-        if address in path:
-            return [repr(each[2]) for each in (*path, start)] if address == start else []
+        if address == start:
+            return [repr(member.agent_id) for member in (*path, start)]
+        if address in path:  # a cycle that `start` only leads into
+            return []
         path.append(address)
