@@ -21,11 +21,11 @@ from headwater.state.drafts.draft import StateView
 
 
 class AsyncTransaction:
-    """``async with hw.transaction() as tx``; see :class:`~.agent.transaction.Transaction`."""
+    """``async with hw.transaction() as tx``; see :class:`Transaction`."""
 
     def __init__(self, transaction: Transaction) -> None:
         self.transaction = transaction
-        """The transaction beneath, for threads."""
+        """The underlying synchronous transaction, for use on threads."""
         self._joining = asyncio.Lock()
 
     @property
@@ -37,20 +37,23 @@ class AsyncTransaction:
         self, agent: IdLike | AsyncSession, *, session: IdLike | None = None
     ) -> StateView:
         """The state of an agent, to be changed until the block ends."""
-        given = agent._session if isinstance(agent, AsyncSession) else agent
-        if not isinstance(given, Session):
-            state = await in_thread(self.transaction.change, given, session=session)
+        target = agent._session if isinstance(agent, AsyncSession) else agent
+        if not isinstance(target, Session):  # an agent without an owner
+            state = await in_thread(self.transaction.change, target, session=session)
             if on_node_loop.get():
-                with suppress(HeadwaterError):  # left to the call that needs messages
+                # `len` loads the inbox, so that a later `take` does not block the node's loop. An
+                # error is left to the call that needs messages.
+                with suppress(HeadwaterError):
                     await in_session_thread(len, state.inbox)
             return state
         async with self._joining:
             try:
-                # On the loop: waiting tasks must not take the threads that the holder needs.
-                await given._reserve(self.transaction)
-                return await given._on_thread(self.transaction.change, given)
+                # The wait for the session's mutex happens on the loop. Otherwise waiting tasks
+                # could occupy all threads, which the mutex's holder needs.
+                await target._reserve(self.transaction)
+                return await target._on_thread(self.transaction.change, target)
             finally:
-                self.transaction._leave_unless_member(given)
+                self.transaction._leave_unless_member(target)
 
     def version_of(self, agent_id: IdLike) -> int:
         """The version that an agent, which was changed, will have."""
@@ -92,13 +95,13 @@ class AsyncTransaction:
 
     async def __aexit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if kind is None:
+        if error_type is None:
             await self.commit()
             return
         self.abandon()
         if isinstance(error, Exception):
-            await in_session_thread(self.transaction.__exit__, kind, error, trace)
+            await in_session_thread(self.transaction.__exit__, error_type, error, trace)

@@ -1,7 +1,7 @@
 """The input of a transaction: which messages a consumer may still commit.
 
-Kafka only checks that the consumer is a current member of its group, not that it still has the
-partition, nor that no other member has consumed the message meanwhile.
+Kafka only checks that the consumer is a current member of its group. It does not check that the
+consumer still has the partition, or that no other member has consumed the message meanwhile.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import threading
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import pairwise
+from typing import NoReturn
 
 from confluent_kafka import Consumer, Message, TopicPartition
 
@@ -18,22 +19,24 @@ from headwater.kafka.errors import mapped, to_headwater
 from headwater.kafka.offsets import offset_of
 
 InputPartition = tuple[int, str, int]
-"""The identity of a consumer, a topic and a partition."""
+"""The ``id()`` of a consumer, a topic, and a partition. One is made for each consumed message."""
 
 _MOST_GAPS = 10_000
 _MOST_REFUSALS = 25
 
 
 class InputGaps:
-    """Offsets that a consumer's commits have passed without consuming them, as when threads finish
-    messages out of order. No other member receives these, so each can still be consumed once.
-    Thread-safe.
+    """Offsets that a consumer's commits have passed without consuming them, as happens when threads
+    finish messages out of order. No other member receives these offsets, so each can still be
+    consumed once. Thread-safe.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._gaps: deque[tuple[InputPartition, range]] = deque(maxlen=_MOST_GAPS)
+        """The newest gaps, each with its partition."""
         self._refusals: deque[object] = deque(maxlen=_MOST_GAPS)
+        """The messages that were refused most recently, once for each refusal."""
 
     def count_refusal(self, message: object) -> int:
         """Note that a message was refused; returns how often that has happened lately."""
@@ -41,25 +44,38 @@ class InputGaps:
             self._refusals.append(message)
             return self._refusals.count(message)
 
-    def has(self, place: InputPartition, offset: int) -> bool:
-        """Whether the offset was passed, and not consumed since."""
+    def has(self, input_partition: InputPartition, offset: int) -> bool:
+        """Whether a commit has passed the offset, and it was not consumed since."""
         with self._lock:
-            return any(offset in gap and at == place for at, gap in reversed(self._gaps))
+            return any(
+                offset in gap and gap_partition == input_partition
+                for gap_partition, gap in reversed(self._gaps)
+            )
 
-    def consumed(self, place: InputPartition, committed: int, offsets: Collection[int]) -> None:
-        """``offsets`` were consumed when the group was at ``committed``."""
+    def consumed(
+        self, input_partition: InputPartition, committed: int, offsets: Collection[int]
+    ) -> None:
+        """Note that ``offsets`` were consumed while the group's offset was ``committed``."""
         with self._lock:
+            # The range that this commit passes, and each earlier gap from which it consumes.
             spans = [range(committed, max(offsets))]
-            for at, gap in list(self._gaps) if min(offsets) < committed else ():
-                if at == place and any(offset in gap for offset in offsets):
-                    self._gaps.remove((at, gap))
-                    spans.append(gap)
-            self._gaps.extend((place, gap) for span in spans for gap in _without(span, offsets))
+            if min(offsets) < committed:
+                for gap_partition, gap in list(self._gaps):
+                    if gap_partition != input_partition:
+                        continue
+                    if any(offset in gap for offset in offsets):
+                        self._gaps.remove((gap_partition, gap))
+                        spans.append(gap)
+            for span in spans:
+                self._gaps.extend((input_partition, gap) for gap in _split_around(span, offsets))
 
 
-def _without(span: range, offsets: Collection[int]) -> Iterator[range]:
-    edges = [span.start - 1, *sorted(each for each in offsets if each in span), span.stop]
-    return filter(None, (range(before + 1, after) for before, after in pairwise(edges)))
+def _split_around(span: range, offsets: Collection[int]) -> Iterator[range]:
+    """The non-empty ranges that are left of ``span`` without ``offsets``."""
+    inside = sorted(offset for offset in offsets if offset in span)
+    for before, after in pairwise([span.start - 1, *inside, span.stop]):
+        if before + 1 < after:
+            yield range(before + 1, after)
 
 
 class TransactionInput:
@@ -70,60 +86,84 @@ class TransactionInput:
         self.offsets: dict[InputPartition, set[int]] = {}
         self._gaps = gaps
         self._committed: dict[InputPartition, int] = {}
+        """The group's offsets as :meth:`validate` has read them."""
 
     def add(self, message: Message) -> None:
         """Consume this message, too."""
-        place = id(self.consumer), message.topic() or "", message.partition() or 0
-        self.offsets.setdefault(place, set()).add(offset_of(message))
+        input_partition = id(self.consumer), message.topic() or "", message.partition() or 0
+        self.offsets.setdefault(input_partition, set()).add(offset_of(message))
 
     def validate(self, timeout_s: float) -> tuple[list[TopicPartition], object]:
         """The offsets to commit, and the group's metadata. Raises :class:`InputRevoked`."""
         with mapped("checking the input of a transaction"):
-            # First: Kafka refuses this metadata after any rebalance that the checks do not see.
+            # The metadata is taken first. Kafka then refuses it after any rebalance that comes too
+            # late for the checks below.
             group = self.consumer.consumer_group_metadata()
-            assigned = [p for p in self.consumer.assignment() if self._place(p) in self.offsets]
-            positions = self._by_place(self.consumer.position(assigned))
-            found = self.consumer.committed(assigned, timeout_s) if assigned else []
-        self._committed = self._by_place(found)
+            assigned = [
+                partition
+                for partition in self.consumer.assignment()
+                if self._key_of(partition) in self.offsets
+            ]
+            positions = self._offsets_by_partition(self.consumer.position(assigned))
+            committed = self.consumer.committed(assigned, timeout_s) if assigned else []
+        self._committed = self._offsets_by_partition(committed)
         if refused := sorted(self._refused(positions)):
-            topic, partition, offset = refused[0]
-            if self._gaps.count_refusal((id(self.consumer), *refused[0])) > _MOST_REFUSALS:
-                # Not a Conflict: a program that retries each of those would never end.
-                raise ChangeRejected(
-                    f"{topic}[{partition}]@{offset} was refused {_MOST_REFUSALS} times, and a "
-                    "retry cannot succeed: drop the message on InputRevoked. To consume it again "
-                    "on purpose, move the group back with consumer.commit(offsets=...)"
-                )
-            raise InputRevoked(
-                f"{topic}[{partition}]@{offset}: the partition was revoked from this consumer, or "
-                "its group has consumed the message already; the transaction changed nothing: "
-                "drop the message and poll again",
-                refused,
+            self._raise_refusal(refused)
+        to_commit = []
+        for input_partition, offsets in self.offsets.items():
+            _, topic, partition = input_partition
+            # A message from a gap must not move the group back.
+            end = max(self._committed[input_partition], max(offsets) + 1)
+            to_commit.append(TopicPartition(topic, partition, end))
+        return to_commit, group
+
+    def _raise_refusal(self, refused: list[tuple[str, int, int]]) -> NoReturn:
+        topic, partition, offset = refused[0]
+        refusals = self._gaps.count_refusal((id(self.consumer), topic, partition, offset))
+        if refusals > _MOST_REFUSALS:
+            # This is no Conflict, since a program that retries every Conflict would never end.
+            raise ChangeRejected(
+                f"{topic}[{partition}]@{offset} was refused {_MOST_REFUSALS} times, and a "
+                "retry cannot succeed: drop the message on InputRevoked. To consume it again "
+                "on purpose, move the group back with consumer.commit(offsets=...)"
             )
-        ends = {p: max(self._committed[p], max(each) + 1) for p, each in self.offsets.items()}
-        return [TopicPartition(*place[1:], end) for place, end in ends.items()], group
+        raise InputRevoked(
+            f"{topic}[{partition}]@{offset}: the partition was revoked from this consumer, or "
+            "its group has consumed the message already; the transaction changed nothing: "
+            "drop the message and poll again",
+            refused,
+        )
 
-    def _by_place(self, found: list[TopicPartition]) -> dict[InputPartition, int]:
-        for each in found:
-            if each.error is not None:
-                raise to_headwater(each.error, f"reading the group's offsets in {each.topic}")
-        return {self._place(each): max(0, each.offset) for each in found}
+    def _offsets_by_partition(self, answers: list[TopicPartition]) -> dict[InputPartition, int]:
+        for answer in answers:
+            if answer.error is not None:
+                raise to_headwater(answer.error, f"reading the group's offsets in {answer.topic}")
+        # librdkafka reports a missing offset as a negative one.
+        return {self._key_of(answer): max(0, answer.offset) for answer in answers}
 
-    def _place(self, partition: TopicPartition) -> InputPartition:
+    def _key_of(self, partition: TopicPartition) -> InputPartition:
         return id(self.consumer), partition.topic, partition.partition
 
     def _refused(self, positions: Mapping[InputPartition, int]) -> Iterator[tuple[str, int, int]]:
-        for place, offsets in self.offsets.items():
-            # What lies beyond the position is from an earlier assignment, and will come again.
-            unconsumed = range(self._committed.get(place, 0), positions.get(place, 0))
+        """The topic, partition and offset of each message that must not be committed. ``positions``
+        has the consumer's position in each partition that is still assigned to it.
+        """
+        for input_partition, offsets in self.offsets.items():
+            _, topic, partition = input_partition
+            is_assigned = input_partition in positions
+            # A message beyond the position is from an earlier assignment, and will come again.
+            unconsumed = range(
+                self._committed.get(input_partition, 0), positions.get(input_partition, 0)
+            )
             for offset in offsets:
-                if not (
-                    offset in unconsumed or (place in positions and self._gaps.has(place, offset))
-                ):
-                    yield place[1], place[2], offset
+                if offset in unconsumed:
+                    continue
+                if is_assigned and self._gaps.has(input_partition, offset):
+                    continue
+                yield topic, partition, offset
 
     def conclude(self) -> None:
-        """The transaction was committed."""
+        """After the commit: update the gaps. A repeated call skips the partitions that are done."""
         while self._committed:
-            place, committed = self._committed.popitem()
-            self._gaps.consumed(place, committed, self.offsets[place])
+            input_partition, committed = self._committed.popitem()
+            self._gaps.consumed(input_partition, committed, self.offsets[input_partition])

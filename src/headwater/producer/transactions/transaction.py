@@ -1,9 +1,10 @@
 """Transactions: changes of several agents, outputs, and the offsets of an input, all or nothing.
 
-The changes are collected in drafts. At the end of the block their records are sent in one short
-Kafka transaction, and it is committed only if each is the next one that its agent's log admits: so
-either all changes count, or none. Agents that were only read are validated after these records are
-in the log, which makes transactions serializable. Why this is so: docs/decisions/ownership.md.
+The changes are collected in drafts. At the end of the block, their records are sent in one short
+Kafka transaction. It is committed only if each record is the next one that its agent's log admits,
+so either all changes count or none does. Agents that were only read are validated after these
+records are in the log, which makes transactions serializable. The reasons are in
+docs/decisions/ownership.md.
 """
 
 from __future__ import annotations
@@ -76,14 +77,21 @@ from headwater.state.drafts.draft import StateView
 log = logging.getLogger("headwater.transaction")
 
 _LONGEST_MS = 10_000
-"""Kafka aborts a transaction that is open for longer, if its process died and no reader does."""
+"""Kafka aborts a transaction that is open for longer. That matters if its process has died, and no
+reader aborts it first.
+"""
 _IDLE_S = 3600.0
-"""Kafka forgets transactional ids that are not used for long, by default 7 days."""
+"""A writer that was idle for longer is not used again. Kafka forgets a transactional id that is not
+used for long, by default after 7 days.
+"""
 _PAUSE_S, _LONGEST_PAUSE_S = 0.01, 0.5
 _RETRY_S, _RETRY_WAITS = 0.5, 4
+"""How long, and how many times, the loser of a conflict waits for earlier losers."""
 _MOST_LOSERS = 16
-"""Each waits in a thread, and tasks have only twice as many for their commits."""
-_attempts = itertools.count(1)
+"""Further losers do not wait. Each waiting loser occupies a thread, and async tasks have only twice
+as many threads for their commits.
+"""
+_attempt_numbers = itertools.count(1)
 
 
 class FreeAgent(SessionBase):
@@ -94,14 +102,15 @@ class FreeAgent(SessionBase):
         self._take_in(recovered)
 
     def _take_in(self, recovered: Recovered) -> None:
+        """Base the next record on this recovery. Raises :class:`AgentOwned` if it has an owner."""
         if recovered.head.owned:
             raise owned_by(
                 recovered.head,
                 "a transaction changes it only through its session, or while it has no owner",
             )
         self._head: Head = recovered.head
-        self._is_blank = bool(recovered.version and not recovered.agent.document["session_id"])
-        """Deleted, or revived by a claim since."""
+        self._is_blank = recovered.version > 0 and not recovered.agent.document["session_id"]
+        """Whether the agent was deleted, and has had no change since. A claim may have followed."""
         self._next_offset = recovered.next_offset
         self._inbox.begin_at(recovered.next_offset, is_void=recovered.head.deleted)
 
@@ -129,19 +138,23 @@ class FreeAgent(SessionBase):
         return self.is_current(pending.offset)
 
     def is_current(self, until: int) -> bool:
-        """Whether no record before offset ``until`` extends the head. One that is in a transaction
-        counts, whatever its outcome: two transactions could wait for each other.
+        """Whether no record before offset ``until`` extends the head.
+
+        A record of a transaction counts as a rival whatever its outcome. If this waited for the
+        outcome, two transactions could wait for each other.
         """
-        events, key = self._context.recovery.undecided.topic("events"), self.agent_id.encode()
+        events = self._context.recovery.undecided.topic("events")
+        key = self.agent_id.encode()
         try:
             for batch in events.batches(self._partition, self._next_offset, until):
-                if any(m.key() == key and self._is_rival(m) for m in batch):
+                if any(message.key() == key and self._is_rival(message) for message in batch):
                     return False
-        except Unprovable:  # deleted meanwhile
+        except Unprovable:  # the records were deleted meanwhile
             return False
         return True
 
     def _is_rival(self, message: Message) -> bool:
+        """Whether a record of this agent would be admitted at the head that was read."""
         try:
             change = parse(message.key(), message.value(), self._context.recovery.skips)
         except UndecodableRecord:
@@ -168,56 +181,70 @@ class FreeAgent(SessionBase):
             self._close_draft()
 
     def _follow_up(self) -> None:
-        """After the commit: start its children. Raises nothing; the compactor does the rest."""
+        """After the commit: start the children that the change has spawned. This raises nothing,
+        and the compactor completes what it leaves undone.
+        """
         try:
-            found = self._context.recovery.recover_or_empty(self.agent_id)
+            recovered = self._context.recovery.recover_or_empty(self.agent_id)
         except HeadwaterError as error:
             log.warning("agent %s: its children may not be started yet: %s", self.agent_id, error)
             return
-        with releasing(UnclaimedSession(self._context, self._who, found)) as session:
+        with releasing(UnclaimedSession(self._context, self._who, recovered)) as session:
             session._follow_up()
 
 
 Member = Session | FreeAgent
 """An agent of a transaction."""
 Patches = Sequence[tuple[Member, bytes]]
+"""The agents that a transaction changes, each with its encoded patch."""
 
 
 class NamedWriter(NamedTuple):
-    """A writer, its transactional id, and until when it may be used again."""
+    """A transactional producer with its id."""
 
     name: str
+    """The transactional id."""
     writer: TransactionalWriter
     until_s: float = math.inf
+    """An idle writer may be used again until this time."""
 
 
-class _CommitTurn(FairMutex):
-    """A turn that exists only while it is used."""
+class _CommitMutex(FairMutex):
+    """Orders this process's commits that use one agent, or one partition of an input. It exists
+    only while a commit refers to it.
+    """
 
     __slots__ = ("__weakref__", "_commits", "_losers", "_retry")
 
     def __init__(self, busy: str, timeout_s: float) -> None:
         super().__init__(busy, timeout_s)
-        self._retry = threading.Lock()  # taken by a loser, released by the next commit
+        self._retry = threading.Lock()
+        """The right to run a block again. A loser takes it, and the next commit releases it."""
         self._losers: set[object] = set()
+        """The transactions that wait in :meth:`stagger`."""
         self._commits = 0
 
     def stagger(self, loser: object) -> None:
-        """Before a conflict is raised: wait until earlier losers have committed, while they do.
-        If all ran their blocks again at once, n transactions would need n * n / 2 attempts.
+        """Before a conflict is raised: wait for earlier losers, as long as they keep committing.
+
+        If all losers ran their blocks again at once, n transactions would need n * n / 2 attempts.
         """
         try:
             self._losers.add(loser)
-            for _ in range(_RETRY_WAITS if len(self._losers) <= _MOST_LOSERS else 0):
-                commits = self._commits
-                if self._retry.acquire(timeout=_RETRY_S) or commits == self._commits:
+            if len(self._losers) > _MOST_LOSERS:
+                return
+            for _ in range(_RETRY_WAITS):
+                commits_before = self._commits
+                if self._retry.acquire(timeout=_RETRY_S):
+                    return
+                if self._commits == commits_before:  # the earlier loser may never try again
                     return
                 check_cancelled()
         finally:
             self._losers.discard(loser)
 
     def note_commit(self) -> None:
-        """With the turn: let the next loser continue."""
+        """Let the next loser continue. The caller holds the mutex."""
         self._commits += 1
         if self._retry.locked():
             self._retry.release()
@@ -225,7 +252,7 @@ class _CommitTurn(FairMutex):
 
 class TransactionWriters:
     """A process's transactional producers, each with an id that no other process has. They are kept
-    for the next transactions, because a new one takes 0.1 s.
+    for later transactions, because opening one takes 0.1 s.
     """
 
     def __init__(self, context: Context) -> None:
@@ -234,36 +261,38 @@ class TransactionWriters:
         self._numbers = itertools.count(1)
         self._idle: queue.SimpleQueue[NamedWriter] = queue.SimpleQueue()
         self._closed = False
-        self._found_topics: set[str] = set()
+        self._existing_topics: set[str] = set()
         self.gaps = InputGaps()
         self._lock = threading.Lock()
-        self._turns: WeakValueDictionary[object, _CommitTurn] = WeakValueDictionary()
+        self._mutexes: WeakValueDictionary[object, _CommitMutex] = WeakValueDictionary()
         context.recovery.transactions.end = self.end
 
-    def turn_of(self, subject: object) -> _CommitTurn:
-        """The turn of this process's commits that use an agent, or a partition of an input."""
+    def mutex_of(self, subject: object) -> _CommitMutex:
+        """The mutex for this process's commits that use an agent, or a partition of an input."""
         busy = f"{subject!r}: a transaction is being committed"
         timeout_s = self._config.send_timeout.total_seconds()
         with self._lock:
-            return self._turns.setdefault(subject, _CommitTurn(busy, timeout_s))
+            return self._mutexes.setdefault(subject, _CommitMutex(busy, timeout_s))
 
     def take(self) -> NamedWriter:
         """A writer without a transaction, for one thread."""
         with suppress(queue.Empty):
-            while (named := self._idle.get_nowait()).until_s < time.monotonic():
+            named = self._idle.get_nowait()
+            while named.until_s < time.monotonic():
                 self.discard(named)
+                named = self._idle.get_nowait()
             return named
         name = f"{self._prefix}{next(self._numbers)}"
-        return NamedWriter(name, _open(self._config, name))
+        return NamedWriter(name, _open_writer(self._config, name))
 
     def give_back(self, named: NamedWriter) -> None:
-        """Its transaction has ended."""
+        """Keep a writer whose transaction has ended for the next one."""
         self._idle.put(named._replace(until_s=time.monotonic() + _IDLE_S))
         if self._closed:
             self.close()
 
     def discard(self, named: NamedWriter) -> None:
-        """Its transaction may be open: abort it in the background, and never use it again."""
+        """Close a writer in the background, which aborts its transaction if that is still open."""
         with suppress(RuntimeError):  # Python starts no thread at exit; Kafka aborts it then
             threading.Thread(
                 target=named.writer.close, name="headwater-transaction", daemon=True
@@ -273,7 +302,7 @@ class TransactionWriters:
         """Raise if a topic is missing or hidden from this client. A transaction would wait for it
         until its timeout, and hold up the readers of `events` meanwhile.
         """
-        if topic in self._found_topics:
+        if topic in self._existing_topics:
             return
         named = self.take()
         try:
@@ -284,11 +313,11 @@ class TransactionWriters:
         self.give_back(named)
         if refusal is not None:
             raise refusal
-        self._found_topics.add(topic)
+        self._existing_topics.add(topic)
 
     def forget_topics(self) -> None:
-        """A transaction has failed, perhaps because a topic was deleted."""
-        self._found_topics.clear()
+        """Check each topic again: a transaction has failed, perhaps because one was deleted."""
+        self._existing_topics.clear()
 
     def end(self, name: str) -> None:
         """See :func:`end_transaction`."""
@@ -305,19 +334,20 @@ class TransactionWriters:
 
 
 def transactional_prefix(config: Config, incarnation: bytes) -> str:
-    """How the transactional ids of one process begin."""
+    """The prefix of all transactional ids of one process."""
     return f"{CLIENT.transactional_id(config)}-{incarnation.hex()}-"
 
 
 def end_transaction(config: Config, name: str) -> None:
-    """End the transaction of an id, of any client: abort it, unless it is decided already. Its
-    outcome is final then.
+    """Abort the transaction of an id, unless it is decided already. The id may be any client's.
+    Afterwards, the transaction's outcome is final.
     """
     if name.startswith(CLIENT.transactional_id(config)):
-        _open(config, name).close()
+        _open_writer(config, name).close()
 
 
-def _open(config: Config, name: str) -> TransactionalWriter:
+def _open_writer(config: Config, name: str) -> TransactionalWriter:
+    """Take over a transactional id. That fences its former writer, and ends its transaction."""
     timeout_s = config.send_timeout.total_seconds()
     return take_over_id(
         config,
@@ -342,6 +372,22 @@ class _Output(NamedTuple):
     parts: RecordParts
 
 
+class _JoinedAgent(NamedTuple):
+    """An agent of a transaction, and its draft."""
+
+    member: Member
+    state: StateView
+
+
+class _SentEvent(NamedTuple):
+    """A record that an attempt has written to the topic `events`."""
+
+    member: Member | None
+    """None for the marker of a transaction that changes no agent."""
+    partition: int
+    pending: PendingRecord
+
+
 class Transaction:
     """``with hw.transaction() as tx``: everything done with ``tx`` happens at the end of the block,
     or nothing does. An exception inside the block publishes nothing.
@@ -358,19 +404,26 @@ class Transaction:
         self._writers = writers
         self._upgrade = upgrade
         self._timeout_s = context.config.send_timeout.total_seconds()
-        self._members: dict[str, tuple[Member, StateView]] = {}
+        self._members: dict[str, _JoinedAgent] = {}
+        """By agent id, in the order in which the agents were added."""
         self._outputs: list[_Output] = []
         self._required_topics: set[str] = set()
-        """The output topics that must exist before it begins."""
+        """The output topics whose existence is checked before the Kafka transaction begins."""
         self._input: TransactionInput | None = None
         self._unchanged: list[Member] = []
         """The agents that were only read, or set to the values that they had."""
-        self._sent: list[tuple[Member | None, int, PendingRecord]] = []
-        """The events of the present attempt: member, partition and outcome."""
-        self._deciding: str | None = None
+        self._sent: list[_SentEvent] = []
+        """The events of the present attempt."""
+        self._undecided_id: str | None = None
         """The transactional id, once a commit may have been sent and its outcome is not known."""
-        self._ended = self._left = False
-        self._ending, self._joining = threading.RLock(), threading.RLock()
+        self._ended = False
+        """Whether the commit has begun, or the transaction was abandoned. Nothing can be added."""
+        self._has_left = False
+        """Whether :meth:`abandon` has begun to take back the members' drafts."""
+        self._end_lock = threading.RLock()
+        """Makes sure that no member is added once the transaction has ended."""
+        self._join_lock = threading.RLock()
+        """Lets one thread at a time join a session, so that each is joined only once."""
         self.committed: bool | None = None
         """Whether the transaction counts; None before its end, and while that is not known."""
 
@@ -386,30 +439,33 @@ class Transaction:
         self._check_open()
         agent_id = check_agent_id(agent.agent_id if isinstance(agent, SessionBase) else agent)
         if isinstance(agent, Session):
-            with self._joining:
+            with self._join_lock:
                 if agent_id not in self._members:
                     self._add(agent)
         elif agent_id not in self._members:
-            self._add(self._free(agent_id, session))
-        return self._members[agent_id][1]
+            self._add(self._read_free_agent(agent_id, session))
+        return self._members[agent_id].state
 
     def _add(self, member: Member) -> None:
         try:
             state = member._join(self)
-            with self._ending:
+            with self._end_lock:
                 self._check_open()
-                self._members.setdefault(member.agent_id, (member, state))
+                # If another thread has added the same id meanwhile, that thread's draft counts.
+                self._members.setdefault(member.agent_id, _JoinedAgent(member, state))
         finally:
             self._leave_unless_member(member)
 
     def _leave_unless_member(self, member: Member) -> None:
-        known = self._members.get(member.agent_id)
-        if known is None or known[0] is not member or self._left:
+        """After an attempt to join: take the draft back, unless the agent has become a member."""
+        joined = self._members.get(member.agent_id)
+        is_member = joined is not None and joined.member is member
+        if not is_member or self._has_left:
             member._leave(self)
 
     def version_of(self, agent_id: IdLike) -> int:
         """The version that an agent, which was changed, will have."""
-        return self._members[check_agent_id(agent_id)][0].version + 1
+        return self._members[check_agent_id(agent_id)].member.version + 1
 
     def send(
         self,
@@ -449,7 +505,8 @@ class Transaction:
         """
         self._check_open()
         for message in messages:
-            self._input = self._input or TransactionInput(consumer, self._writers.gaps)
+            if self._input is None:
+                self._input = TransactionInput(consumer, self._writers.gaps)
             if self._input.consumer is not consumer:
                 raise ChangeRejected("a transaction takes its input from one consumer")
             self._input.add(message)
@@ -459,11 +516,11 @@ class Transaction:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if kind is None:
+        if error_type is None:
             self.commit()
             return
         self.abandon()
@@ -474,9 +531,10 @@ class Transaction:
             self._check_seen_together()
 
     def _check_seen_together(self) -> None:
-        """Raise :class:`Conflict` in place of the block's exception, if that may rest on states
-        which never existed at the same time.
+        """Raise :class:`Conflict` in place of the block's exception, if that exception may be due
+        to states that never existed at the same time.
         """
+        # If all other agents are unchanged, they were still current when the last one was read.
         for member, _ in list(self._members.values())[:-1]:
             if isinstance(member, FreeAgent):
                 with suppress(AgentOwned, Unavailable):
@@ -484,8 +542,8 @@ class Transaction:
 
     def abandon(self) -> None:
         """End the transaction before its commit, and take back all drafts."""
-        with self._ending:
-            self._ended = self._left = True
+        with self._end_lock:
+            self._ended = self._has_left = True
         for member, _ in self._members.values():
             member._leave(self)
 
@@ -498,25 +556,27 @@ class Transaction:
         :class:`InDoubt` if it is not known whether the transaction was committed; :meth:`settle`
         tells.
         """
-        with self._ending:
+        with self._end_lock:
             self._check_open()
             self._ended, self.committed = True, False
-        contended = None
+        contended = None  # the first mutex that another commit held
         try:
             self._require_topics()
-            patches, turns = self._pack(), self._turns()
+            patches = self._pack_drafts()
+            mutexes = self._commit_mutexes()
             with span("transaction"), ExitStack() as held:
-                for turn in turns:
-                    if contended is None and turn.first() is not None:
-                        contended = turn
-                    held.enter_context(turn())
+                for mutex in mutexes:
+                    if contended is None and mutex.first() is not None:
+                        contended = mutex
+                    held.enter_context(mutex())
                 if contended is not None:
-                    self._renew()  # finds a conflict without writing records in vain
-                self._repeat(patches)
-                for turn in turns:
-                    turn.note_commit()
+                    self._prepare_retries()  # finds a conflict without writing records in vain
+                self._attempt_until_committed(patches)
+                for mutex in mutexes:
+                    mutex.note_commit()
         except Conflict:
-            if contended is not None and self._input is None:  # a consumer has to poll
+            # A transaction with an input does not wait, since its consumer has to keep polling.
+            if contended is not None and self._input is None:
                 self.abandon()
                 contended.stagger(self)
             raise
@@ -534,14 +594,15 @@ class Transaction:
             for topic in self._required_topics:
                 self._writers.require(topic)
         except TopicMismatch:
-            raise self._refused("the brokers report an unknown topic") from None
+            raise self._refusal_error("the brokers report an unknown topic") from None
 
-    def _refused(self, cause: object) -> Unavailable:
+    def _refusal_error(self, cause: object) -> Unavailable:
         topics = ", ".join(sorted({output.topic for output in self._outputs}))
         advice = f". Check that its output topics exist: {topics}" if topics else ""
         return Unavailable(f"a transaction was refused, and changed nothing: {cause}{advice}")
 
-    def _pack(self) -> Patches:
+    def _pack_drafts(self) -> Patches:
+        """The patches of the changed agents. All other agents are added to `_unchanged`."""
         patches = []
         for member, _ in self._members.values():
             if isinstance(member, Session):
@@ -552,14 +613,18 @@ class Transaction:
                 patches.append((member, patch))
         return patches
 
-    def _turns(self) -> list[_CommitTurn]:
-        """Those of this process's commits that would abort this one, or consume the same
-        partition; in the order in which all take them.
+    def _commit_mutexes(self) -> list[_CommitMutex]:
+        """The mutexes of this transaction's agents and input partitions. They keep out the commits
+        of this process that would abort this one, or consume from the same partition.
+
+        Every commit takes them in the same order, so that none can deadlock.
         """
         inputs = self._input.offsets if self._input else {}
-        return [self._writers.turn_of(each) for each in (*sorted(self._members), *sorted(inputs))]
+        subjects = (*sorted(self._members), *sorted(inputs))
+        return [self._writers.mutex_of(subject) for subject in subjects]
 
-    def _renew(self) -> None:
+    def _prepare_retries(self) -> None:
+        """Check that each draft can still be sent. Raises :class:`Conflict` if an agent changed."""
         for member, _ in self._members.values():
             member._prepare_retry()
 
@@ -570,17 +635,17 @@ class Transaction:
         Raises :class:`Unavailable` while the brokers do not answer.
         """
         self.abandon()
-        if self._deciding is not None:
-            self._find_outcome(self._deciding)
+        if self._undecided_id is not None:
+            self._find_outcome(self._undecided_id)
             self._follow_up()
         return bool(self.committed)
 
     def _find_outcome(self, name: str) -> bool:
-        """End the transaction of a commit that may have been sent; whether it was committed."""
+        """End a transaction whose commit may have been sent; return whether it was committed."""
         self._writers.end(name)
-        _, partition, pending = self._sent[0]
+        first = self._sent[0]  # all events of a transaction have the same outcome
         outcomes = self._context.recovery.transactions
-        committed = bool(outcomes.committed(partition, [pending.offset]))
+        committed = bool(outcomes.committed(first.partition, [first.pending.offset]))
         self._conclude(committed)
         return committed
 
@@ -588,7 +653,7 @@ class Transaction:
         if self._ended:
             raise ChangeRejected("this transaction has ended; begin another with hw.transaction()")
 
-    def _free(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
+    def _read_free_agent(self, agent_id: str, session_id: IdLike | None) -> FreeAgent:
         if self._upgrade is not None:
             self._upgrade(agent_id).release()
         recovered = self._context.recovery.recover_or_empty(agent_id)
@@ -597,47 +662,54 @@ class Transaction:
             who = replace(who, session_id=as_id(session_id, "session"))
         return FreeAgent(self._context, who, recovered)
 
-    def _repeat(self, patches: Patches) -> None:
+    def _attempt_until_committed(self, patches: Patches) -> None:
         """Run Kafka transactions until one is committed, or fails for good."""
-        deadline = time.monotonic() + self._timeout_s
+        deadline_s = time.monotonic() + self._timeout_s
         pauses = back_offs(_PAUSE_S, _LONGEST_PAUSE_S)
         while not self._attempt(patches):
-            if time.monotonic() > deadline:
+            if time.monotonic() > deadline_s:
                 raise Conflict(
                     "a transaction was aborted again and again, because others change the same "
                     "agents, and changed nothing; run the block again"
                 )
-            # Two transactions that stopped each other must not meet again.
+            # A random pause, so that two transactions that aborted each other do not collide again.
             pause(random.uniform(0, next(pauses)))
-            self._renew()
+            self._prepare_retries()
 
     def _attempt(self, patches: Patches) -> bool:
-        """One Kafka transaction. False if it was aborted, and may succeed the next time."""
-        if not (patches or self._outputs or self._input):
+        """Run one Kafka transaction. Returns False if it was aborted, and may succeed next time."""
+        is_read_only = not (patches or self._outputs or self._input)
+        if is_read_only:
             self.committed = self._are_reads_current()
             return self.committed
         self._context.check_clock()
         named = self._writers.take()
         writer = named.writer
         try:
-            ready = self._prepare(named, patches)
-            clean = ready or writer.abort()
+            may_commit = self._prepare(named, patches)
+            is_reusable = True
+            if not may_commit:
+                is_reusable = writer.abort()
         except BaseException as error:
             # No commit was sent, and none will be.
             self._writers.discard(named)
             self._writers.forget_topics()
             self._conclude(committed=False)
-            # It took so long that a reader aborted it, or its writer is unreliable.
+            # The transaction took so long that a reader aborted it, or its writer is unreliable.
             if isinstance(error, NEEDS_NEW_WRITER):
                 return False
             if isinstance(error, Unavailable):
-                raise self._refused(error) from error
+                raise self._refusal_error(error) from error
             raise
-        if not ready:
-            (self._writers.give_back if clean else self._writers.discard)(named)
+        if not may_commit:
+            if is_reusable:
+                self._writers.give_back(named)
+            else:
+                self._writers.discard(named)
             self._conclude(committed=False)
             return False
-        self._deciding, self.committed = named.name, None
+        # Noted before the commit is sent, so that settle() can find the outcome after any error.
+        self._undecided_id, self.committed = named.name, None
         try:
             crash_point("transaction.before_commit")
             writer.commit()
@@ -646,17 +718,21 @@ class Transaction:
             self._writers.discard(named)
             if not isinstance(error, HeadwaterError):
                 raise
-            log.info("looking for the outcome of a transaction: %s", error)
-            try:
-                return self._find_outcome(named.name)
-            except HeadwaterError as unsettled:
-                for member, _, pending in self._sent:
-                    if isinstance(member, Session):
-                        member._leave_in_doubt(pending)
-                raise self._in_doubt(unsettled) from error
+            return self._outcome_after_error(named.name, error)
         self._writers.give_back(named)
         self._conclude(committed=True)
         return True
+
+    def _outcome_after_error(self, name: str, error: HeadwaterError) -> bool:
+        """Whether a commit that raised ``error`` took effect. Raises :class:`InDoubt`."""
+        log.info("looking for the outcome of a transaction: %s", error)
+        try:
+            return self._find_outcome(name)
+        except HeadwaterError as lookup_error:
+            for member, _, pending in self._sent:
+                if isinstance(member, Session):
+                    member._leave_in_doubt(pending)
+            raise self._in_doubt(lookup_error) from error
 
     def _in_doubt(self, cause: HeadwaterError) -> InDoubt:
         agents = ", ".join(map(repr, self._members)) or "no agent"
@@ -666,36 +742,60 @@ class Transaction:
         )
 
     def _prepare(self, named: NamedWriter, patches: Patches) -> bool:
-        """Write everything, without committing it. Whether all changes would count."""
-        writer, mark = named.writer, (HEADER, named.name.encode())
-        events, recovery = self._context.config.topic("events"), self._context.recovery
+        """Write everything, without committing it. Returns whether all changes would count."""
+        writer = named.writer
         self._sent = []
-        attempt = (ATTEMPT_HEADER, b"%d" % next(_attempts))
+        attempt_headers = [
+            (HEADER, named.name.encode()),
+            (ATTEMPT_HEADER, b"%d" % next(_attempt_numbers)),
+        ]
         writer.begin()
-        changes: Sequence[tuple[Member | None, bytes]] = patches or [(None, b"")]
-        for member, patch in changes:
-            key = named.name if member is None else member.agent_id
-            pending, value = self._marker(key) if member is None else member._extend(patch)
-            partition = recovery.partition_of(key)
-            self._sent.append((member, partition, pending))
-            written = partial(setattr, pending, "offset")
-            headers = [mark, attempt, *self._context.causality.headers(partition)]
-            headers += [] if member is None else member._step_marks.headers()
-            writer.put(events, partition, key.encode(), value, written, headers=headers)
-            crash_point("transaction.event_sent")
+        for member, patch in patches:
+            self._send_event(named, member, patch, attempt_headers)
+        if not patches:
+            self._send_event(named, None, b"", attempt_headers)
         for topic, partition, parts in self._outputs:
             writer.put(topic, partition, parts.key, parts.value, headers=parts.headers)
         writer.settle()
         if self._input is not None:
-            writer.add_offsets(*self._input.validate(self._timeout_s))
+            offsets, group = self._input.validate(self._timeout_s)
+            writer.add_offsets(offsets, group)
         crash_point("transaction.all_sent")
+        # The reads are checked only now that all writes are in the log. That prevents write skew.
         if not self._are_reads_current():
             return False
-        return all(member is None or member._comes_first(p) for member, _, p in self._sent)
+        return all(
+            member is None or member._comes_first(pending) for member, _, pending in self._sent
+        )
+
+    def _send_event(
+        self,
+        named: NamedWriter,
+        member: Member | None,
+        patch: bytes,
+        attempt_headers: list[tuple[str, bytes]],
+    ) -> None:
+        """Write the change of a member or, for None, a :meth:`_marker`."""
+        if member is None:
+            key = named.name
+            pending, value = self._marker(key)
+        else:
+            key = member.agent_id
+            pending, value = member._extend(patch)
+        partition = self._context.recovery.partition_of(key)
+        self._sent.append(_SentEvent(member, partition, pending))
+        headers = [*attempt_headers, *self._context.causality.headers(partition)]
+        if member is not None:
+            headers += member._step_marks.headers()
+        events = self._context.config.topic("events")
+        store_offset = partial(setattr, pending, "offset")
+        named.writer.put(events, partition, key.encode(), value, store_offset, headers=headers)
+        crash_point("transaction.event_sent")
 
     def _are_reads_current(self) -> bool:
-        """Whether the agents that it leaves unchanged are still as they were read."""
+        """Whether the unchanged agents are still as they were read."""
         deadline_s = time.monotonic() + self._timeout_s
+        # One barrier serves all agents of its partition.
         barrier_of = cache(partial(Barriers(self._context).append, deadline_s=deadline_s))
         for member in self._unchanged:
             if isinstance(member, Session):
@@ -712,6 +812,7 @@ class Transaction:
         return InFlightRecords(self._context.lease, -1).add(record_digest(value), 0), value
 
     def _conclude(self, committed: bool) -> None:
+        """Pass the outcome of an attempt on to the members and the input. This may be repeated."""
         for member, partition, pending in self._sent:
             if committed:
                 self._context.causality.saw(partition, pending.offset + 1)
@@ -720,4 +821,5 @@ class Transaction:
         if committed and self._input is not None:
             self._input.conclude()
         self.committed = committed
-        self._deciding = None  # last: until then, settle() does all of this again
+        # This comes last: if an exception strikes earlier, settle() does all of the above again.
+        self._undecided_id = None

@@ -40,23 +40,23 @@ def messages(process: MemoryProcess) -> list[list[object]]:
 
 def test_losers_continue_one_at_each_commit(monkeypatch):
     monkeypatch.setattr(transactions, "_RETRY_S", 600)
-    turn = transactions._CommitTurn("busy", 600)
-    turn.stagger("the first does not wait")
-    losers = [threading.Thread(target=turn.stagger, args=(n,), daemon=True) for n in range(3)]
+    mutex = transactions._CommitMutex("busy", 600)
+    mutex.stagger("the first does not wait")
+    losers = [threading.Thread(target=mutex.stagger, args=(n,), daemon=True) for n in range(3)]
     for loser in losers:
         loser.start()
     for left in (3, 2, 1, 0):
-        eventually(lambda left=left: len(turn._losers) == left, 60, f"{left} wait")
-        turn.note_commit()
+        eventually(lambda left=left: len(mutex._losers) == left, 60, f"{left} wait")
+        mutex.note_commit()
 
 
 def test_a_loser_that_does_not_try_again_holds_no_other_back(monkeypatch):
     monkeypatch.setattr(transactions, "_RETRY_S", 0.001)
     monkeypatch.setattr(transactions, "_RETRY_WAITS", 10**9)
-    turn = transactions._CommitTurn("busy", 600)
-    turn.stagger("gives up")
-    turn.stagger("next")
-    assert not turn._losers
+    mutex = transactions._CommitMutex("busy", 600)
+    mutex.stagger("gives up")
+    mutex.stagger("next")
+    assert not mutex._losers
 
 
 @pytest.mark.parametrize("asked", [True, False])
