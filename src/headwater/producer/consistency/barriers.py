@@ -1,6 +1,7 @@
-"""Barriers: empty records whose offset is behind all that was acknowledged before they were sent.
+"""Barriers: empty records that mark the true end of a partition.
 
-The end that a partition's leader names does not prove that: an isolated broker has an old one.
+A barrier's offset is higher than that of every record that was acknowledged before it was sent. The
+end offset that a leader reports gives no such guarantee, since an isolated broker has an old one.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ from headwater.producer.publish.markers import outside_record
 from headwater.producer.sessions.context import Context
 
 _REMEMBERED = 8
-_AGAIN_S = 0.005
+_RESEND_PAUSE_S = 0.005
 
 
 class Barrier(DeliveryReport):
-    """The delivery report of a barrier, and when that was sent."""
+    """The delivery report of a barrier, and the time when the barrier was sent."""
 
     __slots__ = ("lost", "sent_s")
 
@@ -34,11 +35,11 @@ class Barrier(DeliveryReport):
         super().__init__("appending a barrier")
         self.sent_s = sent_s
         self.lost = False
-        """No report will come: the buffer was full, or a signal's exception took its place."""
+        """Whether no report will come: the buffer was full, or a signal's exception replaced it."""
 
 
 class Barriers:
-    """Appends barriers, in each partition one at a time: callers that wait together share one.
+    """Appends barriers. A partition has one in flight at a time, which waiting callers share.
     Thread-safe.
     """
 
@@ -50,7 +51,7 @@ class Barriers:
         """For each partition the newest barrier, then the last acknowledged ones before it."""
 
     def append(self, partition: int, deadline_s: float) -> Barrier:
-        """A barrier that was sent after this call began, once all in-sync replicas have it.
+        """Return a barrier that was sent after this call began, once all in-sync replicas have it.
 
         Raises :class:`Unavailable` at ``deadline_s``, on the monotonic clock.
         """
@@ -58,32 +59,38 @@ class Barriers:
 
     def append_all(self, partitions: Iterable[int], deadline_s: float) -> dict[int, Barrier]:
         """:meth:`append` for several partitions, whose barriers are sent together."""
+        # For each partition that lacks a result: its newest barrier that cannot be the result.
         too_early = {partition: self._newest(partition) for partition in partitions}
-        found: dict[int, Barrier] = {}
+        results: dict[int, Barrier] = {}
         while too_early and time.monotonic() < deadline_s:
-            sent = {each: self._after(each, early) for each, early in too_early.items()}
+            sent = {
+                partition: self._sent_after(partition, early)
+                for partition, early in too_early.items()
+            }
             for partition, barrier in sent.items():
-                if not self._await(barrier, deadline_s) or barrier is too_early[partition]:
+                is_reported = self._await(barrier, deadline_s)
+                if not is_reported or barrier is too_early[partition]:
                     continue
                 if isinstance(barrier.error, UnprovenDelivery):
-                    too_early[partition] = barrier  # the next one will have an offset
+                    too_early[partition] = barrier  # it has no offset, but the next one will
                     continue
                 if barrier.error is not None:
                     self._context.publisher.check_rights()
                     raise barrier.error
-                guard, topic = self._context.recovery.guard, self._context.config.topic("events")
+                topic = self._context.config.topic("events")
+                guard = self._context.recovery.guard
                 guard.saw_ends(self._ends, topic, {partition: barrier.offset})
-                found[partition] = barrier
+                results[partition] = barrier
                 del too_early[partition]
         if too_early:
             raise Unavailable(
                 f"events[{min(too_early)}]: the brokers did not acknowledge a barrier in time, "
                 f"perhaps because most replicas are out of reach{quota_clause()}; try again"
             )
-        return found
+        return results
 
-    def _after(self, partition: int, early: Barrier | None) -> Barrier:
-        """A barrier that was sent after ``early``, or that one while it is in flight."""
+    def _sent_after(self, partition: int, early: Barrier | None) -> Barrier:
+        """A barrier that was sent after ``early``, or ``early`` itself while it is in flight."""
         with self._lock:
             barrier = self._newest(partition)
             if barrier is None or barrier is early or barrier.lost:
@@ -91,12 +98,13 @@ class Barriers:
             return barrier
 
     def _await(self, barrier: Barrier, deadline_s: float) -> bool:
-        """Whether the barrier's report has come in time."""
+        """Wait for the barrier's report, and return whether it came in time."""
         timeout_s = max(0.0, deadline_s - time.monotonic())
         self._context.publisher.wait(lambda: barrier.done or barrier.lost, timeout_s)
+        # The publisher gives up before the deadline only if no report can come any more.
         if not barrier.done and time.monotonic() < deadline_s:
             barrier.lost = True
-            pause(_AGAIN_S)
+            pause(_RESEND_PAUSE_S)
         return barrier.done
 
     def renew(self, partition: int) -> Barrier:
@@ -108,12 +116,14 @@ class Barriers:
             return newest
 
     def since(self, partition: int, moment_s: float) -> Barrier | None:
-        """The first known barrier that was sent at this moment or later."""
-        known = self._known(partition)
-        return next((each for each in reversed(known) if each.sent_s >= moment_s), None)
+        """The oldest remembered barrier that was sent at this moment or later, and acknowledged."""
+        for barrier in reversed(self._acknowledged(partition)):
+            if barrier.sent_s >= moment_s:
+                return barrier
+        return None
 
     def age_s(self, partition: int, end: float) -> float:
-        """How old a state is at most that includes every record below ``end``; inf if unknown."""
+        """The maximum age of a state that includes every record below ``end``; inf if unknown."""
         for barrier in self._sent.get(partition, ()):
             if 0 <= barrier.offset <= end:
                 return suspended_clock() - barrier.sent_s
@@ -122,14 +132,16 @@ class Barriers:
     def _newest(self, partition: int) -> Barrier | None:
         return next(iter(self._sent.get(partition, ())), None)
 
-    def _known(self, partition: int) -> list[Barrier]:
-        return [each for each in self._sent.get(partition, ()) if each.offset >= 0]
+    def _acknowledged(self, partition: int) -> list[Barrier]:
+        return [barrier for barrier in self._sent.get(partition, ()) if barrier.offset >= 0]
 
     def _send(self, partition: int) -> Barrier:
         value = outside_record(self._context.lease, READERS, RecordKind.BARRIER)
         barrier = Barrier(suspended_clock())
-        # Noted before it is sent: a caller that has not seen it began before it was sent.
-        self._sent[partition] = (barrier, *self._known(partition)[:_REMEMBERED])
+        # It is noted before it is sent. So if a caller did not see it when its call began, the
+        # barrier was sent after that, and can serve the call.
+
+        self._sent[partition] = (barrier, *self._acknowledged(partition)[:_REMEMBERED])
         try:
             self._context.publisher.send(partition, READERS.encode(), value, barrier, block=False)
         except BufferError:

@@ -30,22 +30,24 @@ class OperationRecorder:
     """
 
     def __init__(self, config: Config, incarnation: bytes, publisher: Publisher) -> None:
-        self._limit = round(config.operations_sampled * (1 << 32))
-        self._node_id, self._incarnation = config.node_id, incarnation
+        self._sampled_below = round(config.operations_sampled * (1 << 32))
+        """An agent is in the sample if the CRC-32 of its id is below this."""
+        self._node_id = config.node_id
+        self._incarnation = incarnation
         self._send = publisher.record_operation
         self._next_offset = 0
-        """After the last record that was acknowledged."""
+        """The offset after this connection's last acknowledged record of an operation."""
 
     def begin(self, agent_id: str) -> BegunOperation | None:
         """Call this before an operation; None if the agent is not in the sample."""
-        if not self._limit or crc32(agent_id.encode()) >= self._limit:
+        if not self._sampled_below or crc32(agent_id.encode()) >= self._sampled_below:
             return None
         return BegunOperation(self, agent_id, self._next_offset)
 
     def record(
         self,
         begun: BegunOperation,
-        kind: OperationKind,
+        operation_type: OperationKind,
         level: Level,
         version: int,
         may_lack: int | None = None,
@@ -53,7 +55,7 @@ class OperationRecorder:
         """Send the record of an operation that has just completed."""
         operation = ClientOperation(
             agent_id=begun.agent_id,
-            kind=kind,
+            kind=operation_type,
             level=level.value,
             version=version,
             begun_offset=begun.offset,
@@ -85,12 +87,12 @@ class BegunOperation:
         self.begun_us = _now_us()
 
     def read(self, level: Level, version: int, staleness: timedelta | int | None = None) -> None:
-        """The client is given the state of this version, and told how stale it may be."""
+        """Record that a read returned this version, with the ``staleness`` that it reported."""
         may_lack = staleness if isinstance(staleness, int) else None
         self._recorder.record(self, OperationKind.READ, level, version, may_lack)
 
     def changed(self, level: Level, version: int) -> None:
-        """The change that made this version is acknowledged."""
+        """Record that the change that made this version was acknowledged."""
         self._recorder.record(self, OperationKind.CHANGE, level, version)
 
 
