@@ -33,6 +33,7 @@ class AsyncSession:
         return self._session.recovered
 
     def _owner(self, call: str) -> Session:
+        """The session, for a ``call`` that needs a claim. Raises if it has none."""
         if isinstance(self._session, UnclaimedSession):
             raise self._session._needs_claim(call)
         return self._session
@@ -118,8 +119,10 @@ class AsyncSession:
         self_contained: bool = False,
     ) -> Checkpoint:
         """Make a checkpoint; see :meth:`Session.checkpoint`."""
-        session, note = self._session, (type, label, metadata, self_contained)
-        return await session._in_turn_async(session._checkpoint, session._level_of(level), *note)
+        session = self._session
+        return await session._call_locked_async(
+            session._checkpoint, session._level_of(level), type, label, metadata, self_contained
+        )
 
     async def set_checkpoint_policy(self, **settings: Unpack[PolicySettings]) -> None:
         """Override the configured policy; see :meth:`Session.set_checkpoint_policy`."""
@@ -128,7 +131,7 @@ class AsyncSession:
     async def restore(self, moment: Moment, *, reason: str = "") -> Restored:
         """Restore the state at ``moment``; see :meth:`Session.restore`."""
         owner = self._owner("restore()")
-        return await owner._in_turn_async(owner._restore, moment, reason)
+        return await owner._call_locked_async(owner._restore, moment, reason)
 
     async def flush(self) -> Settled:
         """Settle what is in flight; see :meth:`Session.flush`."""
@@ -138,11 +141,12 @@ class AsyncSession:
         """Read what others have written; see :meth:`Session.refresh`."""
         if self._session._inbox.is_used:
             await in_session_thread(self._session._sync_inbox)
-        return await self._session._in_turn_async(self._session._refresh)
+        return await self._session._call_locked_async(self._session._refresh)
 
     async def wait_for_message(self, *topics: str, timeout: DurationLike | None = None) -> bool:
         """Wait for an unread message; see :meth:`Session.wait_for_message`."""
-        return await self._session._inbox.wait_async(*self._session._message_wait(topics, timeout))
+        has_message, timeout_s = self._session._message_wait(topics, timeout)
+        return await self._session._inbox.wait_async(has_message, timeout_s)
 
     def check_ownership(self) -> None:
         """Raise unless this session certainly owns the agent at this moment."""
@@ -163,4 +167,4 @@ class AsyncSession:
     async def delete(self, *, erase: bool = False) -> None:
         """Delete the agent; see :meth:`Session.delete`."""
         owner = self._owner("delete()")
-        await owner._in_turn_async(owner._delete, erase)
+        await owner._call_locked_async(owner._delete, erase)

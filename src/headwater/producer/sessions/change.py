@@ -1,4 +1,8 @@
-"""The change that an agent makes: a block in which its state is a draft."""
+"""The ``with`` block of one change, in which an agent's state is a draft.
+
+:mod:`headwater.producer.sessions.session` has a map of the calls that a change makes. This is the
+hottest path, so its steps are inlined for speed, and repeated in the asynchronous methods.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,12 @@ from headwater.state.drafts.draft import StateView
 
 
 class Changeable(Protocol):
-    """What a change needs of the session that it belongs to: an owner's, or one without claim.
-    All but :meth:`_confirm` and :meth:`_confirm_async` are called with the session's turn.
+    """What a change needs of its session, which is a ``Session`` or an ``UnclaimedSession``.
+
+    The methods are called with the session's mutex, unless they say otherwise.
     """
 
-    _turn: FairMutex
+    _mutex: FairMutex
     _has_follow_up: bool
     _inbox: SessionInbox
 
@@ -38,32 +43,33 @@ class Changeable(Protocol):
         """Begin a change without blocking the event loop."""
 
     def _begin_operation(self) -> BegunOperation | None:
-        """For the record of a change; None if the agent's operations are not recorded."""
+        """Start to time the change for the consistency check; None if the agent is not sampled."""
 
     def _end_change(
         self, change: object, error: BaseException | None, level: Level, block: bool
     ) -> PendingRecord | None:
-        """Send the draft as one event, unless it is empty or its block raised ``error``. Without
-        ``block``, raises BufferError where it would wait.
+        """Send the draft as one event, unless it is empty or its block raised ``error``.
+
+        Without ``block``, raises BufferError instead of waiting.
         """
 
     def _follow_up(self) -> None:
-        """Without the turn: do what the changes that count require outside of the state."""
+        """Without the mutex: do what the changes that count require outside of the state."""
 
     def _leave(self, holder: object) -> None:
-        """Give the turn back, and take back a draft that was not sent."""
+        """Release the mutex, and roll back a draft that was not sent."""
 
     def _confirm(self, pending: PendingRecord) -> None:
-        """Wait until the event counts, or raise."""
+        """Without the mutex: wait until the event counts, or raise."""
 
     async def _confirm_async(self, pending: PendingRecord) -> None:
-        """The same without blocking the event loop."""
+        """:meth:`_confirm` without blocking the event loop."""
 
 
 class Change:
     """``with agent.change() as state`` or ``async with``: one event, all or nothing.
 
-    The block has the session's turn: changes of other threads and tasks wait for its end. An
+    The block holds the session's mutex: changes of other threads and tasks wait for its end. An
     exception inside the block publishes nothing and leaves the state as it was.
 
     Notes:
@@ -132,6 +138,7 @@ class Change:
         return None if self.pending is None else self.pending.version
 
     def _begin(self) -> StateView:
+        """With the mutex: check the expected version, and open the draft. This may block."""
         if self._expected_version is not None:
             self._session._check_version(self._expected_version)
         return self._session._begin(self, None, self._is_internal)
@@ -139,8 +146,8 @@ class Change:
     def __enter__(self) -> StateView:
         session, caller = self._session, current_caller()
         try:
-            if not session._turn.ask(self, caller):
-                session._turn.wait(self)
+            if not session._mutex.ask(self, caller):
+                session._mutex.wait(self)
             if self._expected_version is not None:
                 return self._begin()
             return session._begin(self, caller, self._is_internal)
@@ -148,25 +155,26 @@ class Change:
             session._leave(self)
             raise
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> None:
         try:
             session, level = self._session, self._level
-            begun = None if level is WEAK or error is not None else session._begin_operation()
-            pending = self.pending = session._end_change(self, error, level, True)
+            sample = None if level is WEAK or error is not None else session._begin_operation()
+            pending = self.pending = session._end_change(self, error, level, block=True)
         finally:
             self._session._leave(self)
+        # The mutex is free, so the acknowledgements of several changes overlap.
         if pending is not None and level is not WEAK:
             session._confirm(pending)
-            if begun is not None:
-                begun.changed(level, pending.version)
+            if sample is not None:
+                sample.changed(level, pending.version)
             if session._has_follow_up:
                 session._follow_up()
 
     async def __aenter__(self) -> StateView:
         session, caller = self._session, current_caller()
         try:
-            if not session._turn.ask(self, caller):
-                await session._turn.wait_async(self)
+            if not session._mutex.ask(self, caller):
+                await session._mutex.wait_async(self)
             if session._inbox.is_expected:
                 await session._inbox.load_async()
             if self._expected_version is not None or session._needs_settling:
@@ -176,29 +184,34 @@ class Change:
             session._leave(self)
             raise
 
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    async def __aexit__(
+        self, error_type: object, error: BaseException | None, trace: object
+    ) -> None:
         session, level = self._session, self._level
         try:
-            begun = None if level is WEAK or error is not None else session._begin_operation()
+            sample = None if level is WEAK or error is not None else session._begin_operation()
+            # Most changes are sent from the event loop. One that must wait moves to a thread.
+            would_block = False
             try:
-                self.pending, waits = session._end_change(self, error, level, False), False
+                self.pending = session._end_change(self, error, level, block=False)
             except BufferError:
-                waits = True
-            if waits:  # on a thread, not on the event loop
-                end = session._end_change
-                self.pending = await in_session_thread(end, self, error, level, True)
+                would_block = True
+            if would_block:
+                self.pending = await in_session_thread(
+                    session._end_change, self, error, level, True
+                )
         finally:
             session._leave(self)
         if self.pending is not None and level is not WEAK:
             await session._confirm_async(self.pending)
-            if begun is not None:
-                begun.changed(level, self.pending.version)
+            if sample is not None:
+                sample.changed(level, self.pending.version)
             if session._has_follow_up:
                 await in_session_thread(session._follow_up)
 
 
 class TracedChange(Change):
-    """A change with a span, from the wait for its turn to its acknowledgement."""
+    """A change with a span, from the wait for the mutex to its acknowledgement."""
 
     __slots__ = ("_agent_id", "_span")
 
@@ -225,9 +238,9 @@ class TracedChange(Change):
             self._end_span(error)
             raise
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> None:
         try:
-            super().__exit__(kind, error, trace)
+            super().__exit__(error_type, error, trace)
         except BaseException as raised:
             self._end_span(raised)
             raise
@@ -241,9 +254,11 @@ class TracedChange(Change):
             self._end_span(error)
             raise
 
-    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    async def __aexit__(
+        self, error_type: object, error: BaseException | None, trace: object
+    ) -> None:
         try:
-            await super().__aexit__(kind, error, trace)
+            await super().__aexit__(error_type, error, trace)
         except BaseException as raised:
             self._end_span(raised)
             raise

@@ -28,19 +28,21 @@ from headwater.state.runtime.spawns import Spawn
 
 
 class Lives(Protocol):
-    """What a session does to other agents."""
+    """Operations on the lives of agents. The lifecycle layer implements them, and a session cannot
+    import that layer.
+    """
 
     def start_children(self, parent: str, version: int, spawns: Mapping[str, Spawn]) -> None:
-        """Start the children that a parent's outbox had at ``version``, unless that was done."""
+        """Start the children that a parent's outbox had at ``version``, unless they are started."""
 
     def has_version(self, agent_id: str, version: int) -> bool:
         """Whether the id has not been deleted since it had this version."""
 
     def has_epoch(self, found: Recovered, epoch: int) -> bool:
-        """Whether a claim of this epoch was made in the agent's present life."""
+        """Whether a claim of this epoch was made in the agent's current life."""
 
     def report(self, agent_id: str, document: Document, error: str = "") -> None:
-        """Send a child's outcome to its parent, once; ``error`` if it has not finished."""
+        """Send a child's outcome to its parent, once. ``error`` is for an unfinished child."""
 
     def mark_set_aside(self, agent_id: str, document: Document) -> None:
         """Raise or end the alert for an agent's messages that are set aside."""
@@ -63,20 +65,30 @@ class Context:
     inboxes: InboxStore
     permits: PermitStore
     delete: Callable[[Any, bool], None]
-    """Deletes or erases a session's agent, with what belongs to it; called with the turn."""
+    """Deletes or erases a session's agent, with what belongs to it; called with the mutex."""
     restore: Callable[[Any, Recovered, str], Restored] | None = None
-    """Restores a session's agent to a past state, for a reason; called with the turn."""
+    """Restores a session's agent to a past state, for a reason; called with the mutex."""
     state_version: int | None = None
     """The version of the code's states; None where it has no migrations."""
     now_ms: Callable[[], int] = field(default_factory=lambda: wall_ms)
-    """The time that agents see. A Harness replaces it, and the clock of timeouts below."""
+    """The time that agents see. A Harness replaces it."""
     monotonic: Callable[[], float] = field(default_factory=lambda: time.monotonic)
+    """The clock of timeouts. A Harness replaces it, too."""
     outcomes: LocalOutcomes = field(default_factory=LocalOutcomes)
     causality: Causality = field(default_factory=Causality)
     waves: Waves = field(default_factory=Waves)
     has_broker: bool = True
-    """A Harness has none, and so no clock to compare with."""
+    """False in a Harness, which therefore has no broker's clock to compare with."""
 
     def check_clock(self, block: bool = True) -> int:
-        """See :meth:`Publisher.check_clock`."""
+        """How many ms this machine's clock is behind the broker's; see :meth:`ClockGuard.check`."""
         return self.publisher.check_clock(block) if self.has_broker else 0
+
+    def event_time_ms(self, block: bool = True) -> int:
+        """The timestamp for a new event. It follows the broker's clock if the local one is behind.
+
+        Raises :class:`WrongClock`. Without ``block``, raises BufferError instead of waiting for a
+        measurement.
+        """
+        behind_ms = self.check_clock(block)
+        return wall_ms() + behind_ms

@@ -23,7 +23,7 @@ def current_agent() -> Session | None:
 
 
 def enclosing_agents() -> tuple[Session, ...]:
-    """The current agent, and then those of the blocks and the step around it."""
+    """The current agent, followed by the agents of the blocks and the step around it."""
     return _enclosing.get()
 
 
@@ -35,9 +35,12 @@ def as_current(session: object) -> Iterator[None]:
     if not isinstance(session, Session):
         yield
         return
-    outer, attempt = _enclosing.get(), session._effects.attempt
-    # Without ended ones: a chain of tasks that each begin in a block would keep them all.
-    _enclosing.set((session, *(each for each in outer if not each.ended)))
+    outer = _enclosing.get()
+    attempt = session._effects.attempt
+    # Ended sessions are dropped, or a chain of tasks that each begin in a block would keep all.
+    still_open = [enclosing for enclosing in outer if not enclosing.ended]
+    _enclosing.set((session, *still_open))
+
     try:
         attempt.begin()
         yield

@@ -1,10 +1,12 @@
-"""Edits that no change stores, of values that have been in an agent's state.
+"""Detects edits that no change stores, of values that have been in an agent's state.
 
-A view refuses such an edit at once. A model, a dataclass or an inserted dict is a real object, so
-the session compares each of them with how it was, for as long as the program holds it.
+A view refuses such an edit at once. A model, a dataclass or an inserted dict is a real object and
+cannot. So the session remembers its contents, and compares them for as long as the program holds
+the object.
 
-A value that the state has returned must not be edited. One that the program has only inserted is
-its own between changes, but an edit within a later block is meant for the state.
+A value that the state has returned must not be edited. A value that the program has only inserted
+is the program's *own*: it may be edited between changes, but an edit within a later block is
+assumed to be meant for the state.
 """
 
 from __future__ import annotations
@@ -29,6 +31,7 @@ _PARTS_PER_CHANGE = 200
 """How many held parts a change compares again, on average. With more of them, some changes skip
 the comparison, so that the cost of a change does not follow what the program holds."""
 _FIRST_PRUNING = 10_000
+"""With this many watched parts, dropped ones are removed without waiting for a change."""
 
 
 @dataclass(slots=True)
@@ -37,7 +40,7 @@ class _WatchedPart:
 
     value: Any
     contents: list[Any]
-    """What it held when it was returned or last stored."""
+    """What the value held when it was returned or last stored."""
     place: Place
     reader: int
     """The id of the thread or task that read or inserted it."""
@@ -45,18 +48,19 @@ class _WatchedPart:
     """Whether the program has inserted it, and never read it from the state."""
 
     def references(self) -> int:
-        """How many references the value has, without this one and that of the call that counts."""
-        return sys.getrefcount(self.value) - 2 - int(is_noted(self.value))
+        """The value's reference count, without the references that Headwater itself adds."""
+        count = sys.getrefcount(self.value) - 2  # this part, and the argument of this call
+        return count - 1 if is_noted(self.value) else count
 
     def is_edited(self) -> bool:
         try:
             return _contents(self.value) != self.contents
-        except TypeError, ValueError, ChangeRejected:  # a new item, as an array or an ended view
+        except TypeError, ValueError, ChangeRejected:  # a new item that cannot be compared
             return True
 
 
 _Parts = dict[int, _WatchedPart]
-"""By the ids of their values."""
+"""Watched parts, by the ids of their values."""
 
 
 class SessionEditWatch:
@@ -71,9 +75,9 @@ class SessionEditWatch:
         self.parts: _Parts = {}
         self.inserted: list[tuple[list[Any], Place]] = []
         """What the last change has inserted: each value, alone in a list, with its place."""
-        self._new: list[int] = []
+        self._uncompared: list[int] = []
         """The parts that no change has compared yet."""
-        self._own: list[int] = []
+        self._own_compared: list[int] = []
         """The program's own parts that the open change compares."""
         self._compares_all = False
         """Whether the open change compares all parts, and not only the new ones."""
@@ -84,81 +88,87 @@ class SessionEditWatch:
     def add(self, value: Any, place: Place) -> None:
         """Watch a value that the state has returned."""
         if len(self.parts) >= self._prune_at:  # the program reads much, and changes nothing
-            self._prune(keep={*_edited(self.parts.copy()), *self._own})
-        self._note(value, place, is_own=False)
+            self._prune(keep={*_edited_parts(self.parts.copy()), *self._own_compared})
+        self._watch_parts(value, place, is_own=False)
 
-    def _note(self, value: Any, place: Place, *, is_own: bool) -> None:
-        """Note how a value is now. An own value leaves the parts that were read as they were."""
+    def _watch_parts(self, value: Any, place: Place, *, is_own: bool) -> None:
+        """Remember the current contents of all parts of a value.
+
+        A part that was read from the state does not become the program's own by being inserted.
+        """
         reader = id(current_caller())
-        for part, contents in _parts(value):
+        for part, contents in _walk_parts(value):
             known = self.parts.get(id(part))
             if not is_own or known is None or known.is_own:
                 self.parts[id(part)] = _WatchedPart(part, contents, place, reader, is_own)
-                self._new.append(id(part))
+                self._uncompared.append(id(part))
 
     def note_inserted(self, value: Any, place: Place) -> None:
-        """A change has stored a value. If the program still holds it, the next one watches it."""
+        """Note a value that a change has stored. If the program keeps it, it will be watched."""
         self.inserted.append(([value], place))
         self.accept(value)
 
     def accept(self, value: Any) -> None:
-        """Accept the edits so far of whatever is watched within a value that is being stored."""
+        """Accept the edits so far of all watched parts of a value that is being stored."""
         if not self.parts:
             return
-        for part, _ in _parts(value):
+        for part, _ in _walk_parts(value):
             watched = self.parts.get(id(part))
             if watched is not None and watched.is_edited():
-                self._note(part, watched.place, is_own=watched.is_own)
+                self._watch_parts(part, watched.place, is_own=watched.is_own)
 
     def begin_change(self) -> None:
-        """Choose the parts that a change compares, and note how the program's own ones are now."""
+        """Choose the parts that a change compares, and accept earlier edits of the own ones."""
         inserted, self.inserted = self.inserted, []
         for values, place in inserted:
-            for value in _held(values):
-                self._note(value, place, is_own=True)
-        self._budget += _PARTS_PER_CHANGE + len(self._new)
+            for value in _still_held(values):
+                self._watch_parts(value, place, is_own=True)
+        # Each change adds to the budget, and all parts are compared once it covers them.
+        self._budget += _PARTS_PER_CHANGE + len(self._uncompared)
         self._compares_all = self._budget >= len(self.parts)
         if self._compares_all:
             self._budget = 0
         caller = id(current_caller())
-        compared = self._compared().items()
-        own = {key: each for key, each in compared if each.is_own and each.reader == caller}
-        for watched in own.values():
-            if watched.is_edited():
-                self._note(watched.value, watched.place, is_own=True)
-        self._own = list(own)
+        parts = self._parts_to_compare()
+        own = {key: part for key, part in parts.items() if part.is_own and part.reader == caller}
+        for part in own.values():
+            if part.is_edited():  # between changes, which is allowed
+                self._watch_parts(part.value, part.place, is_own=True)
+        self._own_compared = list(own)
 
-    def _compared(self) -> _Parts:
-        return self.parts.copy() if self._compares_all else self._entries(self._new)
+    def _parts_to_compare(self) -> _Parts:
+        return self.parts.copy() if self._compares_all else self._entries(self._uncompared)
 
     def _entries(self, keys: Iterable[int]) -> _Parts:
-        return {key: each for key in keys if (each := self.parts.get(key)) is not None}
+        """The parts with these ids that are still watched."""
+        return {key: part for key in keys if (part := self.parts.get(key)) is not None}
 
     def check_change(self) -> None:
-        """At the end of a change, raise :class:`ChangeRejected` for an edit that it has not stored.
-        Another thread or task may still be about to assign what it has edited.
-        """
-        edited = {key: each for key, each in self._entries(self._own).items() if each.is_edited()}
-        edited |= _edited(self._compared())
+        """At the end of a change, raise :class:`ChangeRejected` for an edit that is not stored."""
+        own = self._entries(self._own_compared)
+        edited = {key: part for key, part in own.items() if part.is_edited()}
+        edited |= _edited_parts(self._parts_to_compare())
         dropped = self._prune(keep=edited) if self._compares_all else set[int]()
-        self._new, self._own, self._compares_all = [], [], False
+        self._uncompared, self._own_compared, self._compares_all = [], [], False
+        # Another thread or task that still holds an edited value may be about to assign it.
         caller = id(current_caller())
-        self._refuse([e for key, e in edited.items() if key in dropped or e.reader == caller])
+        lost = [part for key, part in edited.items() if key in dropped or part.reader == caller]
+        self._refuse(lost)
 
     def check_all(self) -> None:
         """At the end of a step or a session, raise :class:`ChangeRejected` for any edit."""
         if self.parts:
-            edited = _edited(self.parts.copy())
+            edited = _edited_parts(self.parts.copy())
             self._prune(keep=edited)
             self._refuse(list(edited.values()))
 
     def forget_edits(self) -> None:
         """Ignore the edits so far: their step has failed before it could assign them."""
-        for key in _edited(self.parts.copy()):
+        for key in _edited_parts(self.parts.copy()):
             self.parts.pop(key, None)
 
     def _refuse(self, edited: list[_WatchedPart]) -> None:
-        """Report the edits once, so that the session stays usable."""
+        """Raise for the edits, if any. Each is reported once, so that the session stays usable."""
         if not edited:
             return
         for watched in edited:
@@ -171,20 +181,21 @@ class SessionEditWatch:
         )
 
     def _prune(self, keep: Iterable[int]) -> set[int]:
-        """Stop watching the parts that the program can no longer reach, except for ``keep``, and
-        return the ids of all of them.
+        """Stop watching the parts that the program has dropped, except for ``keep``.
+
+        Returns the ids of all dropped parts, including the kept ones.
         """
         dropped = _unreachable(self.parts.copy())
         for key in dropped.difference(keep):
             self.parts.pop(key, None)
-        self._new = [key for key in self._new if key in self.parts]
+        self._uncompared = [key for key in self._uncompared if key in self.parts]
         self._prune_at = 2 * len(self.parts) + _FIRST_PRUNING
         return dropped
 
 
-def _edited(parts: _Parts) -> _Parts:
-    """The edited ones, without the program's own."""
-    return {key: each for key, each in parts.items() if not each.is_own and each.is_edited()}
+def _edited_parts(parts: _Parts) -> _Parts:
+    """The edited parts, without the program's own."""
+    return {key: part for key, part in parts.items() if not part.is_own and part.is_edited()}
 
 
 def _unreachable(parts: _Parts) -> set[int]:
@@ -194,11 +205,16 @@ def _unreachable(parts: _Parts) -> set[int]:
     once more after the program has dropped it. So this counts references, as Python's own collector
     does.
     """
-    children = {key: [n for n in map(id, parts[key].contents) if n in parts] for key in parts}
-    # Each link is two references: one from the parent, and one from its copy in `contents`.
-    links = Counter(child for each in children.values() for child in each)
+    children: dict[int, list[int]] = {}
+    links: Counter[int] = Counter()
+    for key, part in parts.items():
+        children[key] = [child for child in map(id, part.contents) if child in parts]
+        links.update(children[key])
+    # Each link is two references: one from the parent, and one from its copy in `contents`. Any
+    # further reference is the program's.
     held = [key for key in parts if parts[key].references() > 2 * links[key]]
     dropped = set(parts).difference(held)
+    # The program can also reach all that a held part contains.
     while held:
         reached = dropped.intersection(children[held.pop()])
         dropped -= reached
@@ -206,9 +222,11 @@ def _unreachable(parts: _Parts) -> set[int]:
     return dropped
 
 
-def _held(values: list[Any]) -> Iterator[Any]:
-    """The outermost parts within ``values`` that the program still holds. It empties the list, so
-    that each other part is freed before its contents are counted.
+def _still_held(values: list[Any]) -> Iterator[Any]:
+    """The outermost parts within ``values`` that the program still holds.
+
+    This empties the list, so that any other part is freed before the references to its contents are
+    counted.
     """
     while values:
         if sys.getrefcount(values[-1]) > 2:  # the list, and the argument of this call
@@ -220,39 +238,43 @@ def _held(values: list[Any]) -> Iterator[Any]:
 
 
 def _is_part(value: Any) -> bool:
-    kind: type = type(value)
-    return _lister_of(kind) is not None
+    value_type: type = type(value)
+    return _lister_of(value_type) is not None
 
 
-def _parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
-    """The objects and collections in a value, itself included, each with what it holds."""
-    waiting, seen = [value], set[int]()
-    while waiting:
-        part = waiting.pop()
-        kind: type = type(part)
-        if (read := _lister_of(kind)) is not None and id(part) not in seen:
-            seen.add(id(part))
-            yield part, (contents := read(part))
-            waiting += [each for each in contents if type(each) not in SCALARS]
+def _walk_parts(value: Any) -> Iterator[tuple[Any, list[Any]]]:
+    """The objects and collections in a value, itself included, each with its contents."""
+    to_visit = [value]
+    seen: set[int] = set()
+    while to_visit:
+        part = to_visit.pop()
+        part_type: type = type(part)
+        list_contents = _lister_of(part_type)
+        if list_contents is None or id(part) in seen:
+            continue
+        seen.add(id(part))
+        contents = list_contents(part)
+        yield part, contents
+        to_visit += [item for item in contents if type(item) not in SCALARS]
 
 
 def _contents(part: Any) -> list[Any]:
-    kind: type = type(part)
-    read = _lister_of(kind)
-    assert read is not None
-    return read(part)
+    part_type: type = type(part)
+    list_contents = _lister_of(part_type)
+    assert list_contents is not None
+    return list_contents(part)
 
 
 @lru_cache(4096)
-def _lister_of(kind: Any) -> Callable[[Any], list[Any]] | None:
-    """What lists the contents of a value of this class; None if it has none to edit."""
-    if issubclass(kind, Enum):
+def _lister_of(value_type: Any) -> Callable[[Any], list[Any]] | None:
+    """The function that lists the contents of a value of this type; None if it cannot be edited."""
+    if issubclass(value_type, Enum):
         return None
-    if issubclass(kind, dict):
+    if issubclass(value_type, dict):
         return entries_of
-    if issubclass(kind, list | set | tuple | frozenset):
+    if issubclass(value_type, list | set | tuple | frozenset):
         return list
-    if kind is StoredObject:
+    if value_type is StoredObject:
         return lambda value: [value.fields]
-    family = family_of(kind)
+    family = family_of(value_type)
     return None if family is None else lambda value: entries_of(family.fields(value))

@@ -1,4 +1,4 @@
-"""How sessions begin and end: claims an agent for one, and releases it after a block."""
+"""The beginning and the end of an owner's session: claims, releases and deletions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from headwater.errors import AgentNotFound, AgentOwned, AuthenticationFailed, He
 from headwater.log.fold import Head
 from headwater.log.lifecycle.deletions import ERASES, KEEPS, WITH_OWNER
 from headwater.producer.ownership.claim import Claimant, ClaimPolicy, owned_by, release_command
-from headwater.producer.publish.staged_calls import awaiting_report, looking
+from headwater.producer.publish.staged_calls import awaiting_report, reading_agent
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.session import Session
 from headwater.producer.sessions.unclaimed import UnclaimedSession
@@ -37,55 +37,65 @@ def own(
     *,
     is_of_act: bool = True,
 ) -> Session:
-    """Claim an agent once it is free, or raise :class:`AgentOwned`: at once under ``"refuse"``,
-    otherwise after ``timeout_s``. ``"steal"`` first asks the owner's node to release it.
+    """Claim an agent once it is free, and return its session.
 
-    A claim revives a deleted agent. If it was deleted after the version ``seen``, this raises
-    :class:`AgentNotFound` instead, also if another agent has the id by now. ``found`` is the agent
-    if the caller has just read it, and no longer uses it.
+    Raises :class:`AgentOwned` at once under the policy ``"refuse"``, and otherwise after
+    ``timeout_s``. ``"steal"`` first asks the owner's node to release the agent.
+
+    A claim revives a deleted agent. If the agent was deleted after the version ``seen``, this
+    raises :class:`AgentNotFound` instead, even if another agent has taken the id since. ``found``
+    saves a read if the caller has just read the agent; the caller must not use it afterwards.
+    ``is_of_act`` is as in ``AgentWait``.
     """
 
     def refuse_deleted(head: Head) -> str:
         if seen is not None and head.deleted and head.version > seen:
             raise AgentNotFound(f"agent {head.agent_id!r} was deleted")
-        return ""
+        return ""  # no objection
 
-    agent_id, claimer, recovery = who.agent_id, context.claimer, context.recovery
-    recovered = found or recovery.recover_or_empty(agent_id)
-    if claimer.is_owned(recovered.head):
-        if policy == "refuse" and recovered.head.incarnation == context.lease.incarnation:
+    agent_id = who.agent_id
+    recovered = found or context.recovery.recover_or_empty(agent_id)
+    if context.claimer.is_owned(recovered.head):
+        is_owned_here = recovered.head.incarnation == context.lease.incarnation
+        if policy == "refuse" and is_owned_here:
             raise owned_by(recovered.head, 'another session has it; claim="refuse"')
         if policy == "wait" and not is_of_act:
             refuse_own_claim(context.config, agent_id)
         if policy == "steal":
-            _ask_owner(context, recovered)
+            _ask_to_steal(context, recovered)
+    wait_s = 0.0 if policy == "refuse" else timeout_s
     objection = None if seen is None else refuse_deleted
-    takeover = claimer.takeover(objection=objection, is_of_act=is_of_act)
+    takeover = context.claimer.takeover(objection=objection, is_of_act=is_of_act)
     try:
-        known, timeout_s = {agent_id: recovered}, 0.0 if policy == "refuse" else timeout_s
-        with closing(takeover.run((agent_id,), lambda _: who, timeout_s, known)) as outcomes:
-            taken = next(outcomes)
-        if taken.claim is None:
-            assert taken.error is not None
-            if policy == "refuse" and isinstance(taken.error, AgentOwned):
-                raise AgentOwned(f'{taken.error}; claim="refuse"', taken.error.epoch)
-            raise taken.error
-        session = Session(context, who, taken.claim)
+        known = {agent_id: recovered}
+        with closing(takeover.run((agent_id,), lambda _: who, wait_s, known)) as outcomes:
+            outcome = next(outcomes)
+        if outcome.claim is None:
+            assert outcome.error is not None
+            if policy == "refuse" and isinstance(outcome.error, AgentOwned):
+                raise AgentOwned(f'{outcome.error}; claim="refuse"', outcome.error.epoch)
+            raise outcome.error
+        session = Session(context, who, outcome.claim)
         if seen is not None and session.version != seen:
-            _check_life(session, seen)
+            _check_not_deleted(session, seen)
         return session
     except BaseException:
+        # A claim may be in the log, although the caller gets no session with which to release it.
         if tried := takeover.tried[agent_id]:
             context.claims.give_up(agent_id, tried, late=True)
         raise
 
 
-def _ask_owner(context: Context, found: Recovered) -> None:
-    """A login that may not command nodes can wait for a finished agent, which its node releases."""
+def _ask_to_steal(context: Context, recovered: Recovered) -> None:
+    """Ask the owner's node to release the agent.
+
+    A login may lack the right to command nodes. That is no error if the agent has finished, since
+    its node then releases it anyway.
+    """
     try:
-        _ask_for_release(context, found.head)
+        _ask_for_release(context, recovered.head)
     except AuthenticationFailed:
-        if outcome_of(found.agent.document) is None:
+        if outcome_of(recovered.agent.document) is None:
             raise
 
 
@@ -98,77 +108,93 @@ def _ask_for_release(context: Context, head: Head) -> None:
 
 
 def owning_in_wave(context: Context, who: Claimant, seen: int) -> Staged[Session | None]:
-    """:func:`own` for an agent that is free. After None, the call is alone and has no claim."""
-    if (yield from in_wave()):
-        found = yield from looking(context.recovery, who.agent_id)
-        owned = yield from shared(_own_free, context, item=(who, found))
-        if isinstance(owned, Session):
-            if owned.version != seen:
-                yield from apart()
-                with ExitStack() as failure:
-                    failure.callback(owned.release_soon)
-                    _check_life(owned, seen)
-                    failure.pop_all()
-            return owned
-        if owned is not None and not isinstance(owned, AgentOwned):
-            raise owned
-        yield from apart()
+    """:func:`own` as a staged call, for an agent that is free.
+
+    Returns None if it did not claim the agent. The call is then outside of any batch, so that it
+    may block in :func:`own`.
+    """
+    if not (yield from in_wave()):
+        return None
+    recovered = yield from reading_agent(context.recovery, who.agent_id)
+    outcome = yield from shared(_claim_free_agents, context, item=(who, recovered))
+    if isinstance(outcome, Session):
+        if outcome.version != seen:
+            yield from apart()
+            with ExitStack() as on_failure:
+                on_failure.callback(outcome.release_soon)
+                _check_not_deleted(outcome, seen)
+                on_failure.pop_all()
+        return outcome
+    if outcome is not None and not isinstance(outcome, AgentOwned):
+        raise outcome
+    yield from apart()
     return None
 
 
-def _own_free(
+def _claim_free_agents(
     context: Context, wanted: Sequence[tuple[Claimant, Recovered]]
 ) -> list[Session | HeadwaterError | None]:
+    """Claim the agents together, without waiting for any owner. Each gets a session or an error.
+    If several calls want the same agent, all but one get None.
+    """
+
     def objection(head: Head) -> str:
         return "is not free" if head.owned or not head.exists else ""
 
+    def claimant_of(recovered: Recovered) -> Claimant:
+        return claimants[recovered.agent_id]
+
     claimants = {who.agent_id: who for who, _ in wanted}
-    known = {found.agent_id: found for _, found in wanted}
+    known = {recovered.agent_id: recovered for _, recovered in wanted}
     takeover = context.claimer.takeover(objection=objection)
     try:
-        with closing(takeover.run(known, lambda r: claimants[r.agent_id], 0.0, known)) as outcomes:
-            owned = {
-                each.who: Session(context, each.who, each.claim) if each.claim else each.error
-                for each in outcomes
+        with closing(takeover.run(known, claimant_of, 0.0, known)) as outcomes:
+            results = {
+                taken.who: Session(context, taken.who, taken.claim) if taken.claim else taken.error
+                for taken in outcomes
             }
     except BaseException:
         for agent_id, tried in takeover.tried.items():
             context.claims.give_up(agent_id, tried, late=True)
         raise
-    return [owned.pop(who, None) for who, _ in wanted]
+    return [results.pop(who, None) for who, _ in wanted]
 
 
-def _check_life(session: Session, seen: int) -> None:
-    last = session._context.recovery.deletions.last(session.agent_id)
-    if last is not None and last.version > seen:
+def _check_not_deleted(session: Session, seen: int) -> None:
+    """Undo the claim and raise if the agent was deleted after the version ``seen``."""
+    deletion = session._context.recovery.deletions.last(session.agent_id)
+    if deletion is not None and deletion.version > seen:
         undo_claim(session)
         raise AgentNotFound(f"agent {session.agent_id!r} was deleted")
 
 
 def undo_claim(session: Session) -> None:
-    """End a session that has not written. If its claim has revived a deleted agent, whose owner's
-    DELETE came just before, delete that again.
+    """End a session that has not written anything.
+
+    If its claim came right after a DELETE, it has revived the agent, which is then deleted again.
     """
-    last = session._context.recovery.deletions.last(session.agent_id)
-    if last is not None and last.sequence + 1 == session.recovered.head.sequence:
-        session._in_turn(alone, writing_deletion(session, last.erases))
+    deletion = session._context.recovery.deletions.last(session.agent_id)
+    if deletion is not None and deletion.sequence + 1 == session.recovered.head.sequence:
+        session._call_locked(alone, writing_deletion(session, deletion.erases))
     else:
         session.release()
 
 
 def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False) -> Staged[None]:
-    """With the turn: end a session by a DELETE, and delete the agent's inbox."""
-    context, patch, sent = session._context, ERASES if erase else KEEPS, None
+    """With the mutex: end a session by a DELETE, and delete the agent's inbox."""
+    context = session._context
+    patch = ERASES if erase else KEEPS
     cursor = InboxCursor.of(runtime_of(session._document))
-    if erase:  # the head is kept for ever
+    if erase:  # the agent's head is kept for ever, so it must not have the caller's ids
         session._who = replace(session._who, session_id="erased", request_id=None)
     elif with_owner:
         session._who = replace(session._who, request_id=WITH_OWNER)
     session._encoder = context.claimer.encoder(session._who, session.epoch, session._claim.nonce)
-    if (yield from in_wave()) and not session._is_stopped():
+    sent = None
+    if (yield from in_wave()) and not session._cannot_send():
         sent = session._dispatch("DELETE", patch, block=True)
         yield from awaiting_report(context, sent)
-        if not sent.settled:
+        if not sent.settled:  # _finish will block
             yield from apart()
     if session._finish("DELETE", patch, sent):
         crash_point("session.before_inbox_deleted")
@@ -180,7 +206,9 @@ def writing_deletion(session: Session, erase: bool, *, with_owner: bool = False)
 
 
 def release_or_log(session: Session | UnclaimedSession) -> None:
-    """Release a session that an exception ended, which takes precedence over one of the release."""
+    """Release a session after an exception. A failure is only logged, so that it does not hide that
+    exception.
+    """
     try:
         session.release()
     except HeadwaterError as error:
@@ -191,7 +219,7 @@ def release_or_log(session: Session | UnclaimedSession) -> None:
 def releasing[AnySession: (Session, UnclaimedSession, Session | UnclaimedSession)](
     session: AnySession,
 ) -> Iterator[AnySession]:
-    """Releases a session at the end of a block."""
+    """Release a session at the end of a block."""
     try:
         try:
             yield session
@@ -200,7 +228,7 @@ def releasing[AnySession: (Session, UnclaimedSession, Session | UnclaimedSession
             raise
         session.release()
     finally:
-        session.release_soon()  # where an exception, as from a signal, ended the release early
+        session.release_soon()  # in case an exception, as from a signal, ended the release early
 
 
 def releasing_in_wave(session: Session) -> Staged[None]:
@@ -208,9 +236,10 @@ def releasing_in_wave(session: Session) -> Staged[None]:
     if not (yield from in_wave()):
         session.release()
         return
-    place = session._turn()
+    guard = session._mutex()
     try:
-        if session._turn.ask(place, current_caller()) and _is_idle(session):
+        # A release that would have to wait is made below, outside of the batch.
+        if session._mutex.ask(guard, current_caller()) and _is_idle(session):
             report = session._flush(last=True)
             try:
                 sent = session._dispatch("RELEASE", b"", block=True)
@@ -223,16 +252,18 @@ def releasing_in_wave(session: Session) -> Staged[None]:
             session._deliver(report)
             return
     finally:
-        session._turn.give_back(place)
+        session._mutex.give_back(guard)
     yield from apart()
     session.release()
 
 
 def _is_idle(session: Session) -> bool:
     """Whether nothing has to be written, or waited for, before a release."""
-    if session._is_stopped() or session._has_follow_up or any(session._pauses_before_release()):
+    if session._cannot_send() or session._has_follow_up or any(session._pauses_before_release()):
         return False
     if not session._context.lease.holds(session._claim.generation):
         return False
     has_outcomes = session._context.outcomes.of_agent(session.agent_id)
-    return session._flight.calm() and not (has_outcomes or session._ledger_writer().lacks_notes())
+    if not session._in_flight.calm() or has_outcomes:
+        return False
+    return not session._ledger_writer().lacks_notes()

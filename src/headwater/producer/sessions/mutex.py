@@ -1,8 +1,9 @@
-"""A fair mutex for threads and tasks together, which raises where a wait cannot end.
+"""A fair mutex that threads and tasks share, and that raises instead of waiting for ever.
 
-It is a queue of tickets, of which the first has the turn. Each step is one atomic operation on that
-queue, so a signal's exception cannot leave it half changed. A ticket refers to its holder weakly:
-if such an exception skips the end of a block, the turn ends with the block's object.
+The mutex is a queue of tickets, and the first ticket holds it. Each step is one atomic operation on
+that queue, so a signal's exception cannot leave it half changed. A ticket refers to its holder
+weakly: if such an exception skips the end of a block, the mutex is released when the block's object
+is freed.
 """
 
 from __future__ import annotations
@@ -24,45 +25,52 @@ from headwater.concurrency.threads import Caller, check_cancelled, current_calle
 from headwater.errors import ChangeRejected, Conflict, HeadwaterError, Unavailable
 from headwater.producer.sessions.dependents import Dependents
 
-# A waiter is woken when its turn comes. It also wakes by itself, to look for a deadlock.
-_FIRST_LOOK_S, _LONGEST_LOOK_S = 0.05, 1.0
+# A waiter is woken when it gets the mutex. It also wakes at growing intervals, to detect deadlocks.
+_FIRST_CHECK_S, _LONGEST_CHECK_S = 0.05, 1.0
 
 
-class Ticket(ref[Any]):
-    """A place in the queue. It equals any weak reference to its holder."""
+class MutexTicket(ref[Any]):
+    """A place in the queue, and a weak reference to its holder.
+
+    It equals any other weak reference to that holder, which lets ``deque.remove`` find it.
+    """
 
     __slots__ = ("caller",)
     caller: Caller
 
 
 class FairMutex:
-    """Lets one holder at a time work on something, in the order in which they asked.
+    """Admits one holder at a time, in the order in which they asked.
 
-    A holder is any object that lives as long as its turn; it may be given back on another thread.
-    ``busy`` begins the errors, as in "agent 'a': a change is open". A wait raises
-    :class:`ChangeRejected` if the holder waits for the caller, :class:`Conflict` if it does so
-    through other turns, and :class:`Unavailable` once one holder has kept the turn for
-    ``timeout_s``.
+    A holder is any object that stays alive while it has the mutex. It may release the mutex on
+    another thread. A wait raises:
+
+    - :class:`ChangeRejected` if the holder waits for the caller;
+    - :class:`Conflict` if the holder waits for the caller through other mutexes;
+    - :class:`Unavailable` once one holder has kept the mutex for ``timeout_s``.
+
+    ``busy`` begins the messages of these errors, as in "agent 'a': a change is open".
     """
 
-    __slots__ = ("_queue", "_wakes", "busy", "timeout_s")
+    __slots__ = ("_queue", "_wake_ups", "busy", "timeout_s")
 
     def __init__(self, busy: str, timeout_s: float = math.inf) -> None:
         self.busy = busy
         self.timeout_s = timeout_s
-        self._queue: deque[Ticket] = deque()
-        self._wakes: dict[int, Callable[[], object]] = {}
-        """By the id of a holder that waits."""
+        self._queue: deque[MutexTicket] = deque()
+        self._wake_ups: dict[int, Callable[[], object]] = {}
+        """The function that wakes each waiting holder, by the holder's id."""
 
-    def __call__(self) -> HeldTurn:
-        """``with turn():`` or ``async with turn():`` has the turn for the length of the block."""
-        return HeldTurn(self)
+    def __call__(self) -> MutexGuard:
+        """``with mutex():`` or ``async with mutex():`` holds the mutex during the block."""
+        return MutexGuard(self)
 
     def ask(self, holder: object, caller: Caller) -> bool:
-        """Join the queue; whether that gave ``holder`` the turn. :meth:`give_back` has to follow,
-        also where a wait raises.
+        """Join the queue, and return whether ``holder`` has the mutex at once.
+
+        If not, call :meth:`wait`. :meth:`give_back` must follow, even if the wait raises.
         """
-        ticket = Ticket(holder)
+        ticket = MutexTicket(holder)
         ticket.caller = caller
         queue = self._queue
         queue.append(ticket)
@@ -73,21 +81,22 @@ class FairMutex:
         queue = self._queue
         try:
             first: Any = queue[0]
+            # Usually the holder is first, and no new reference is needed to find its ticket.
             queue.remove(first if first() is holder else ref(holder))  # type: ignore[arg-type]
-        except IndexError, ValueError:
+        except IndexError, ValueError:  # the queue is empty, or the holder is not in it
             return
         if queue:
             self._wake_first()
 
     def is_held_by(self, holder: object) -> bool:
-        """Whether ``holder`` has the turn."""
+        """Whether ``holder`` has the mutex."""
         try:
             return self._queue[0]() is holder
         except IndexError:
             return False
 
-    def first(self) -> Ticket | None:
-        """The ticket that has the turn; None while it is free."""
+    def first(self) -> MutexTicket | None:
+        """The ticket that holds the mutex; None if it is free. Skips holders that were freed."""
         while self._queue:
             with suppress(IndexError, ValueError):  # another thread has removed it
                 ticket = self._queue[0]
@@ -97,7 +106,7 @@ class FairMutex:
         return None
 
     def evict(self, caller: Caller) -> None:
-        """End the turn that ``caller`` has: an exception may have skipped the end of its block."""
+        """Take the mutex from ``caller``: an exception may have skipped the end of its block."""
         while (first := self.first()) is not None and first.caller is caller:
             with suppress(ValueError):
                 self._queue.remove(first)
@@ -105,104 +114,115 @@ class FairMutex:
 
     def _wake_first(self) -> None:
         first = self.first()
-        if first is not None and (wake := self._wakes.pop(id(first()), None)) is not None:
-            wake()
+        if first is None:
+            return
+        wake_up = self._wake_ups.pop(id(first()), None)
+        if wake_up is not None:
+            wake_up()
 
     def wait(self, holder: object) -> None:
-        """After :meth:`ask`: block until ``holder`` has the turn."""
-        woken = threading.Lock()
+        """After :meth:`ask`: block until ``holder`` has the mutex."""
+        woken = threading.Lock()  # serves as an event: releasing it ends the sleep below
         woken.acquire()
-        waiter = Waiter(self, holder, blocks=True)
+        wait = _MutexWait(self, holder, blocks=True)
         try:
-            self._wakes[id(holder)] = woken.release
-            for pause_s in waiter.pauses():
+            self._wake_ups[id(holder)] = woken.release
+            for pause_s in wait.pauses():
                 check_cancelled()
                 woken.acquire(timeout=pause_s)
         finally:
-            self._wakes.pop(id(holder), None)
-            waiter.end()
+            self._wake_ups.pop(id(holder), None)
+            wait.end()
 
     async def wait_async(self, holder: object) -> None:
         """:meth:`wait` without blocking the event loop."""
-        woken, loop = asyncio.Event(), asyncio.get_running_loop()
-        waiter = Waiter(self, holder, blocks=False)
+        woken = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        wait = _MutexWait(self, holder, blocks=False)
         try:
-            self._wakes[id(holder)] = partial(waker().wake, woken)
-            for pause_s in waiter.pauses():
-                look = loop.call_later(pause_s, woken.set)
+            self._wake_ups[id(holder)] = partial(waker().wake, woken)
+            for pause_s in wait.pauses():
+                timer = loop.call_later(pause_s, woken.set)
                 await woken.wait()
-                look.cancel()
+                timer.cancel()
                 woken.clear()
         finally:
-            self._wakes.pop(id(holder), None)
-            waiter.end()
+            self._wake_ups.pop(id(holder), None)
+            wait.end()
 
 
-class HeldTurn:
-    """A turn for the length of a ``with`` or ``async with`` block."""
+class MutexGuard:
+    """Holds a mutex during a ``with`` or ``async with`` block. The guard itself is the holder."""
 
-    __slots__ = ("__weakref__", "_turn")
+    __slots__ = ("__weakref__", "_mutex")
 
-    def __init__(self, turn: FairMutex) -> None:
-        self._turn = turn
+    def __init__(self, mutex: FairMutex) -> None:
+        self._mutex = mutex
 
     def __enter__(self) -> None:
         try:
-            if not self._turn.ask(self, current_caller()):
-                self._turn.wait(self)
+            if not self._mutex.ask(self, current_caller()):
+                self._mutex.wait(self)
         except BaseException:
-            self._turn.give_back(self)
+            self._mutex.give_back(self)
             raise
 
     def __exit__(self, *_: object) -> None:
-        self._turn.give_back(self)
+        self._mutex.give_back(self)
 
     async def __aenter__(self) -> None:
         try:
-            if not self._turn.ask(self, current_caller()):
-                await self._turn.wait_async(self)
+            if not self._mutex.ask(self, current_caller()):
+                await self._mutex.wait_async(self)
         except BaseException:
-            self._turn.give_back(self)
+            self._mutex.give_back(self)
             raise
 
     async def __aexit__(self, *_: object) -> None:
-        self._turn.give_back(self)
+        self._mutex.give_back(self)
 
 
 _waiting: dict[Caller, FairMutex] = {}
-"""The turn that each waiting caller of this process waits for."""
+"""The mutex that each waiting caller of this process waits for. Deadlocks are cycles in it."""
 
 
-class Waiter:
-    """One wait for a turn. ``blocks``: whether it blocks its thread."""
+class _MutexWait:
+    """One caller's wait for a mutex. ``blocks`` says whether the wait blocks its thread."""
 
-    def __init__(self, turn: FairMutex, holder: object, *, blocks: bool) -> None:
-        self._turn, self._holder, self._blocks = turn, holder, blocks
+    def __init__(self, mutex: FairMutex, holder: object, *, blocks: bool) -> None:
+        self._mutex = mutex
+        self._holder = holder
+        self._blocks = blocks
         self._caller = current_caller()
 
     def pauses(self) -> Iterator[float]:
-        """How long to sleep each time, until the turn has come. Raises if it cannot come."""
-        _waiting[self._caller] = self._turn
-        seen, since_s, pauses = None, 0.0, back_offs(_FIRST_LOOK_S, _LONGEST_LOOK_S)
-        while (first := self._turn.first()) is not None and first() is not self._holder:
-            if first is not seen:
-                seen, since_s = first, time.monotonic()
-            elif (error := self._obstacle(first, time.monotonic() - since_s)) is not None:
-                if first.caller is self._caller:
-                    gc.collect()  # a traceback in a cycle may be all that keeps the holder
-                if self._turn.first() is first:
+        """Yield how long to sleep, until the holder has the mutex. Raises if it cannot get it."""
+        _waiting[self._caller] = self._mutex
+        last_first = None
+        first_since_s = 0.0
+        pauses = back_offs(_FIRST_CHECK_S, _LONGEST_CHECK_S)
+        while (first := self._mutex.first()) is not None and first() is not self._holder:
+            is_own_block = first.caller is self._caller
+            if first is not last_first:  # the queue has moved, so the timeout starts again
+                last_first, first_since_s = first, time.monotonic()
+            elif (error := self._obstacle(first, time.monotonic() - first_since_s)) is not None:
+                if is_own_block:
+                    gc.collect()  # a traceback in a cycle may be all that keeps its holder alive
+                if self._mutex.first() is first:
                     raise error
-            yield 0 if first.caller is self._caller else next(pauses)
-        if first is None:  # evicted, by a signal's handler
-            raise ChangeRejected(f"{self._turn.busy}, and the wait for it was ended; try again")
+            # The caller's own block cannot end while the caller sleeps.
+            yield 0 if is_own_block else next(pauses)
+        if first is None:  # a signal's handler has evicted this wait
+            raise ChangeRejected(f"{self._mutex.busy}, and the wait for it was ended; try again")
 
     def end(self) -> None:
-        """The caller no longer waits."""
+        """Note that the caller has stopped waiting."""
         _waiting.pop(self._caller, None)
 
-    def _obstacle(self, first: Ticket, held_s: float) -> HeadwaterError | None:
-        """Why the holder of ``first`` will not give the turn back; None if it may."""
-        busy, dependents = self._turn.busy, Dependents(self._caller, blocks=self._blocks)
+    def _obstacle(self, first: MutexTicket, held_s: float) -> HeadwaterError | None:
+        """Why the holder of ``first`` will not release the mutex; None if it still may."""
+        busy = self._mutex.busy
+        dependents = Dependents(self._caller, blocks=self._blocks)
         if first.caller in dependents:
             return ChangeRejected(
                 f"{busy} already, and it cannot end while this call waits for it; end it first "
@@ -214,20 +234,21 @@ class Waiter:
                 f"{busy}, and its caller waits for this one: a deadlock. Run the block again, or "
                 "use agents in the same order everywhere"
             )
-        if held_s > self._turn.timeout_s:
+        if held_s > self._mutex.timeout_s:
             return Unavailable(
-                f"{busy} in another thread or task for over {self._turn.timeout_s:g} s; this call "
+                f"{busy} in another thread or task for over {self._mutex.timeout_s:g} s; this call "
                 "did nothing. Try again, and keep slow calls outside of such blocks"
             )
         return None
 
 
 def _awaited_by(caller: Caller) -> list[Caller]:
-    """The callers whose turns ``caller`` waits for, directly or through each other."""
+    """The callers that hold mutexes for which ``caller`` waits, directly or through each other."""
     chain: list[Caller] = []
-    while (turn := _waiting.get(caller)) is not None and (first := turn.first()) is not None:
-        caller = first.caller
-        if caller in chain:
+    while (mutex := _waiting.get(caller)) is not None:
+        first = mutex.first()
+        if first is None or first.caller in chain:
             break
+        caller = first.caller
         chain.append(caller)
     return chain

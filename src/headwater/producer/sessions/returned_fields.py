@@ -25,32 +25,34 @@ _MOST_NAMED = 3
 
 
 class ObservedFields(MapView):
-    """The fields as one call of a callback gets them. It notes how the callback reads them."""
+    """The view of the fields that one call of a callback gets. It notes how they are read."""
 
-    __slots__ = ("_asked", "_is_iterated", "_is_read", "_undo_start")
+    __slots__ = ("_is_iterated", "_is_read", "_looked_up", "_undo_start")
 
     def __init__(self, data: MapView) -> None:
         super().__init__(data._recorder, data._target, data._path, data._parent)
-        self._asked: dict[Any, Any] = {}
-        """The names that were looked up, also in vain, each with the default that was given."""
-        self._is_iterated = self._is_read = False
+        self._looked_up: dict[Any, Any] = {}
+        """The names that were looked up, even missing ones, each with the callback's default."""
+        self._is_iterated = False
+        self._is_read = False
         self._undo_start = len(data._recorder.undo)
+        """Where this callback's edits begin in the undo log."""
 
     def _read(self) -> Any:
         self._is_read = True
         return super()._read()
 
     def __contains__(self, key: object) -> bool:
-        self._asked.setdefault(key, MISSING)
+        self._looked_up.setdefault(key, MISSING)
         return super().__contains__(key)
 
     def __getitem__(self, key: Any) -> Any:
-        self._asked.setdefault(key, MISSING)
+        self._looked_up.setdefault(key, MISSING)
         return super().__getitem__(key)
 
     def get(self, key: Any, default: Any = None) -> Any:
         """As `dict.get`."""
-        self._asked[key] = default
+        self._looked_up[key] = default
         return super().get(key, default)
 
     def __iter__(self) -> Iterator[Any]:
@@ -70,8 +72,9 @@ def is_from_state(result: object, data: MapView) -> bool:
 def check_result(
     agent_id: str, result: object, given: ObservedFields, data: MapView, edited: Collection[Any]
 ) -> None:
-    """Raise :class:`ChangeRejected` if a callback's result has new values of fields. The callback
-    got ``given``, and has changed the fields ``edited`` of ``data`` in place.
+    """Raise :class:`ChangeRejected` if a callback's result has new values of fields.
+
+    The callback got ``given``, and has changed the fields ``edited`` of ``data`` in place.
     """
     altered: Iterable[Any] = ()
     if isinstance(result, Mapping):
@@ -79,7 +82,8 @@ def check_result(
         altered = filter(returned.alters, returned.field_names())
     elif not edited:
         altered = _altered_by_object(result, given, data)
-    if names := ", ".join(sorted(map(describe, altered))[:_MOST_NAMED]):
+    names = ", ".join(sorted(map(describe, altered))[:_MOST_NAMED])
+    if names:
         raise ChangeRejected(
             f"shared state {agent_id!r}: the function of update() returned a value that differs "
             f"from the fields in {names}, but a returned value is never stored, and nothing was "
@@ -89,13 +93,20 @@ def check_result(
 
 
 def _altered_by_object(result: Any, given: ObservedFields, data: MapView) -> list[Any]:
-    """The fields for which a model or dataclass has new values. It stands for a field of its class
-    that the callback has looked up, or for the whole state if it has all its fields.
+    """The fields for which a returned model or dataclass has new values.
+
+    The object stands for a field of the same class that the callback has looked up. Without such a
+    field, it stands for the whole state if it has all of the state's fields.
     """
-    if isinstance(result, tuple | Enum) or (family := family_of(result.__class__)) is None:
+    if isinstance(result, tuple | Enum):
         return []
-    if alike := [name for name in given._asked if type(data.get(name)) is type(result)]:
-        return [] if any(_is_same(result, data[name]) for name in alike) else alike
+    family = family_of(result.__class__)
+    if family is None:
+        return []
+    of_same_class = [name for name in given._looked_up if type(data.get(name)) is type(result)]
+    if of_same_class:
+        is_unchanged = any(_is_same(result, data[name]) for name in of_same_class)
+        return [] if is_unchanged else of_same_class
     fields = family.fields(result)
     if not all(name in fields for name in data):
         return []
@@ -112,45 +123,54 @@ class _ReturnedDict:
         data: MapView,
         edited: Collection[Any],
     ) -> None:
-        self._result, self._given, self._data, self._edited = result, given, data, edited
+        self._result = result
+        self._given = given
+        self._data = data
+        self._edited = edited
 
     def field_names(self) -> set[Any]:
-        """The fields for which the result has, or lacks, a value."""
+        """The fields that the result stands for, whether or not it has a value for them."""
         names = set(self._result)
         if self._stands_for_all():
             return names | set(self._data)
-        known = {name for name in names if name in self._data or name in self._given._asked}
+        fields = {name for name in names if name in self._data or name in self._given._looked_up}
         if not self._edited:
-            return {name for name in known if not self._is_default(name)}
-        # It knows how to change a field. A dict with further names is an item or a report.
-        return known - set(self._edited) if known == names else set()
+            return {name for name in fields if not self._is_default(name)}
+        # The callback does edit in place. If its dict has further names, it is an item or a report.
+        if fields != names:
+            return set()
+        return fields - set(self._edited)
 
     def _is_default(self, name: Any) -> bool:
-        """Whether the result has what ``get`` returned for a missing field, and that unedited."""
+        """Whether the result has the unedited default that ``get`` returned for a missing field."""
         value = self._result[name]
-        is_default = name not in self._data and value is self._given._asked[name]
-        return is_default and (type(value) in SCALARS or not value)
+        if name in self._data or value is not self._given._looked_up[name]:
+            return False
+        return type(value) in SCALARS or not value  # the callback may have filled a collection
 
     def _stands_for_all(self) -> bool:
-        """Whether it is a new version of all fields, so that added and omitted names count too."""
+        """Whether the result is a new version of all fields, so that added and omitted names count
+        as changes, too.
+        """
         result, given, data = self._result, self._given, self._data
-        shared_names = sum(name in data for name in result)
+        common_names = sum(1 for name in result if name in data)
         if self._edited:
-            return given._is_iterated and shared_names > 0
-        if not given._is_read:  # a constant answers no query
+            return given._is_iterated and common_names > 0
+        if not given._is_read:  # a result that does not depend on the state answers no query
             return True
-        has_read_all = given._is_iterated or not given._asked
-        has_all_names = 0 < shared_names == len(data)
-        # Where either is empty, no name can show that the two are unrelated.
-        is_related = shared_names > 0 or not (data and result)
+        has_read_all = given._is_iterated or not given._looked_up
+        has_all_names = 0 < common_names == len(data)
+        # If either is empty, no name can show that the two are unrelated.
+        is_related = common_names > 0 or not data or not result
         return has_all_names or (has_read_all and is_related)
 
     def alters(self, name: Any) -> bool:
-        """Whether the result has a value for a field that the callback cannot have found there."""
+        """Whether the result's value for a field is neither its current nor its former value."""
         value = self._result.get(name, MISSING)
         if _is_same(value, self._data.get(name, MISSING)):
             return False
-        return not (name in self._edited and _is_same(value, self._before.get(name, MISSING)))
+        is_former_value = name in self._edited and _is_same(value, self._before.get(name, MISSING))
+        return not is_former_value
 
     @cached_property
     def _before(self) -> dict[Any, Any]:

@@ -335,14 +335,14 @@ def test_of_two_callers_that_wait_for_each_other_one_continues():
 
 
 def test_a_wait_that_no_future_shows_ends_at_the_timeout():
-    turn, ended = FairMutex("busy", timeout_s=0.01), threading.Event()
+    mutex, ended = FairMutex("busy", timeout_s=0.01), threading.Event()
 
     def inner():
-        with pytest.raises(Unavailable, match="did nothing"), turn():
+        with pytest.raises(Unavailable, match="did nothing"), mutex():
             pass
         ended.set()
 
-    with turn():
+    with mutex():
         threading.Thread(target=inner).start()
         assert ended.wait(30)
 

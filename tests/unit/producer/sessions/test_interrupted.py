@@ -183,7 +183,7 @@ def check(process: MemoryProcess, session: Session | UnclaimedSession, where: st
 
 def await_reports(process: MemoryProcess, session: Session) -> None:
     """Take the delivery reports of all that was sent."""
-    process.context.publisher.wait(lambda: session._flight.reported, 0.01)
+    process.context.publisher.wait(lambda: session._in_flight.reported, 0.01)
 
 
 def interrupt_each_statement(process: MemoryProcess, step: Step, *, claim: bool) -> None:
