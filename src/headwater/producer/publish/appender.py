@@ -1,4 +1,4 @@
-"""Writing without a claim: a record extends one head, and counts if it is the first that does."""
+"""Writing without a claim: a record extends one head, and counts if no other record does first."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import secrets
 import time
 from contextlib import closing
 
-from headwater.concurrency.clock import wall_ms
 from headwater.concurrency.threads import current_caller
 from headwater.errors import AuthenticationFailed, InDoubt
 from headwater.kafka.consume.follower import Notify
@@ -27,38 +26,36 @@ from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered
 from headwater.recovery.followers.followed_agent import FollowedAgent
 
-
-def event_time_ms(context: Context, block: bool = True) -> int:
-    """The time for an event: by the broker's clock if ours is behind. Raises :class:`WrongClock`,
-    and without ``block`` BufferError where it would wait for a measurement.
-    """
-    behind_ms = context.check_clock(block)
-    return wall_ms() + behind_ms
+_NO_GENERATION = -1
+"""No lease has this generation, so an acknowledgement alone never settles a record."""
 
 
 class AttemptEncoder:
-    """Encodes one writer's records without a claim, for one thread at a time. No two attempts of
-    any writers have the same bytes, so a writer knows its own by its hash.
+    """Encodes one writer's records without a claim, for one thread at a time.
 
-    The random bytes stay while each record extends the one before: those differ in ``prev``, and
-    readers admit them by :mod:`~headwater.log.fastpath`.
+    Each record has random bytes, so that no two attempts of any writers are equal, and a writer can
+    recognise its own by the hash. The random bytes stay the same while each record extends the one
+    before. Such records differ in ``prev`` anyway, and readers can then admit them by
+    :mod:`~headwater.log.fastpath`.
     """
 
     def __init__(self, lease: Lease, who: Claimant) -> None:
         self._lease = lease
         self._who = who
         self._last: tuple[bytes, Encoder] | None = None
-        """The hash of the last record, and what encoded it."""
+        """The hash of the last record, and its encoder."""
 
     def extend(
-        self, head: Head, kind: str, patch: bytes, now_ms: int
+        self, head: Head, record_type: str, patch: bytes, now_ms: int
     ) -> tuple[PendingRecord, bytes]:
-        """What takes the delivery report of a record that extends ``head``, and that record."""
-        last = self._last
-        encoder = last[1] if last and last[0] == head.hash else self._new_encoder(head.epoch)
-        value = encoder.record(kind, head.hash, head.sequence + 1, patch, now_ms)
-        self._last = (digest := record_digest(value)), encoder
-        return InFlightRecords(self._lease, -1).add(digest, head.version + 1), value
+        """Encode a record that extends ``head``. Returns its delivery callback and its bytes."""
+        last_hash, encoder = self._last or (None, None)
+        if encoder is None or last_hash != head.hash:
+            encoder = self._new_encoder(head.epoch)
+        value = encoder.record(record_type, head.hash, head.sequence + 1, patch, now_ms)
+        digest = record_digest(value)
+        self._last = digest, encoder
+        return InFlightRecords(self._lease, _NO_GENERATION).add(digest, head.version + 1), value
 
     def _new_encoder(self, epoch: int) -> Encoder:
         unique = secrets.token_bytes(INCARNATION_BYTES - CONNECTION_BYTES)
@@ -75,11 +72,10 @@ class AttemptEncoder:
 
 
 class Appender(FollowedAgent):
-    """Appends to an agent without an owner, one record at a time: :meth:`append`, then
-    :meth:`outcome`. ``patience_s`` is how long an acknowledgement may take.
+    """Appends to an agent without an owner, one record at a time.
 
-    ``sent`` is noted before it is sent, and stays until the caller clears it. So after an exception
-    at any instruction, the same caller or another one can ask for its outcome.
+    Call :meth:`append`, and then :meth:`outcome`. ``patience_s`` is how long an acknowledgement may
+    take.
     """
 
     def __init__(
@@ -90,28 +86,34 @@ class Appender(FollowedAgent):
         self._patience_s = patience_s
         self._encoder = AttemptEncoder(context.lease, who)
         self.sent: PendingRecord | None = None
+        """The last record. It is noted before it is sent, and stays until the caller clears it. So
+        after an exception at any instruction, any caller can ask for its outcome."""
         self.headers: Headers = []
         """Added to each record."""
         self._value = b""
-        self._base = self.head, 0
-        """The head that it extends, and where the records after that begin."""
-        self._has_gap = False
-        """Whether a recovery has taken the place of some of these records."""
+        """The bytes of ``sent``, in case it must be sent again."""
+        self._base_head = self.head
+        """The head that ``sent`` extends."""
+        self._base_offset = 0
+        """Where the records after that head begin."""
+        self._has_skipped_records = False
+        """Whether a recovery has skipped some of those records, and perhaps ``sent``."""
         self.rivals = RivalQueue(context.lease.incarnation[:CONNECTION_BYTES], context.config)
         self._sent_s = 0.0
 
-    def append(self, kind: str, patch: bytes, now_ms: int | None = None) -> PendingRecord:
+    def append(self, record_type: str, patch: bytes, now_ms: int | None = None) -> PendingRecord:
         """Send a record that extends the head. After one of Headwater's errors it was not sent."""
         context = self._context
-        if self.head.deleted and kind in PATCHING:
+        if self.head.deleted and record_type in PATCHING:
             context.inboxes.renew(self.head)
         patch = in_one_record(context, self._agent_id, patch, block=True)
         self._check_open()
-        pending, value = self._encoder.extend(
-            self.head, kind, patch, now_ms or event_time_ms(context)
-        )
+        head = self.head
+        now_ms = now_ms or context.event_time_ms()
+        pending, value = self._encoder.extend(head, record_type, patch, now_ms)
         pending.caller, pending.awaited = current_caller(), True
-        self._base, self._has_gap = (self.head, self.next_offset), False
+        self._base_head, self._base_offset = self.head, self.next_offset
+        self._has_skipped_records = False
         self._sent_s, self._value, self.sent = time.monotonic(), value, pending
         try:
             self._send(pending)
@@ -122,24 +124,29 @@ class Appender(FollowedAgent):
 
     def raise_version(self, patch: bytes, count: int) -> None:
         """Send a change and then empty ones, ``count`` in all, each extending the one before.
+
         They are not noted in ``sent``: only a later read shows how many were admitted.
         """
-        head, key = self.head, self._agent_id.encode()
-        for each in (patch, *[NO_OPS] * (count - 1)):
-            pending, value = self._encoder.extend(
-                head, "CHANGE", each, event_time_ms(self._context)
-            )
+        head = self.head
+        key = self._agent_id.encode()
+        empty_patches = [NO_OPS] * (count - 1)
+        for next_patch in (patch, *empty_patches):
+            now_ms = self._context.event_time_ms()
+            pending, value = self._encoder.extend(head, "CHANGE", next_patch, now_ms)
             self._context.publisher.send(self.partition, key, value, pending)
             head = advance(head, parse(key, value))
 
     def _send(self, pending: PendingRecord) -> None:
         headers, report = self._context.causality.stamp(self.partition, pending)
-        key, headers = self._agent_id.encode(), (headers or []) + self.headers
+        headers = (headers or []) + self.headers
+        key = self._agent_id.encode()
         self._context.publisher.send(self.partition, key, self._value, report, True, headers)
 
     def outcome(self) -> bool | None:
-        """Read the log through the record: True if it is admitted, False if it is refused, None if
-        the log no longer tells. Raises :class:`InDoubt` if it is not acknowledged.
+        """Read the log through the sent record.
+
+        Returns True if it is admitted, False if it is refused, and None if the log can no longer
+        show which. Raises :class:`InDoubt` if the record is not acknowledged.
         """
         assert self.sent is not None
         try:
@@ -152,8 +159,11 @@ class Appender(FollowedAgent):
         return admitted
 
     def _send_again(self, sent: PendingRecord) -> bool | None:
-        """Both copies extend the same head, so at most one of them counts."""
-        copy = InFlightRecords(self._context.lease, -1).add(sent.hash, sent.version)
+        """Send a copy of a record whose report has no offset, and read the log through the copy.
+
+        Both extend the same head, so at most one of them counts.
+        """
+        copy = InFlightRecords(self._context.lease, _NO_GENERATION).add(sent.hash, sent.version)
         try:
             self._send(copy)
         except NOT_SENT as error:
@@ -163,16 +173,21 @@ class Appender(FollowedAgent):
         return admitted
 
     def resolve(self) -> bool | None:
-        """:meth:`outcome` of a record that may still be on its way, or lost: send one that changes
-        nothing but extends the same head, and see in the log which of the two came first.
+        """:meth:`outcome` for a record that may be lost, or still on its way.
+
+        This sends a rival record, which changes nothing but extends the same head. Only one of the
+        two can be admitted, so the log up to the rival gives a final answer.
         """
         assert self.sent is not None
-        now_ms = event_time_ms(self._context)
-        rival, value = self._encoder.extend(self._base[0], "CHECKPOINT", b"", now_ms)
+        now_ms = self._context.event_time_ms()
+        rival, value = self._encoder.extend(self._base_head, "CHECKPOINT", b"", now_ms)
         self._context.publisher.send(self.partition, self._agent_id.encode(), value, rival)
         return self._read_back(self.sent, rival)
 
     def _read_back(self, sent: PendingRecord, last: PendingRecord) -> bool | None:
+        """Wait for the report of ``last``, read the log through it, and return the outcome of
+        ``sent``. ``last`` is ``sent`` itself, its copy or its rival.
+        """
         self._context.publisher.wait(lambda: last.delivery is not Delivery.SENT, self._patience_s)
         if last.report is None:
             cause = None if last.error is None else to_headwater(last.error, "sending a record")
@@ -180,24 +195,30 @@ class Appender(FollowedAgent):
             if isinstance(cause, AuthenticationFailed):  # to settle a doubt needs the same right
                 raise cause
             raise InDoubt(f"agent {self._agent_id!r}: a record was not acknowledged") from cause
-        if 0 <= last.offset < self._base[1]:
+        if 0 <= last.offset < self._base_offset:  # the partition has lost records
             guard = self._context.recovery.guard
-            guard.note_rewound(self.partition, last.offset, self._base[1])
+            guard.note_rewound(self.partition, last.offset, self._base_offset)
             guard.check()
-        self.read_through(last.offset, last.report)
+        self.read_through(last.offset, last.report)  # `_note` marks an admitted record as settled
         self._context.causality.saw(self.partition, last.offset + 1)
-        if not self._has_gap:
+        if not self._has_skipped_records:
             sent.dropped = not sent.settled
-        return sent.settled or (False if sent.dropped else None)
+        if sent.settled:
+            return True
+        return False if sent.dropped else None
 
     def recover(self, until: int | None = None) -> None:
         """Recover the agent, after looking for the sent record among the skipped ones."""
-        self.is_loaded, self._has_gap, sent = False, True, self.sent
+        self.is_loaded, self._has_skipped_records = False, True
+        sent = self.sent
         if sent is not None and until is not None and not (sent.settled or sent.dropped):
-            head, start = self._base
-            with closing(HeadFollower(self._context, head, self.partition, start)) as heads:
-                passes = heads.passes(sent, until - 1)
-            sent.settled, sent.dropped = passes is True, passes is False
+            follower = HeadFollower(
+                self._context, self._base_head, self.partition, self._base_offset
+            )
+            with closing(follower):
+                is_in_chain = follower.passes(sent, until - 1)
+            # None leaves the outcome unknown: neither settled nor dropped.
+            sent.settled, sent.dropped = is_in_chain is True, is_in_chain is False
         super().recover(until)
 
     def load(self, found: Recovered) -> None:
@@ -206,6 +227,7 @@ class Appender(FollowedAgent):
         super().load(found)
 
     def _note(self, change: StateChange, admission: Admission) -> None:
+        """For each record that is read: recognise the sent one, and update the queue of rivals."""
         is_admitted = admission is Admission.ADMITTED
         if is_admitted and self.sent is not None and change.digest == self.sent.hash:
             self.sent.settled = True
@@ -213,4 +235,4 @@ class Appender(FollowedAgent):
             self.rivals.note(who, is_admitted=is_admitted)
 
     def _check_open(self) -> None:
-        """Raise if nothing may be sent any more: writing parts can take long."""
+        """A subclass raises here if its session has ended while large parts were written."""

@@ -1,4 +1,8 @@
-"""Writes by compare-and-set: made again after a conflict, and together where several wait."""
+"""Writes by compare-and-set, which are repeated after a conflict.
+
+:func:`repeat` retries one write. :class:`GroupCommit` also combines the waiting writes of a
+process's threads into one attempt, so that they do not conflict with each other.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,17 @@ from headwater.producer.publish.rival_queue import RivalQueue
 Start = Callable[[Callable[[], None]], object]
 """Calls a function on another thread."""
 Lead = Callable[[Callable[[], None]], None]
-"""Calls a function as the leader, unless there is one, or rivals write."""
+"""Calls a function as the leader. Does nothing if there is a leader already, or rivals write."""
 
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.005, 0.25
 _STEP_S = 0.05
 
 
 class TryAgain(Exception):
-    """An attempt did not succeed, and another one may. ``error`` is for callers out of time."""
+    """An attempt has failed, and another one may succeed.
+
+    ``error`` is raised in the callers whose time is up.
+    """
 
     def __init__(self, error: HeadwaterError, cause: BaseException | None = None) -> None:
         super().__init__(error)
@@ -39,20 +46,21 @@ class TryAgain(Exception):
 
 
 class Contest(NamedTuple):
-    """A writer's rivals, and the function that takes in the records that have arrived. It is None
-    if the next attempt needs no turn, as when it reads a record back.
-    """
+    """What a writer needs in order to queue behind the writers of other connections."""
 
     rivals: RivalQueue
     read: Callable[[], object] | None
+    """Applies the records that have arrived. None if the next attempt need not wait in the queue,
+    as when it only reads a record back."""
 
 
-def _give_way(failures: int, contest: Contest | None) -> None:
-    """Before an attempt that follows ``failures``: pause at random unless the last one was a lost
-    race, and then wait for the writer's turn.
-    """
-    if failures and not (contest and contest.rivals.has_lost):
-        pause(back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S) * secrets.randbelow(1000) / 1000)
+def _wait_before_attempt(failures: int, contest: Contest | None) -> None:
+    """Back off after ``failures`` failed attempts, and then wait for the rivals ahead."""
+    # After a lost race, the queue of rivals takes the place of a random pause.
+    has_lost_race = contest is not None and contest.rivals.has_lost
+    if failures and not has_lost_race:
+        longest_s = back_off(failures, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+        pause(longest_s * secrets.randbelow(1000) / 1000)
     if contest is None:
         return
     if contest.read is not None:
@@ -65,27 +73,30 @@ def _give_way(failures: int, contest: Contest | None) -> None:
 
 
 def _is_late(deadline_s: float, timeout_s: float, contest: Contest | None) -> bool:
-    """A write is not late while the queue of its rivals moves."""
+    """Whether a write's time is up. It is not while the queue of its rivals moves."""
     now_s = time.monotonic()
-    return now_s >= deadline_s and not (contest and now_s < contest.rivals.progress_s + timeout_s)
+    if now_s < deadline_s:
+        return False
+    return contest is None or now_s >= contest.rivals.progress_s + timeout_s
 
 
 def repeat[T](attempt: Callable[[], T], timeout_s: float, contest: Contest | None = None) -> T:
     """For a write that joins no group: call ``attempt`` while it raises :class:`TryAgain`."""
-    deadline_s, losses = time.monotonic() + timeout_s, 0
+    deadline_s = time.monotonic() + timeout_s
+    failures = 0
     while True:
-        _give_way(losses, contest)
+        _wait_before_attempt(failures, contest)
         try:
             return attempt()
         except TryAgain as again:
             if _is_late(deadline_s, timeout_s, contest):
                 raise again.error from again.error.__cause__
-        losses += 1
+        failures += 1
 
 
 @dataclass(slots=True, eq=False)
 class QueuedWrite[W]:
-    """A caller's write, and once it is ``done`` its outcome."""
+    """A caller's write. Once it is ``done``, it has a ``result`` or an ``error``."""
 
     write: W
     deadline_s: float
@@ -95,82 +106,101 @@ class QueuedWrite[W]:
     error: BaseException | None = None
 
     def end(self, result: Any = None, error: BaseException | None = None) -> None:
-        """Give it its outcome, unless it has one."""
+        """Set the outcome, unless the write has one."""
         if self.done:
             return
         if self.future is not None:
-            with suppress(InvalidStateError):  # an earlier call was interrupted
-                self.future.set_exception(error) if error else self.future.set_result(result)
+            with suppress(InvalidStateError):  # an earlier call was interrupted after this step
+                if error:
+                    self.future.set_exception(error)
+                else:
+                    self.future.set_result(result)
         self.result, self.error, self.done = result, error, True
 
 
 class GroupCommit[W](ABC):
-    """The writes of one process to one agent. Thread-safe: one leader at a time commits all that
-    wait, until its own are done. The leader is a caller, or a worker that ``start`` runs.
+    """The writes of one process to one agent. Thread-safe.
 
-    A caller that is interrupted withdraws its writes, which may have been sent; the next leader
-    continues with the others.
+    One *leader* at a time commits all waiting writes, until its own are done. The leader is one of
+    the callers, or a worker thread that ``start`` runs. A caller that is interrupted withdraws its
+    writes, which may have been sent already. The next leader continues with the others.
     """
 
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._changed = threading.Condition()
+        """Guards the fields below, and wakes waiting callers."""
         self._waiting: list[QueuedWrite[W]] = []
         self._batch: Sequence[QueuedWrite[W]] = ()
-        """Those of the attempt that is running, or was interrupted."""
+        """The writes of the attempt that is running, or was interrupted."""
         self._leader: object = None
+        """The leader's list of its own writes, which serves as its identity."""
         self._has_worker = False
-        self._losses = 0
+        self._failures = 0
+        """How many attempts in a row have raised :class:`TryAgain`."""
 
     @abstractmethod
     def _commit(self, batch: Sequence[QueuedWrite[W]]) -> None:
-        """Make one attempt, and end the writes that it decides. The others come again: after
-        :class:`TryAgain`, with a pause. Any of Headwater's errors ends the whole batch.
+        """Make one attempt, and end the writes whose outcome it decides.
+
+        The other writes stay in the queue; after :class:`TryAgain`, the next attempt waits first.
+        Any of Headwater's errors ends the whole batch.
         """
 
     def _choose(self, waiting: list[QueuedWrite[W]]) -> Sequence[QueuedWrite[W]]:
-        """The next batch."""
+        """Select the next batch from the waiting writes."""
         return waiting
 
     def _contest(self) -> Contest | None:
-        """None if the writer follows no log yet. Any thread calls it; only the leader reads."""
+        """The writer's rivals; None if it follows no log yet.
+
+        Any thread may call this, but only the leader calls the result's ``read``.
+        """
         return None
 
     def _give_up(self, write: QueuedWrite[W], error: HeadwaterError | None) -> Exception | None:
-        """The error of a write whose time is up, or None if it still waits. ``error`` is that of an
-        attempt that has just failed.
+        """The error for a write whose time is up; None if the write keeps waiting.
+
+        ``error`` comes from an attempt that has just failed, and is None between attempts.
         """
         return error
 
     def _write_all(self, writes: Iterable[W], start: Start | None = None) -> list[Any]:
-        """Make writes in order, and return their results or raise the first error. With ``start``
-        the caller never leads, so that its signals and cancellation do not disturb the others.
+        """Make writes in order, and return their results or raise the first error.
+
+        With ``start`` the caller never leads, so that its signals and its cancellation do not
+        disturb other callers.
         """
         deadline_s = time.monotonic() + self._timeout_s
         own = [QueuedWrite(write, deadline_s) for write in writes]
         try:
             self._enqueue(own, start)
-            while self._await_turn(own, may_lead=start is None):
+            while self._await_outcome_or_lead(own, may_lead=start is None):
                 self._lead_once()
             self._withdraw(own)
         except BaseException:  # not `finally`, which a signal's exception could cut short
             self._withdraw(own)
             raise
-        for each in own:
-            if each.error is not None:
-                raise each.error
-        return [each.result for each in own]
+        for queued in own:
+            if queued.error is not None:
+                raise queued.error
+        return [queued.result for queued in own]
 
     def _writing(self, write: W, ahead: Callable[[Lead], Staged[None]]) -> Staged[Any]:
-        """:meth:`_write_all` for a call of a wave. ``ahead`` does what needs no wait of its own."""
-        own = [queued := QueuedWrite(write, time.monotonic() + self._timeout_s)]
+        """:meth:`_write_all` for one write, as a staged call.
+
+        ``ahead`` does as much of the write as it can within the batch of staged calls. If the write
+        is not done by then, the call leaves the batch, and waits like any other caller.
+        """
+        queued = QueuedWrite(write, time.monotonic() + self._timeout_s)
+        own = [queued]
         try:
             self._enqueue(own, None)
             yield from in_wave()
             yield from ahead(partial(self._lead_if_free, own))
             if not queued.done:
                 yield from apart()
-            while self._await_turn(own, may_lead=True):
+            while self._await_outcome_or_lead(own, may_lead=True):
                 self._lead_once()
         finally:
             self._withdraw(own)
@@ -179,19 +209,24 @@ class GroupCommit[W](ABC):
         return queued.result
 
     def _lead_if_free(self, own: list[QueuedWrite[W]], work: Callable[[], None]) -> None:
-        """No call leads between two rounds, or another one of its wave would wait for ever."""
+        """Call ``work`` as the leader, unless that would mean waiting.
+
+        The lead ends before the staged call yields. Otherwise another call of its batch, on the
+        same thread, would wait for ever.
+        """
         with self._changed:
-            if self._leader is not None or self._losses or own[0].done:
+            if self._leader is not None or self._failures or own[0].done:
                 return
             self._leader = own
-        if not ((contest := self._contest()) and contest.rivals.is_contended):
+        contest = self._contest()
+        if contest is None or not contest.rivals.is_contended:
             work()
         with self._changed:
             self._leader = None
             self._changed.notify_all()
 
     def _write_soon(self, write: W, start: Start) -> Future[Any]:
-        """Leave a write to the worker. It cannot be cancelled."""
+        """Leave a write to the worker thread. The returned future cannot be cancelled."""
         future: Future[Any] = Future()
         future.set_running_or_notify_cancel()
         self._enqueue([QueuedWrite(write, time.monotonic() + self._timeout_s, future)], start)
@@ -205,18 +240,21 @@ class GroupCommit[W](ABC):
             self._waiting += writes
 
     def _withdraw(self, own: list[QueuedWrite[W]]) -> None:
+        """Remove a caller's writes from the queue, and give up the lead if it has it."""
         with self._changed:
-            left = {each for each in own if not each.done}
-            self._waiting = [each for each in self._waiting if not (each.done or each in left)]
+            undone = {queued for queued in own if not queued.done}
+            self._waiting = [
+                queued for queued in self._waiting if not queued.done and queued not in undone
+            ]
             if self._leader is own:
                 self._leader = None
                 self._changed.notify_all()
 
-    def _await_turn(self, own: list[QueuedWrite[W]], *, may_lead: bool) -> bool:
-        """Wait until the writes are done (False), or their caller leads."""
+    def _await_outcome_or_lead(self, own: list[QueuedWrite[W]], *, may_lead: bool) -> bool:
+        """Wait until the writes are done, and return False; or until their caller leads: True."""
         with self._changed:
             self._expire(own, None)
-            while not all(each.done for each in own):
+            while not all(queued.done for queued in own):
                 check_cancelled()
                 if may_lead and (self._leader is None or self._leader is own):
                     self._leader = own
@@ -226,9 +264,10 @@ class GroupCommit[W](ABC):
         return False
 
     def _work(self) -> None:
+        """The worker thread: lead one attempt after another, until no write waits."""
         while True:
             with self._changed:
-                own = [each for each in self._waiting if not each.done]
+                own = self._undone_writes()
                 if not own:
                     self._has_worker = False
                     return
@@ -239,16 +278,17 @@ class GroupCommit[W](ABC):
             try:
                 self._lead_once()
             except BaseException as error:  # noqa: BLE001 - raised in each caller
-                for each in self._batch or own:
-                    each.end(error=error)
+                for queued in self._batch or own:
+                    queued.end(error=error)
             with self._changed:
                 self._leader, self._batch = None, ()
                 self._changed.notify_all()
 
     def _lead_once(self) -> None:
-        _give_way(self._losses, self._contest())
+        """As the leader: make one attempt with the next batch, and wake the waiting callers."""
+        _wait_before_attempt(self._failures, self._contest())
         with self._changed:
-            batch = self._batch = self._choose([each for each in self._waiting if not each.done])
+            batch = self._batch = self._choose(self._undone_writes())
         failure = None
         try:
             if batch:
@@ -256,19 +296,27 @@ class GroupCommit[W](ABC):
         except TryAgain as again:
             failure = again.error
         except HeadwaterError as error:
-            for each in batch:
-                each.end(error=error)
+            for queued in batch:
+                queued.end(error=error)
         with self._changed:
             self._batch = ()
             if failure is not None:
                 self._expire(self._waiting, failure)
-            self._waiting = [each for each in self._waiting if not each.done]
-            self._losses = self._losses + 1 if failure is not None and self._waiting else 0
+            self._waiting = self._undone_writes()
+            if failure is not None and self._waiting:
+                self._failures += 1
+            else:
+                self._failures = 0
             self._changed.notify_all()
 
+    def _undone_writes(self) -> list[QueuedWrite[W]]:
+        return [queued for queued in self._waiting if not queued.done]
+
     def _expire(self, writes: Iterable[QueuedWrite[W]], failure: HeadwaterError | None) -> None:
+        """End the writes whose time is up, if :meth:`_give_up` has an error for them."""
         contest = self._contest()
-        for each in writes:
-            is_late = _is_late(each.deadline_s, self._timeout_s, contest)
-            if is_late and (error := self._give_up(each, failure)) is not None:
-                each.end(error=error)
+        for queued in writes:
+            if _is_late(queued.deadline_s, self._timeout_s, contest):
+                error = self._give_up(queued, failure)
+                if error is not None:
+                    queued.end(error=error)

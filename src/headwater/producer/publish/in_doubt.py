@@ -1,6 +1,7 @@
-"""Settles what is in doubt: claims the agent again, and reads what stands before that claim.
+"""Settles an owner's records that are in doubt.
 
-Why that is final, and reading alone is not: docs/decisions/ownership.md.
+The owner claims the agent again, and reads which records precede that claim. Reading alone would
+not do, since a missing record may still arrive; see docs/decisions/ownership.md.
 """
 
 from __future__ import annotations
@@ -16,39 +17,49 @@ from headwater.producer.publish.pending import PendingRecord, Settled
 from headwater.producer.sessions.context import Context
 
 CLAIMS_IN_A_ROW = 3
-"""Under load, the lease can lapse again during a claim."""
+"""How often a call claims an agent again. Under load, the lease can lapse during a claim, too."""
 
 
 def claim_again(claimer: Claimer, who: Claimant, epoch: int, tried: list[ClaimAttempt]) -> Claim:
-    """A claim at the epoch after ``epoch``, admitted unless another process claimed the agent.
+    """Claim the agent at the epoch after ``epoch``. The returned claim is admitted unless another
+    process has claimed the agent.
 
-    ``tried`` collects all attempts since the session's last known claim: one whose acknowledgement
-    was lost may have arrived after all, and then another epoch is due.
+    ``tried`` collects all attempts since the session's last known claim. An attempt whose
+    acknowledgement was lost may have arrived after all, and the next one then needs a higher epoch.
     """
     claimer.doubt_leaders()
     while True:
         claim = claimer.attempt(who, epoch + 1, tried)
         head = claim.recovered.head
-        ours = any(head.nonce == attempt.nonce for attempt in tried) or claimer.is_leftover(head)
-        if claim.admitted or not (head.owned and ours):
+        is_own_attempt = any(head.nonce == attempt.nonce for attempt in tried)
+        is_own_claim = is_own_attempt or claimer.is_leftover(head)
+        lost_to_itself = head.owned and is_own_claim
+        if claim.admitted or not lost_to_itself:
             return claim
         epoch = head.epoch
 
 
 def has_deleted(context: Context, claim: Claim, sent: PendingRecord) -> bool:
-    """Whether a DELETE counts that was reported late. A new claim must not settle that: it would
-    revive the id, or take a successor that has no owner yet.
+    """Whether a DELETE counts whose delivery was reported late.
+
+    A new claim must not settle this doubt. It would revive the id, or claim a new agent of that id
+    that has no owner yet.
     """
-    recovery, found = context.recovery, claim.recovered
+    recovery = context.recovery
+    claimed = claim.recovered
     deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
-    with recovery.reaching(context.inboxes.true_ends([found.partition], deadline_s)):
-        last = recovery.deletions.last(found.agent_id)
-    return last is not None and last.epoch == claim.epoch and last.version >= sent.version
+    with recovery.reaching(context.inboxes.true_ends([claimed.partition], deadline_s)):
+        deletion = recovery.deletions.last(claimed.agent_id)
+    if deletion is None:
+        return False
+    return deletion.epoch == claim.epoch and deletion.version >= sent.version
 
 
 def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterator[None]:
-    """Yields for each attempt at a write that has to be repeated if the lease lapses meanwhile.
-    One long pause of the process does not use up the attempts.
+    """Yield once for each attempt at a write that must be repeated if the lease lapses meanwhile.
+
+    It raises only after both ``CLAIMS_IN_A_ROW`` attempts and ``patience_s``, so that one long
+    pause of the process does not use up the attempts.
     """
     deadline_s = time.monotonic() + patience_s
     for _ in range(CLAIMS_IN_A_ROW):
@@ -62,34 +73,43 @@ def attempts_within_lease(agent_id: str, what: str, patience_s: float) -> Iterat
 
 
 def count_applied(
-    left: Sequence[PendingRecord], tried: Sequence[ClaimAttempt], head_hash: bytes
+    unsettled: Sequence[PendingRecord], tried: Sequence[ClaimAttempt], head_hash: bytes
 ) -> int:
-    """How many of ``left``, oldest first, stand in the log before the claim that made the head.
+    """How many of ``unsettled``, oldest first, are in the log before the claim that made the head.
 
-    The last of them is the record that the first admitted claim of ``tried`` extends. Of several
-    claims for one epoch only one can be admitted.
+    The hash after a claim depends on the hash before it. So this computes the head's hash for each
+    record that could be the last one before the claims, and finds the one that matches. Of several
+    claims for one epoch, only one can be admitted.
     """
-    counts = {pending.hash: count for count, pending in enumerate(left, 1)}
+    count_by_hash = {pending.hash: count for count, pending in enumerate(unsettled, 1)}
     for epoch in sorted({attempt.epoch for attempt in tried}):
         digests = [attempt.digest for attempt in tried if attempt.epoch == epoch]
-        counts = {hash_after_claim(h, digest): n for h, n in counts.items() for digest in digests}
-        if head_hash in counts:
-            return counts[head_hash]
+        after_claims = {}
+        for chain_hash, count in count_by_hash.items():
+            for digest in digests:
+                after_claims[hash_after_claim(chain_hash, digest)] = count
+        count_by_hash = after_claims
+        if head_hash in count_by_hash:
+            return count_by_hash[head_hash]
     return 0
 
 
-def settled(left: Sequence[PendingRecord], applied: int) -> Settled:
-    """The outcome of ``left``, of which the first ``applied`` are in the log."""
-    for number, pending in enumerate(left):
+def mark_outcomes(unsettled: Sequence[PendingRecord], applied: int) -> Settled:
+    """Mark the first ``applied`` records as settled and the others as dropped, and wake the tasks
+    that wait for them.
+    """
+    for number, pending in enumerate(unsettled):
         pending.settled, pending.dropped = number < applied, number >= applied
         if pending.notify is not None:
             pending.notify()
-    return Settled.of(left)
+    return Settled.of(unsettled)
 
 
 def dropped_error(agent_id: str, version: int, lost: Settled) -> ChangesDropped:
     """The error for changes that are not in the log; the state is as of ``version``."""
-    versions, what = lost.dropped, []
+    versions = lost.dropped
+    what = []
+
     if versions:
         what.append(f"{len(versions)} change(s), version {versions[0]} and on")
     if lost.dropped_checkpoints:

@@ -16,15 +16,17 @@ LONGEST_S = 600.0
 keeps parts for longer than this; parts that are named later may have been deleted.
 """
 _TRIES = 3
-_AT_ONCE = 8
+_PARTS_AT_ONCE = 8
 
 
 def in_one_record(context: Context, agent_id: str, patch: bytes, block: bool) -> bytes:
-    """``patch`` if one record can hold it; otherwise its parts are written, and the map that names
-    them is returned.
+    """Return bytes that fit into one record, and stand for ``patch``.
 
-    Without ``block``, a patch that needs parts raises BufferError. Raises :class:`TooLarge`, and
-    :class:`Unavailable` if the parts cannot be written; the agent is then unchanged.
+    A small patch is returned as it is. A large one is written in parts, and a map that names the
+    parts is returned. Without ``block``, a large patch raises BufferError instead.
+
+    Raises :class:`TooLarge`, and :class:`Unavailable` if the parts cannot be written. The agent is
+    then unchanged.
     """
     if len(patch) <= PART_BYTES:
         return patch
@@ -33,26 +35,28 @@ def in_one_record(context: Context, agent_id: str, patch: bytes, block: bool) ->
     if len(patch) > MAX_PATCH_BYTES:
         where = heaviest_change(decode_patch(patch))
         raise TooLarge(f"agent {agent_id!r}: a change", len(patch), MAX_PATCH_BYTES, where)
-    longest_s = min(LONGEST_S, context.config.erase_step_ms / 2000)
+    erase_step_s = context.config.erase_step_ms / 1000
+    longest_s = min(LONGEST_S, erase_step_s / 2)
     for _ in range(_TRIES):
         began_s = suspended_clock()
-        named = encode_large(patch, _write(context, agent_id, cut(patch)))
+        offsets = _write_parts(context, agent_id, cut(patch))
+        map_of_parts = encode_large(patch, offsets)
         crash_point("session.parts_written")
         if suspended_clock() - began_s < longest_s:
-            return named
+            return map_of_parts
     raise Unavailable(
         f"agent {agent_id!r}: a change of {len(patch):,} bytes could not be written in "
         f"{longest_s:g} s; nothing was changed: try again with a faster connection"
     )
 
 
-def _write(context: Context, agent_id: str, pieces: list[bytes]) -> list[int]:
-    """The offsets of the records that hold ``pieces``."""
+def _write_parts(context: Context, agent_id: str, pieces: list[bytes]) -> list[int]:
+    """Write each piece as one record, and return their offsets."""
     offsets = []
-    for start in range(0, len(pieces), _AT_ONCE):
-        flight = [Sent(agent_id, piece) for piece in pieces[start : start + _AT_ONCE]]
-        send_notes(context, flight, context.config.send_timeout.total_seconds() + 5)
-        for sent in flight:
+    for start in range(0, len(pieces), _PARTS_AT_ONCE):
+        batch = [Sent(agent_id, piece) for piece in pieces[start : start + _PARTS_AT_ONCE]]
+        send_notes(context, batch, context.config.send_timeout.total_seconds() + 5)
+        for sent in batch:
             if isinstance(sent.error, RetryableError):
                 raise Unavailable(
                     f"agent {agent_id!r}: a large change could not be written, and nothing was "

@@ -1,7 +1,8 @@
 """Records under an agent's key that are outside of its chain: notes, and parts of large changes.
 
-They take nothing from the agent's owner, and any thread may send them at any time. A note says that
-a checkpoint is made or deleted, and marks the head that it follows in the log.
+They need no claim and do not disturb the agent's owner, so any thread may send them at any time. A
+note creates or deletes a checkpoint, or changes the agent's policy for checkpoints. A checkpoint's
+note marks the head that precedes it in the log.
 """
 
 from __future__ import annotations
@@ -60,12 +61,17 @@ class Sent(DeliveryReport):
     def __init__(self, agent_id: str, note: Note | Forget | PolicyChange | bytes) -> None:
         what = "a part of a change" if isinstance(note, bytes) else "a note"
         super().__init__(f"{what} of agent {agent_id!r}")
-        self.agent_id, self.note, self.queued = agent_id, note, False
+        self.agent_id = agent_id
+        self.note = note
+        self.queued = False
+        """Whether the producer has taken the record."""
 
     @property
     def may_be_resent(self) -> bool:
-        """Whether it lacks an offset, and a second copy would do no harm: a part counts only where
-        a change names it, and an id's first note wins. A policy could replace a newer one.
+        """Whether its report lacks an offset, and a second copy would do no harm.
+
+        A part counts only if a change names it, and the first note of a checkpoint's id wins. But
+        the copy of a policy could replace a newer policy.
         """
         return isinstance(self.error, UnprovenDelivery) and not isinstance(self.note, PolicyChange)
 
@@ -82,13 +88,16 @@ class Emergency:
 def send_emergency(
     context: Context, agent_ids: Iterable[str], reason: str, timeout_s: float
 ) -> list[Emergency]:
-    """Make an emergency checkpoint of each agent, all in one flight."""
-    notes = {a: new_note(CheckpointType.EMERGENCY, reason[:MAX_REASON], None) for a in agent_ids}
-    flight = [Sent(agent_id, note) for agent_id, note in notes.items()]
-    send_notes(context, flight, timeout_s)
+    """Make an emergency checkpoint of each agent, all in one batch."""
+    notes = {
+        agent_id: new_note(CheckpointType.EMERGENCY, reason[:MAX_REASON], metadata=None)
+        for agent_id in agent_ids
+    }
+    batch = [Sent(agent_id, note) for agent_id, note in notes.items()]
+    send_notes(context, batch, timeout_s)
     return [
         Emergency(agent_id=sent.agent_id, checkpoint_id=notes[sent.agent_id].id, error=sent.error)
-        for sent in flight
+        for sent in batch
     ]
 
 
@@ -98,7 +107,8 @@ def send_policy(
     """Change some of an agent's own settings for checkpoints, or remove all if none is given, and
     wait for the acknowledgement.
     """
-    policy, names = encode_own_policy(settings), tuple(sorted(settings))
+    policy = encode_own_policy(settings)
+    names = tuple(sorted(settings))
     # The note repeats the other settings, for compactors of 0.12.0, which do not merge.
     before = own_policy_of(context.recovery, agent_id, must_exist=must_exist)
     policy = merge_own_policy(before, policy, names)
@@ -109,8 +119,9 @@ def queue_policy(context: Context, agent_id: str, policy: bytes) -> Sent:
     """:func:`send_policy` for encoded settings, without waiting for the acknowledgement: the note
     shares the request of the agent's next change.
     """
-    change = PolicyChange(policy, tuple(json.loads(policy)))
-    _queue(context, sent := Sent(agent_id, change), block=True)
+    names = tuple(json.loads(policy))
+    sent = Sent(agent_id, PolicyChange(policy, names))
+    _try_to_queue(context, sent, block=True)
     return sent
 
 
@@ -127,42 +138,49 @@ def send_note(context: Context, agent_id: str, note: Note | Forget | PolicyChang
 
 
 def send_notes(context: Context, notes: Iterable[Sent], timeout_s: float) -> None:
-    """Write notes in one flight, and wait for their acknowledgements up to ``timeout_s``.
+    """Write notes in one batch, and wait for their acknowledgements up to ``timeout_s``.
 
-    Each holds its outcome: an ``offset`` or an ``error``.
+    Afterwards, each note has its outcome: an ``offset`` or an ``error``.
     """
-    flight, deadline = list(notes), time.monotonic() + timeout_s
-    _send_once(context, flight, timeout_s)
+    batch = list(notes)
+    deadline_s = time.monotonic() + timeout_s
+    _send_once(context, batch, timeout_s)
     for _ in range(_RESENDS):
-        flight = [sent for sent in flight if sent.may_be_resent]
-        if not flight or (left_s := deadline - time.monotonic()) <= 0:
+        batch = [sent for sent in batch if sent.may_be_resent]
+        if not batch:
             return
-        for sent in flight:
+        left_s = deadline_s - time.monotonic()
+        if left_s <= 0:
+            return
+        for sent in batch:
             sent.error, sent.done, sent.queued = None, False, False
-        _send_once(context, flight, left_s)
+        _send_once(context, batch, left_s)
 
 
-def _send_once(context: Context, flight: list[Sent], timeout_s: float) -> None:
-    for sent in flight:
-        if isinstance(sent.note, bytes):  # a part of a change, which waits for its turn
-            _queue(context, sent, block=True)
-    deadline = time.monotonic() + timeout_s
-    while not all(_queue(context, sent) for sent in flight) and time.monotonic() < deadline:
-        # The send buffer is full of changes, which were first; or a quota holds the note back.
+def _send_once(context: Context, batch: list[Sent], timeout_s: float) -> None:
+    """Queue the records in order, wait for their reports, and fail those that have none in time."""
+    for sent in batch:
+        # A part of a change waits like a change, and that wait is outside of the timeout.
+        if isinstance(sent.note, bytes):
+            _try_to_queue(context, sent, block=True)
+    deadline_s = time.monotonic() + timeout_s
+    while not all(_try_to_queue(context, sent) for sent in batch) and time.monotonic() < deadline_s:
+        # The send buffer is full of earlier changes, or a quota holds the note back.
         context.publisher.wait(lambda: False, _RETRY_S)
         pause(_RETRY_S)
-    left_s = max(0.0, deadline - time.monotonic())
-    context.publisher.wait(lambda: all(sent.done for sent in flight if sent.queued), left_s)
+    left_s = max(0.0, deadline_s - time.monotonic())
+    context.publisher.wait(lambda: all(sent.done for sent in batch if sent.queued), left_s)
     context.publisher.check_rights()
-    for sent in flight:
+    for sent in batch:
         if not sent.done:
+            outlook = "it may still arrive" if sent.queued else "it was not sent"
             sent.error = Unavailable(
-                f"{sent.doing} was not acknowledged in {timeout_s:g} s"
-                + ("; it may still arrive" if sent.queued else "; it was not sent")
+                f"{sent.doing} was not acknowledged in {timeout_s:g} s; {outlook}"
             )
 
 
-def _queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
+def _try_to_queue(context: Context, sent: Sent, *, block: bool = False) -> bool:
+    """Hand a record to the producer, unless it has it. False if that must be tried again."""
     if sent.queued or sent.done:
         return True
     partition = context.recovery.partition_of(sent.agent_id)
@@ -194,14 +212,14 @@ def _record_of(lease: Lease, sent: Sent) -> bytes:
 def outside_record(
     lease: Lease,
     agent_id: str,
-    kind: RecordKind,
+    record_type: RecordKind,
     patch: bytes = b"",
     prev: bytes | None = None,
     request_id: str | None = None,
 ) -> bytes:
-    """:func:`encode_outside` for this connection, now."""
+    """Encode a record outside of the chain, with this connection's identity and the time."""
     return encode_outside(
-        agent_id, kind, patch,
+        agent_id, record_type, patch,
         node_id=lease.node_id, incarnation=lease.incarnation, created_at=wall_ms(), prev=prev,
         request_id=request_id,
     )  # fmt: skip
@@ -215,12 +233,12 @@ def new_note(
     state_hash: bytes | None = None,
     self_contained: bool = False,
 ) -> Note:
-    """A new checkpoint with a unique id; ``version`` if its maker knows it.
+    """The note of a new checkpoint. Its id is unique, and includes ``version`` if that is known.
 
     Raises :class:`ConfigError` for an unknown type, :class:`UnsupportedValue` for a label
     or metadata that no log can hold, :class:`TooLarge` for more than a note may hold.
     """
-    kind = check_type(type_)
+    checkpoint_type = check_type(type_)
     if type(label) is not str:
         raise UnsupportedValue(f"a label is text, not {type(label).__name__}", ("label",))
     details = dict(metadata or {})
@@ -228,10 +246,10 @@ def new_note(
         _NOTE_TYPES.check_size({"label": label, "metadata": details})
     except TooLarge as error:
         raise TooLarge(_NOTE, error.size_bytes, MAX_NOTE_BYTES, error.path[:1]) from None
-    at = "" if version is None else f"{version}-"
+    version_prefix = "" if version is None else f"{version}-"
     note = Note(
-        id=f"{kind}-{at}{secrets.token_hex(4)}",
-        type=kind.value,
+        id=f"{checkpoint_type}-{version_prefix}{secrets.token_hex(4)}",
+        type=checkpoint_type.value,
         label=label,
         metadata=pack_metadata(details),
         state_hash=state_hash,
@@ -242,8 +260,8 @@ def new_note(
     except UnicodeEncodeError as error:
         raise UnsupportedValue(f"a label must be valid Unicode: {error}", ("label",)) from error
     if size > MAX_NOTE_BYTES:
-        heavy = "metadata" if len(note.metadata) > len(label) else "label"
-        raise TooLarge(_NOTE, size, MAX_NOTE_BYTES, (heavy,))
+        heaviest = "metadata" if len(note.metadata) > len(label) else "label"
+        raise TooLarge(_NOTE, size, MAX_NOTE_BYTES, (heaviest,))
     return note
 
 

@@ -30,18 +30,25 @@ from headwater.producer.publish.pending import PendingRecord
 log = logging.getLogger("headwater.publisher")
 
 NOT_SENT = (BufferError, HeadwaterError, CallCancelled)
+"""The errors of :meth:`Publisher.send` after which the record was certainly not sent."""
 
-_BARRIERS = READERS.encode()
+_BARRIER_KEY = READERS.encode()
 _STEP_S = 0.01
-_TURN_S, _LIMITED_TURN_S = 0.001, 0.02
-_CROWD, _CROWD_S = 4, 0.04
-# Only where no caller waits, or so many that one request serves them better: see `hurried`.
+_PACING_PAUSE_S, _OVER_QUOTA_PAUSE_S = 0.001, 0.02
+_CROWD = 4
+"""If more tasks than this wait for acknowledgements, one larger request serves them better."""
+_CROWD_S = 0.04
+"""How long the publisher stays crowded after many tasks have resumed."""
 _LINGER_MS = 20
+"""Records linger only while no caller waits for them, or while the publisher is crowded."""
 
 
 class Publisher:
-    """Sends records of the events topic. Safe for use by several threads. Large records wait
-    while a quota slows the ``heartbeats``.
+    """Sends records to the events topic. Thread-safe.
+
+    A thread that waits for an acknowledgement flushes the producer itself, in :meth:`wait`. The
+    publisher's own thread takes the other delivery reports: for tasks, and for records that no
+    caller waits for. Large records are held back while a quota slows the ``heartbeats``.
     """
 
     def __init__(self, config: Config, heartbeats: Throttling | None = None) -> None:
@@ -57,18 +64,22 @@ class Publisher:
         self._search = clients.leader_search(config, self._producer)
         self._clock = ClockGuard(config, self._producer)
         self._busy = threading.Event()
+        """Set while records may be in flight. The publisher's thread sleeps while it is clear."""
         self._hurry = threading.Event()
+        """Wakes the publisher's thread when a task begins to wait."""
         self._stop = threading.Event()
-        # Sets, because adding and removing is atomic: a count that an exception left one too high
-        # would keep this publisher from reporting deliveries.
+        # These two are sets, because adding and removing is atomic. A count that an exception left
+        # one too high would keep this publisher from reporting deliveries.
         self._waiting: set[object] = set()
+        """One entry for each thread in :meth:`wait`."""
         self.hurried: set[object] = set()
-        """While this holds anything, records are sent at once instead of lingering for company, and
-        the publisher's own thread reports deliveries: for tasks, which cannot call :meth:`wait`.
+        """One entry for each waiting task, which cannot call :meth:`wait`. While there is any, the
+        publisher's thread takes the delivery reports, and flushes unless it is crowded.
         """
         self._flushing: threading.Lock | None = None
         """Locked until the flush in progress has ended."""
-        self._sent, self._crowded_until_s = 0, 0.0
+        self._sent_count = 0
+        self._crowded_until_s = 0.0
         self._thread = threading.Thread(target=self._run, name="headwater-publisher", daemon=True)
         self._thread.start()
 
@@ -95,21 +106,23 @@ class Publisher:
         block: bool = True,
         headers: Headers | None = None,
     ) -> None:
-        """Queue a record. While too much waits for the brokers it blocks, or without ``block``
-        raises BufferError; raises :class:`Unavailable` when that lasts ``Config.send_timeout``.
-        It waits in the same way, but without a limit, for its turn under a broker's quota.
+        """Queue a record. ``delivered`` gets its delivery report.
 
-        Where it raises one of :data:`NOT_SENT`, the record was not sent. After any other exception,
-        as from a signal, it may have been.
+        While the send buffer is full, this blocks, and raises :class:`Unavailable` after
+        ``Config.send_timeout``. It also blocks, without a time limit, while the pacer holds a large
+        record back. Without ``block``, it raises BufferError in both cases.
+
+        After one of the errors in :data:`NOT_SENT`, the record was not sent. After any other
+        exception, as from a signal, it may have been.
         """
-        if key != _BARRIERS:  # they belong to reads, and change no agent
+        if key != _BARRIER_KEY:  # a barrier belongs to a read, and changes no agent
             self._clock.check(block)
         if len(value) >= PACED_BYTES:
-            delivered = self._take_turn(len(value), delivered, block=block)
-        if self._guard.failure is not None:
+            delivered = self._wait_for_pacer(len(value), delivered, block=block)
+        if self._guard.failure is not None:  # inlined for speed
             self._guard.check()
         client = self._producer.client
-        try:
+        try:  # positional arguments, since this is the path of every change
             if headers:
                 record = self._topic, value, key, partition, delivered, None, 0, headers
                 with_headers(client.produce, *record)
@@ -122,17 +135,17 @@ class Publisher:
         except KafkaException as error:
             if not self._producer.replace(client, error):
                 raise to_headwater(error.args[0], "sending a change") from error
-            self.send(partition, key, value, delivered, block, headers)
+            self.send(partition, key, value, delivered, block, headers)  # with the new client
             return
-        self._sent += 1
-        if not self._sent & 63:
+        self._sent_count += 1
+        if self._sent_count % 64 == 0:  # a caller that never waits takes delivery reports, too
             self._producer.poll(0)
         if not self._busy.is_set():
             self._busy.set()
 
     def audit(self, record: AuditRecord, on_report: Callable[[], object] = lambda: None) -> None:
         """Send an audit record without waiting; if it is lost, that is only logged."""
-        report = partial(_logged, on_report)
+        report = partial(_log_audit_report, on_report)
         try:
             self._producer.produce(
                 self._audit_topic, record.encode(), record.component.encode(), 0, report
@@ -151,19 +164,20 @@ class Publisher:
             log.debug("an operation was not recorded: %s", error)
         self._busy.set()
 
-    def _take_turn(self, size: int, delivered: Delivered, *, block: bool) -> Delivered:
+    def _wait_for_pacer(self, size: int, delivered: Delivered, *, block: bool) -> Delivered:
+        """Wait until the pacer admits a large record, and return the callback to send it with."""
         while (report := self._pacer.admit(size, delivered)) is None:
             if not block:
                 raise BufferError
             check_cancelled()
             is_over_quota = self._pacer.throttling.is_recent
             self._flush()
-            if self._stop.wait(_LIMITED_TURN_S if is_over_quota else _TURN_S):
+            if self._stop.wait(_OVER_QUOTA_PAUSE_S if is_over_quota else _PACING_PAUSE_S):
                 raise Unavailable(f"the connection was closed{quota_clause()}; nothing was sent")
         return report
 
     def check_rights(self) -> None:
-        """After a record has failed: raise if that is because the login may write nothing."""
+        """After a record has failed: raise if the reason is that the login may not write."""
         self._producer.check_rights()
 
     def _send_when_possible(
@@ -174,8 +188,9 @@ class Publisher:
         delivered: Delivered,
         headers: Headers | None,
     ) -> None:
-        deadline = time.monotonic() + self._timeout_s
-        while time.monotonic() < deadline:
+        """Retry a record for which the send buffer had no room, up to the timeout."""
+        deadline_s = time.monotonic() + self._timeout_s
+        while time.monotonic() < deadline_s:
             check_cancelled()
             self._producer.poll(_STEP_S)
             try:
@@ -191,40 +206,44 @@ class Publisher:
         )
 
     def wait(self, done: Callable[[], bool], timeout_s: float) -> bool:
-        """Send without lingering until ``done()``, which is asked after deliveries were reported.
+        """Flush the producer until ``done()``, which is called again after each flush.
 
-        False when that takes longer than the timeout, or cannot come true any more because every
-        delivery was reported: an exception from a signal can take a report's place.
+        Returns False after the timeout. It returns False sooner if nothing is in flight any more:
+        a signal's exception can destroy a delivery report, which then never comes.
         """
-        started = time.monotonic()
-        deadline = started + timeout_s
-        caller, now = object(), None
+        started_s = time.monotonic()
+        deadline_s = started_s + timeout_s
+        waiter = object()
+        has_waited = False
         try:
-            self._waiting.add(caller)
+            self._waiting.add(waiter)
             while not done():
                 check_cancelled()
-                now = time.monotonic()
-                if now >= deadline:
+                now_s = time.monotonic()
+                has_waited = True
+                if now_s >= deadline_s:
                     return False
                 if not self._flush():
                     return done()
-                if not self._pacer.throttling.muted_for_s:  # a quota is no sign of a new leader
-                    self._search.waited(self._topic, now - started)
+                # A long wait suggests a new leader, unless a quota explains it.
+                if not self._pacer.throttling.muted_for_s:
+                    self._search.waited(self._topic, now_s - started_s)
         finally:
-            self._waiting.discard(caller)
-            if now is not None:
-                self._search.answered(time.monotonic() - started)
+            self._waiting.discard(waiter)
+            if has_waited:
+                self._search.answered(time.monotonic() - started_s)
         return True
 
     def _flush(self) -> bool:
-        """Flush, or wait for the thread that does; False if nothing is in flight any more.
+        """Flush, or wait for the thread that is flushing. False if nothing is in flight any more.
 
-        Of several threads in librdkafka's flush one takes the reports; the others time out.
+        Only one thread flushes at a time. If several were in librdkafka's flush, one would take the
+        delivery reports, and the others would sleep until their timeout.
         """
         other = self._flushing
         if other is not None and other.acquire(timeout=2 * _STEP_S):
             other.release()
-            if self._flushing is not other:  # else a signal's exception has left it behind
+            if self._flushing is not other:  # else a signal's exception has left that lock behind
                 return True
         own = threading.Lock()
         with own:
@@ -235,13 +254,13 @@ class Publisher:
                 self._flushing = None
 
     async def wait_async(self, pending: PendingRecord, timeout_s: float) -> None:
-        """:meth:`wait` for a task, until the wait for a record is over."""
+        """:meth:`wait` for a task: return once ``pending.wait_is_over()``, or after the timeout."""
         wake = asyncio.Event()
         pending.notify = partial(waker().wake, wake)
         loop = asyncio.get_running_loop()
-        # A cancelled timer keeps its context, and the caller's would have its session.
+        # An empty context: a cancelled timer keeps its context, and the caller's holds the session.
         timeout = loop.call_later(timeout_s, wake.set, context=contextvars.Context())
-        # After the other tasks that are ready, whose records then share the request.
+        # The flush comes after the other ready tasks have run, so their records share the request.
         hurry = loop.call_soon(self._hurry_for, pending)
         try:
             if not pending.wait_is_over():
@@ -254,38 +273,38 @@ class Publisher:
             self.hurried.discard(pending)
 
     def _hurry_for(self, pending: PendingRecord) -> None:
+        """Have the publisher's thread send the record at once, and take its delivery report."""
         self.hurried.add(pending)
         if not self._hurry.is_set():
             self._hurry.set()
 
     def close(self, timeout_s: float) -> int:
         """Wait for what is in flight; returns how many records are still undelivered."""
-        deadline = time.monotonic() + timeout_s
+        deadline_s = time.monotonic() + timeout_s
         try:
-            while left := self._producer.flush(_STEP_S):
-                if time.monotonic() > deadline or is_cancelled():
+            while undelivered := self._producer.flush(_STEP_S):
+                if time.monotonic() > deadline_s or is_cancelled():
                     break
         finally:
             self._stop.set()
             self._busy.set()
             self._thread.join()
-        return left
+        return undelivered
 
     def disconnect(self) -> None:
         """After :meth:`close`: give up what is undelivered, and the connections."""
         self._producer.close()
 
     def _run(self) -> None:
-        # A thread that waits in flush() sleeps on where this one takes its delivery report. So this
-        # one serves only records without a waiting thread, and `hurried` tasks.
         while not self._stop.is_set():
             self._busy.wait()
             try:
                 self._serve()
-            except Exception:  # a report's callback; the others need this thread
+            except Exception:  # from a report's callback; other records need this thread
                 log.exception("a delivery report was not handled")
 
     def _serve(self) -> None:
+        """One round of the publisher's thread."""
         if self.hurried and self.is_crowded:
             # Brokers take a request of many records about as fast as one of a single record.
             self._producer.poll(_STEP_S / 2)
@@ -294,15 +313,18 @@ class Publisher:
         else:
             self._hurry.wait(_STEP_S)
             self._hurry.clear()
+            # A thread in flush() would sleep until its timeout if this one took its report.
             if not self._waiting:
                 self._producer.poll(0)
         if not len(self._producer):
             self._busy.clear()
-            if len(self._producer):  # sent since it was looked at
+            if len(self._producer):  # a record was sent just before the clear()
                 self._busy.set()
 
 
-def _logged(on_report: Callable[[], object], error: KafkaError | None, message: Message) -> None:
+def _log_audit_report(
+    on_report: Callable[[], object], error: KafkaError | None, message: Message
+) -> None:
     on_report()
     if error is not None:
         about = (message.key() or b"").decode(errors="replace")

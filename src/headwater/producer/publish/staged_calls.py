@@ -1,4 +1,8 @@
-"""The reads and waits that the calls of a wave share; see :mod:`headwater.concurrency.waves`."""
+"""Reads and waits as staged calls, so that the calls of a batch share their requests.
+
+See :mod:`headwater.concurrency.waves`. Most reads here have the same shape: in a batch, they try a
+shared read. If that gives no answer, they leave the batch and make the ordinary blocking call.
+"""
 
 from __future__ import annotations
 
@@ -22,87 +26,96 @@ from headwater.recovery.bulk import agent_heads, agent_lives, look_many, noted_a
 from headwater.recovery.deletions import last_among
 from headwater.recovery.history.checkpoints import glanced_head
 
+# The least time for which a batch waits for acknowledgements. It waits longer for distant brokers.
 _LATE_S = 0.5
 _AUDIT_S = 2.0
 
 
-def glancing(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recovered]:
-    """:meth:`Recovery.recover_recent`, or else :meth:`Recovery.recover_or_empty`."""
+def reading_recent_agent(recovery: Recovery, agent_id: str, until: int = 0) -> Staged[Recovered]:
+    """Read an agent, if possible from the events that this process has followed.
+
+    The result may lack the newest records; see :meth:`Recovery.recover_recent`.
+    """
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
-        if found := recovery.recover_recent(agent_id, until, reads_snapshots=False):
+        recent = recovery.recover_recent(agent_id, until, reads_snapshots=False)
+        if recent:
             yield from in_wave()  # keeps step with the calls that read
-            return found
-        read = yield from shared(_look_all, recovery, partition, item=agent_id)
-        if isinstance(read, Recovered):
-            return read
+            return recent
+        result = yield from shared(_read_agents, recovery, partition, item=agent_id)
+        if isinstance(result, Recovered):
+            return result
         yield from apart()
     return recovery.recover_recent(agent_id, until) or recovery.recover_or_empty(agent_id)
 
 
-def looking(recovery: Recovery, agent_id: str, until: int | None = None) -> Staged[Recovered]:
-    """:meth:`Recovery.recover_or_empty`. In a wave, it may read beyond ``until``."""
+def reading_agent(recovery: Recovery, agent_id: str, until: int | None = None) -> Staged[Recovered]:
+    """Read an agent, as :meth:`Recovery.recover_or_empty` does. A batch may read past ``until``."""
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
-        found = yield from shared(_look_all, recovery, partition, item=agent_id)
-        if isinstance(found, Recovered) and found.next_offset >= (until or 0):
-            return found
-        if isinstance(found, Failed) and isinstance(found.error, RetryableError):
-            raise found.error  # or each call would wait for the partition once more
+        result = yield from shared(_read_agents, recovery, partition, item=agent_id)
+        if isinstance(result, Recovered) and result.next_offset >= (until or 0):
+            return result
+        if isinstance(result, Failed) and isinstance(result.error, RetryableError):
+            raise result.error  # or each call would wait for the partition once more
         yield from apart()
     return recovery.recover_or_empty(agent_id, until=until)
 
 
-def looking_after_barrier(context: Context, agent_id: str) -> Staged[Recovered]:
-    """:func:`looking` up to the true end: an isolated broker has an older log."""
+def reading_agent_after_barrier(context: Context, agent_id: str) -> Staged[Recovered]:
+    """:func:`reading_agent` up to a barrier, since an isolated broker reports an old end offset."""
     end = yield from shared(_true_ends, context, item=context.recovery.partition_of(agent_id))
-    return (yield from looking(context.recovery, agent_id, end))
+    return (yield from reading_agent(context.recovery, agent_id, end))
 
 
 def _true_ends(context: Context, partitions: Sequence[int]) -> list[int]:
     deadline_s = time.monotonic() + context.config.read_timeout.total_seconds()
     ends = context.inboxes.true_ends(partitions, deadline_s)
-    return [ends[each] for each in partitions]
+    return [ends[partition] for partition in partitions]
 
 
 def reading_life(recovery: Recovery, agent_id: str) -> Staged[tuple[Head, LifeEntry]]:
-    """:func:`noted_agent`."""
+    """Read an agent's head and the entry of its life, as :func:`noted_agent` does."""
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
-        if found := (yield from shared(_lives, recovery, partition, item=agent_id)):
-            return found
+        head_and_life = yield from shared(_read_lives, recovery, partition, item=agent_id)
+        if head_and_life is not None:
+            return head_and_life
         yield from apart()
     return noted_agent(recovery, agent_id)
 
 
-def _lives(
+def _read_lives(
     recovery: Recovery, partition: int, ids: Sequence[str]
 ) -> list[tuple[Head, LifeEntry] | None]:
     lives = agent_lives(recovery, partition, set(map(str.encode, ids)), missing_ok=True)
-    found = {entry.head.agent_id: (entry.head, life) for entry, life in lives}
-    return [found.get(agent_id) for agent_id in ids]
+    by_id = {entry.head.agent_id: (entry.head, life) for entry, life in lives}
+    return [by_id.get(agent_id) for agent_id in ids]
 
 
 def reading_deletion(
     recovery: Recovery, agent_id: str, *, erasing: bool = False
 ) -> Staged[Deletion | None]:
-    """:meth:`Deletions.last`."""
+    """Read an agent's last deletion, as :meth:`Deletions.last` does."""
     if (yield from in_wave()):
         partition = recovery.partition_of(agent_id)
-        with suppress(TerminalError):  # it may be another agent's, or due to an old index
-            found = yield from shared(recovery.deletions.of_many, partition, item=agent_id)
-            return last_among(found, erasing=erasing)
+        # The error may concern another agent of the batch, or be due to an old index.
+        with suppress(TerminalError):
+            deletions = yield from shared(recovery.deletions.of_many, partition, item=agent_id)
+            return last_among(deletions, erasing=erasing)
         yield from apart()
     return recovery.deletions.last(agent_id, erasing=erasing)
 
 
 def seeing_admitted(context: Context, agent_id: str, sent: PendingRecord | None) -> Staged[bool]:
-    """Whether the wave's read finds a record at the head of its agent. If not, the call is alone
-    from here on, and has to read the record back itself.
+    """Whether the batch's shared read finds ``sent`` at the head of its agent.
+
+    If it does not, the call leaves the batch, and has to read the record back itself.
     """
     if sent is not None and (yield from in_wave()):
         yield from awaiting_report(context, sent)
-        if (yield from reading_life(context.recovery, agent_id))[0].hash == sent.hash:
+        head, _ = yield from reading_life(context.recovery, agent_id)
+        if head.hash == sent.hash:
             return True
         yield from apart()
     return False
@@ -114,25 +127,30 @@ def asking_end(recovery: Recovery, agent_id: str) -> Staged[int | None]:
 
 
 def reading_version(recovery: Recovery, agent_id: str) -> Staged[int]:
-    """An agent's version at the end of the log; 0 if it does not exist, or perhaps not."""
+    """An agent's version at the end of the log.
+
+    0 if the agent does not exist, or exists only through a claim that may be undone.
+    """
     end = yield from asking_end(recovery, agent_id)
-    if end is not None and (head := glanced_head(recovery, agent_id, end)) is not None:
+    head = None if end is None else glanced_head(recovery, agent_id, end)
+    if head is not None:
         return head.version if head.exists and not may_be_undone(head) else 0
-    return (yield from shared(_versions, recovery, recovery.partition_of(agent_id), item=agent_id))
+    partition = recovery.partition_of(agent_id)
+    return (yield from shared(_read_versions, recovery, partition, item=agent_id))
 
 
-def _versions(recovery: Recovery, _partition: int, ids: Sequence[str]) -> list[int]:
-    heads = (each.head for each in agent_heads(recovery, ids))
-    found = {head.agent_id: head.version for head in heads if not may_be_undone(head)}
-    return [found.get(agent_id, 0) for agent_id in ids]
+def _read_versions(recovery: Recovery, _partition: int, ids: Sequence[str]) -> list[int]:
+    heads = (entry.head for entry in agent_heads(recovery, ids))
+    versions = {head.agent_id: head.version for head in heads if not may_be_undone(head)}
+    return [versions.get(agent_id, 0) for agent_id in ids]
 
 
-def _look_all(
+def _read_agents(
     recovery: Recovery, _partition: int, ids: Sequence[str]
 ) -> list[Recovered | Failed | None]:
-    """None for a repeated id, since callers change what they get."""
-    found = {r.agent_id: r for r in look_many(recovery, set(ids))}
-    return [found.pop(agent_id, None) for agent_id in ids]
+    """One result for each id. A repeated id gets None, since callers edit their results."""
+    by_id = {result.agent_id: result for result in look_many(recovery, set(ids))}
+    return [by_id.pop(agent_id, None) for agent_id in ids]
 
 
 def auditing(context: Context, record: AuditRecord) -> Staged[object]:
@@ -143,16 +161,18 @@ def auditing(context: Context, record: AuditRecord) -> Staged[object]:
 def _audit_all(
     publisher: Publisher, trips: RoundTrips, records: Sequence[AuditRecord]
 ) -> Sequence[object]:
-    left = list(records)
+    unreported = list(records)  # only its length matters: each report removes one entry
     for record in records:
-        publisher.audit(record, left.pop)
-    publisher.wait(lambda: not left, trips.patience_s(_AUDIT_S, trips=4))
+        publisher.audit(record, on_report=unreported.pop)
+    publisher.wait(lambda: not unreported, trips.patience_s(_AUDIT_S, trips=4))
     return records
 
 
 def awaiting_report(context: Context, sent: PendingRecord) -> Staged[None]:
-    """Wait with the wave for a record's acknowledgement. If that is late or fails, the call leaves
-    the wave, so that one partition does not hold up the others.
+    """Wait with the batch for a record's acknowledgement.
+
+    If that is late or fails, the call leaves the batch, so that one partition does not hold up the
+    others.
     """
     if (yield from in_wave()):
         trips = round_trips_of(context.config)
@@ -165,12 +185,12 @@ def awaiting_report(context: Context, sent: PendingRecord) -> Staged[None]:
 def _await_all(
     publisher: Publisher, trips: RoundTrips, sent: Sequence[PendingRecord]
 ) -> Sequence[object]:
-    left = list(sent)
+    unreported = list(sent)
 
     def are_reported() -> bool:
-        while left and left[-1].delivery is not Delivery.SENT:
-            left.pop()
-        return not left
+        while unreported and unreported[-1].delivery is not Delivery.SENT:
+            unreported.pop()
+        return not unreported
 
     publisher.wait(are_reported, trips.patience_s(_LATE_S, trips=4))
     return sent

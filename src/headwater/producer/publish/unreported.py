@@ -1,14 +1,16 @@
-"""Which caller learns the outcome of which record that was in doubt.
+"""Decides which caller learns the outcome of each record that was in doubt.
 
-Doubt is settled once, by the first caller that needs it settled. The outcomes wait here:
+The first caller that needs a doubt settled settles it for all. The outcomes then wait here:
 
-- A change that was waited for is its caller's. After ``InDoubt`` or an interruption, that caller's
-  ``flush()`` reports on it alone. Without a flush, that caller's next call reports its loss.
-- A dropped WEAK change is reported by the session's next call, and by its caller's ``flush()``.
-- Any other ``flush()``, and the release, report all that no caller waits for or has learned.
+- The outcome of a change that a caller waited for goes to that caller. After ``InDoubt`` or an
+  interruption, its ``flush()`` reports on that change alone. Without a flush, its next call reports
+  a loss.
+- A dropped WEAK change is reported by the session's next call, and by its own caller's ``flush()``.
+- Any other ``flush()``, and the release, report every outcome that no caller waits for and that no
+  caller has learned.
 
-``InDoubt`` is only ever about the record of the call that raises it. A program takes a ``flush()``
-that returns after it as proof that this call's change is stored.
+``InDoubt`` is only ever about the record of the call that raises it. A program relies on that: if
+its next ``flush()`` returns, it assumes that the call's change is stored.
 """
 
 from __future__ import annotations
@@ -26,17 +28,17 @@ from headwater.producer.publish.pending import PendingRecord, Receipt, Settled
 
 
 class Hazard(Flag):
-    """What its caller's next call could do to a record that turns out to be in the log."""
+    """The harm that a caller's next call could do if its record turns out to be in the log."""
 
     NONE = 0
     REPETITION = auto()
     """The caller got a retryable error for it, and so may be making the same change again."""
     OVERWRITE = auto()
-    """The session's state lacked it, and so may a copy that the caller passes to ``replace``."""
+    """The session's state lacked the change, so a copy passed to ``replace`` may lack it, too."""
 
 
 class OutcomeReport:
-    """Outcomes on their way to one caller. They count as reported only once it gets them."""
+    """Outcomes on their way to one caller. They count as reported only after :meth:`deliver`."""
 
     def __init__(self, caller: Caller, records: Iterable[PendingRecord]) -> None:
         self.records = sorted(dict.fromkeys(records), key=lambda pending: pending.version)
@@ -52,45 +54,48 @@ class OutcomeReport:
                 raise error
             return self.settled
         finally:
-            # Where a signal's exception takes the place of this error, the next call reports it.
+            # If a signal's exception replaces the error, the next call must report it again.
             if error is None or sys.exc_info()[1] is error:
                 self.receipt.delivered = True
 
 
 class UnreportedOutcomes:
-    """The records of a session whose callers do not know their outcome. A caller may add and
-    forget its own at any time; the rest needs the session's turn.
+    """The records of a session whose callers do not know their outcome.
+
+    A caller may add and forget its own records at any time. All else needs the session's mutex.
     """
 
     def __init__(self) -> None:
         self.by_caller: dict[Caller | None, dict[PendingRecord, Hazard]] = {}
-        self._any_weak = False
+        """Empty while there is nothing to report, which is all that most changes check."""
+        self._may_have_weak_loss = False
+        """Whether a dropped WEAK change may be unreported. That concerns every caller."""
         self._unsent: set[Caller | None] = set()
         """The callers whose last block was ended by another call's ``InDoubt``. Each is also in
         ``by_caller``, so that its next change removes it."""
         self._last_receipt: Receipt | None = None
-        """That of the last report to a change."""
+        """The receipt of the last report that :meth:`for_change` made."""
 
     def add(self, pending: PendingRecord, hazard: Hazard) -> None:
-        """``pending`` is in doubt."""
+        """Note that ``pending`` is in doubt. Its hazards add up."""
         own = self.by_caller.setdefault(pending.caller, {})
         own[pending] = own.get(pending, Hazard.NONE) | hazard
         if not pending.awaited:
-            self._any_weak = True
+            self._may_have_weak_loss = True
 
     def abandon(self, pending: PendingRecord, hazard: Hazard) -> None:
-        """The caller stops waiting for ``pending``, without its outcome."""
+        """Note that the caller has stopped waiting for ``pending`` without learning its outcome."""
         pending.abandoned = True
         self.add(pending, hazard)
 
     def allow_repetition(self, caller: Caller) -> None:
-        """The record in doubt was Headwater's own, which is harmless to write again."""
+        """Note that the caller's records in doubt are Headwater's own, and harmless to repeat."""
         own = self.by_caller.get(caller, {})
         for pending in tuple(own):
             own[pending] &= ~Hazard.REPETITION
 
     def note_unsent(self, caller: Caller) -> None:
-        """``caller`` gets an ``InDoubt`` from a block whose own change was never sent."""
+        """Note that ``caller`` gets ``InDoubt`` from a block whose own change was never sent."""
         self.by_caller.setdefault(caller, {})
         self._unsent.add(caller)
 
@@ -101,72 +106,87 @@ class UnreportedOutcomes:
         return is_unsent
 
     def discard(self, pending: PendingRecord) -> None:
-        """The caller of ``pending`` has learned that it counts."""
+        """Forget a record whose caller has learned that it counts."""
         own = self.by_caller.get(pending.caller, {})
         own.pop(pending, None)
         if not own:
             self.forget(pending.caller)
 
     def forget(self, caller: Caller | None) -> None:
-        """``caller`` knows the outcome of all its records."""
+        """Forget all records of a caller that knows their outcomes."""
         self._unsent.discard(caller)
         self.by_caller.pop(caller, None)
 
     def concerns(self, caller: Caller) -> bool:
         """Whether there may be something to report before ``caller`` makes a change."""
-        return self._any_weak or caller in self.by_caller
+        return self._may_have_weak_loss or caller in self.by_caller
 
     def undecided(self, caller: Caller) -> list[PendingRecord]:
         """The records that ``caller`` waited for, and whose outcome no caller has learned."""
-        return [p for p in self._own(caller) if p.awaited and not p.reported]
+        return [
+            record for record in self._records_of(caller) if record.awaited and not record.reported
+        ]
 
     def at_risk(self, caller: Caller, hazard: Hazard) -> list[PendingRecord]:
-        """The records of ``caller`` with that hazard that are in the log, unknown to any caller."""
-        own = self.by_caller.get(caller, {}).copy()
-        return [p for p in own if hazard in own[p] and p.settled and not p.reported]
+        """The caller's records with this hazard that are in the log, and not reported yet."""
+        hazards = self.by_caller.get(caller, {}).copy()
+        with_hazard = (record for record in hazards if hazard in hazards[record])
+        return [record for record in with_hazard if record.settled and not record.reported]
 
     def for_change(self, caller: Caller, *own: PendingRecord) -> OutcomeReport:
-        """What a change reports: its own record, and WEAK ones that were dropped."""
-        weak = [p for p in self._unreported() if p.dropped and not p.awaited]
-        self._any_weak = bool(weak)
+        """The report to a change: the records ``own``, and all WEAK changes that were dropped."""
+        weak = [
+            record for record in self._collect_unreported() if record.dropped and not record.awaited
+        ]
+        self._may_have_weak_loss = bool(weak)
         report = OutcomeReport(caller, [*weak, *own])
         self._last_receipt = report.receipt
         return report
 
     @contextmanager
     def kept_if_cancelled(self) -> Iterator[None]:
-        """With the turn: surrounds a task's wait for a thread. A cancellation takes the place of
-        that thread's error, so what the error has reported must be reported again.
+        """With the mutex: a block in which a task waits for a thread.
+
+        A cancellation of the task replaces that thread's error. The outcomes that the error has
+        reported must then be reported again.
         """
         before = self._last_receipt
         try:
             yield
         except asyncio.CancelledError:
-            if (receipt := self._last_receipt) is not None and receipt is not before:
+            receipt = self._last_receipt
+            if receipt is not None and receipt is not before:
                 receipt.delivered = False
-                self._any_weak = True
+                self._may_have_weak_loss = True
             raise
 
     def for_flush(self, caller: Caller, *, last: bool = False) -> OutcomeReport:
-        """What a flush reports; ``last``: that of the release."""
-        own = [p for p in self._own(caller) if not p.reported_to(caller)]
-        if any(p.awaited for p in own) and not last:
+        """The report to a flush. ``last`` is for the flush of a release, which reports for all."""
+        own = [record for record in self._records_of(caller) if not record.reported_to(caller)]
+        if any(record.awaited for record in own) and not last:
             return OutcomeReport(caller, own)
-        others = [p for p in self._unreported() if p.abandoned or not p.awaited]
+        others = [
+            record
+            for record in self._collect_unreported()
+            if record.abandoned or not record.awaited
+        ]
         return OutcomeReport(caller, [*own, *others])
 
-    def _own(self, caller: Caller | None) -> tuple[PendingRecord, ...]:
+    def _records_of(self, caller: Caller | None) -> tuple[PendingRecord, ...]:
         return tuple(self.by_caller.get(caller, ()))
 
-    def _unreported(self) -> list[PendingRecord]:
-        """Also forgets callers that have ended, unless they leave a loss to report."""
-        found: list[PendingRecord] = []
+    def _collect_unreported(self) -> list[PendingRecord]:
+        """The records whose outcome no caller has learned.
+
+        This also forgets the callers that have ended, unless they leave a loss to report.
+        """
+        records: list[PendingRecord] = []
         for caller in tuple(self.by_caller):
-            left = [p for p in self._own(caller) if not p.reported]
-            if _has_ended(caller) and all(p.settled for p in left):
+            unreported = [record for record in self._records_of(caller) if not record.reported]
+            if _has_ended(caller) and all(record.settled for record in unreported):
                 self.forget(caller)
-            found += left
-        return found
+            records += unreported
+        return records
 
 
 def _has_ended(caller: Caller | None) -> bool:

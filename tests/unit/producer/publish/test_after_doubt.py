@@ -134,7 +134,7 @@ def test_a_weak_change_that_failed_but_is_stored_stops_no_other(process):
     process.context.publisher.close(0)
     with unanswered(process, lost=False):
         append(session, "weak", level=WEAK)
-    session._flight.queue[0](KafkaError(KafkaError._MSG_TIMED_OUT), None)
+    session._in_flight.queue[0](KafkaError(KafkaError._MSG_TIMED_OUT), None)
     add(session, "next")
     assert logged(process) == ["weak", "next"]
 

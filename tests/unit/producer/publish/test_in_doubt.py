@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from headwater.log.chain import hash_after_claim
 from headwater.producer.ownership.claim import ClaimAttempt
-from headwater.producer.publish.in_doubt import count_applied, settled
+from headwater.producer.publish.in_doubt import count_applied, mark_outcomes
 from headwater.producer.publish.pending import PendingRecord, Settled
 
 
@@ -18,9 +18,9 @@ def pending(number: int, version: int, checkpoint_id: str | None = None) -> Pend
 def test_a_checkpoint_is_told_from_the_change_whose_version_it_marks() -> None:
     """Both have the same version; each is applied or dropped by itself."""
     left = [pending(1, 5), pending(2, 5, "manual-5"), pending(3, 6), pending(4, 6, "manual-6")]
-    assert settled(left, 4) == Settled(applied=(5, 6))
+    assert mark_outcomes(left, 4) == Settled(applied=(5, 6))
     assert not any(each.dropped for each in left)
-    assert settled(left, 1) == Settled(
+    assert mark_outcomes(left, 1) == Settled(
         applied=(5,), dropped=(6,), dropped_checkpoints=("manual-5", "manual-6")
     )
     assert [each.dropped for each in left] == [False, True, True, True]
