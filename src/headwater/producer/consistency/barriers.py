@@ -140,7 +140,6 @@ class Barriers:
         barrier = Barrier(suspended_clock())
         # It is noted before it is sent. So if a caller did not see it when its call began, the
         # barrier was sent after that, and can serve the call.
-
         self._sent[partition] = (barrier, *self._acknowledged(partition)[:_REMEMBERED])
         try:
             self._context.publisher.send(partition, READERS.encode(), value, barrier, block=False)

@@ -109,7 +109,6 @@ def dropped_error(agent_id: str, version: int, lost: Settled) -> ChangesDropped:
     """The error for changes that are not in the log; the state is as of ``version``."""
     versions = lost.dropped
     what = []
-
     if versions:
         what.append(f"{len(versions)} change(s), version {versions[0]} and on")
     if lost.dropped_checkpoints:

@@ -40,7 +40,6 @@ def as_current(session: object) -> Iterator[None]:
     # Ended sessions are dropped, or a chain of tasks that each begin in a block would keep all.
     still_open = [enclosing for enclosing in outer if not enclosing.ended]
     _enclosing.set((session, *still_open))
-
     try:
         attempt.begin()
         yield

@@ -205,11 +205,11 @@ def _unreachable(parts: _Parts) -> set[int]:
     once more after the program has dropped it. So this counts references, as Python's own collector
     does.
     """
-    children: dict[int, list[int]] = {}
-    links: Counter[int] = Counter()
-    for key, part in parts.items():
-        children[key] = [child for child in map(id, part.contents) if child in parts]
-        links.update(children[key])
+    children = {
+        key: [child for child in map(id, part.contents) if child in parts]
+        for key, part in parts.items()
+    }
+    links = Counter(child for child_ids in children.values() for child in child_ids)
     # Each link is two references: one from the parent, and one from its copy in `contents`. Any
     # further reference is the program's.
     held = [key for key in parts if parts[key].references() > 2 * links[key]]

@@ -689,12 +689,15 @@ class Session(AbstractSession):
     def _end_transaction(self, pending: PendingRecord, committed: bool) -> None:
         """Apply the outcome of a transaction's record, unless a flush, say, has settled it."""
         if pending in self._in_flight.queue:
-            transaction = None if self._transaction is None else self._transaction()
-            has_mutex = transaction is not None and self._mutex.is_held_by(transaction)
-            with contextlib.nullcontext() if has_mutex else self._mutex():
+            with contextlib.nullcontext() if self._is_held_by_transaction() else self._mutex():
                 self._take_outcome(pending, committed)
         # The caller learns the outcome from the transaction, so no flush has to report it.
         OutcomeReport(current_caller(), [pending]).deliver(None)
+
+    def _is_held_by_transaction(self) -> bool:
+        """Whether the transaction that joined last still has the mutex."""
+        transaction = None if self._transaction is None else self._transaction()
+        return transaction is not None and self._mutex.is_held_by(transaction)
 
     def _take_outcome(self, pending: PendingRecord, committed: bool) -> None:
         """With the mutex: advance past a committed record, or forget an aborted one."""

@@ -353,8 +353,8 @@ class UnclaimedSession(AbstractSession):
         is_deletion = change.kind == "DELETE"
         if is_deletion or self._inbox.is_void:
             self._inbox.begin_at(offset + 1, is_void=is_deletion)
-        is_own = self._sent is not None and change.digest == self._sent.hash
-        if is_own and self._is_draft_open:  # the draft has changed the document already
+        if self._is_draft_open and self._sent is not None and change.digest == self._sent.hash:
+            # This is the record of the open draft, which has changed the document already.
             self._agent.head = advance(self._agent.head, change)
             self._close_draft()
             return

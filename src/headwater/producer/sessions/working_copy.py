@@ -157,7 +157,7 @@ class WorkingCopy:
         self._edition = 0
         """Rises with each draft, rollback and new document, so that readers notice them."""
         self._is_folding = False
-        """Whether another writer's record is being applied, which leaves no undo log."""
+        """Whether a record from the log is being applied, which leaves no undo log."""
         self._parts_before_draft: dict[tuple[int, int, Rewind], tuple[Any, Any]] = {}
         """The cache of :meth:`_hide_draft`. Beside each copy it keeps the original part, whose id
         is in the key and must not be reused."""
@@ -264,7 +264,6 @@ class WorkingCopy:
             self._watch.begin_change()
         self._edition += 1
         self._is_draft_open, self._has_collected_garbage = True, False
-
         return view
 
     def _seal(self) -> bytes | None:
@@ -387,9 +386,8 @@ class WorkingCopy:
         if follows_calls:
             self._note_calls_followed(tool_contexts)
         next_entry = runtime_of(self._document).get(NEXT)
-        # The entry is dated later in the same change, so one without a date is new.
-        is_end_of_step = next_entry is not None and "at" not in next_entry
-        if self._effects is not None and is_end_of_step:
+        # A new entry ends the step. It has no date yet, since `seal_next` comes after this.
+        if self._effects is not None and next_entry is not None and "at" not in next_entry:
             self._effects.attempt.write_end(LedgerEntries(tool_contexts))
             self._ends_step = True
 
