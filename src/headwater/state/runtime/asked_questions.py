@@ -1,8 +1,11 @@
-"""The names under which an agent has asked. A name answers only the first question of that name,
-since a late or repeated answer cannot say which question its sender has seen.
+"""The names of the questions that an agent has asked.
 
-The runtime entry `ASKED` maps a name's digest to the id of its only question, or to `_SEVERAL`. So
-it outlasts turns, runs and restores. A copy of the state under another id inherits it.
+An answer that is addressed by name applies only to the first question of that name, since a late or
+repeated answer does not say which question its sender saw.
+
+The runtime entry `ASKED` maps a name's digest to the id of its only question, or to `_SEVERAL`.
+Like all runtime entries, it outlasts turns, runs and restores. Unlike the others, it is inherited
+by a copy of the state under another id.
 """
 
 from __future__ import annotations
@@ -17,26 +20,29 @@ from headwater.state.runtime.entries import RUNTIME, RuntimeDraft, runtime_of
 
 ASKED = "asked"
 MOST_NAMES = 1000
-"""No name is ever removed. Once there are so many, a further name answers no question."""
+"""No name is ever removed. Once the entry is full, a new name answers no question."""
 NEEDS_ID = (
     "a name, or the lack of one, answers only an agent's first question of that name; read the "
     'open question in data["interrupts"], and answer with topic=question["id"]'
 )
 _SEVERAL = ""
+"""Replaces the id of a name that was used for several questions. It matches no question."""
 
 
 class AskedNames:
-    """A copy of an agent's entry."""
+    """A working copy of an agent's `ASKED` entry."""
 
     def __init__(self, document: Document) -> None:
         self._ids: dict[str, str] = dict(runtime_of(document).get(ASKED, {}))
-        self._changed: dict[str, str] = {}
+        self._unwritten: dict[str, str] = {}
+        """The items of `_ids` that have changed since the last :meth:`write`."""
 
     def answers(self, name: str, question_id: str) -> bool:
-        """Whether a message with this name answers an open question of that name."""
-        if (first := self._ids.get(_digest(name))) is None:
+        """Whether a message with this name answers the open question ``question_id``."""
+        first_id = self._ids.get(_digest(name))
+        if first_id is None:
             return len(self._ids) < MOST_NAMES
-        return first == question_id
+        return first_id == question_id
 
     def add(self, name: str, question_id: str) -> bool:
         """Note an open question. Returns whether there is anything to :meth:`write`."""
@@ -44,22 +50,25 @@ class AskedNames:
         if key in self._ids or len(self._ids) < MOST_NAMES:
             entry = question_id if self.answers(name, question_id) else _SEVERAL
             if entry != self._ids.get(key):
-                self._ids[key] = self._changed[key] = entry
-        return bool(self._changed)
+                self._ids[key] = self._unwritten[key] = entry
+        return bool(self._unwritten)
 
     def write(self, draft: RuntimeDraft) -> None:
-        """Put the additions into a change."""
-        changed, self._changed = self._changed, {}
-        for key, entry in changed.items():
+        """Put the changed names into a draft."""
+        unwritten, self._unwritten = self._unwritten, {}
+        for key, entry in unwritten.items():
             put_entry(draft, ASKED, key, entry)
 
 
 def inherit_asked(document: Document, given: Mapping[str, Any]) -> None:
-    """For a new state that came with the runtime entries ``given``."""
+    """Copy `ASKED` from ``given``, the runtime entries that a replacing state came with, unless the
+    agent has its own.
+    """
     if ASKED in given:
-        document["tool_contexts"].setdefault(RUNTIME, {}).setdefault(ASKED, dict(given[ASKED]))
+        runtime = document["tool_contexts"].setdefault(RUNTIME, {})
+        runtime.setdefault(ASKED, dict(given[ASKED]))
 
 
 def _digest(name: str) -> str:
-    """Two names with one digest count as one name, which is safe."""
+    """A name's key. A collision is safe: the two names then count as one repeated name."""
     return sha256(name.encode(errors="surrogatepass")).hexdigest()[:12]

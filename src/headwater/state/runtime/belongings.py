@@ -3,12 +3,13 @@
 ========== ===========================================================================
 inbox      its id follows from the agent's; it is deleted after the agent
 children   the runtime entry ``children``
-attached   the runtime entry ``attached``: by id, whether only an erasure reaches it
+attached   the runtime entry ``attached``: by id, whether only an erasure deletes it
 ========== ===========================================================================
 
 A restore keeps these entries, and a fork gets only copies of its origin's conversations. Format 3
 attaches nothing, so its threads and pages are found by the layout of
-`headwater.ext.graph_threads.store`, which services cannot import.
+`headwater.ext.graph_threads.store`. Services cannot import that module, so this one repeats
+the layout.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ THREAD_PREFIX, PAGE_PREFIX, LAYOUT_KEY = "langgraph/", "langgraph-page/", "langg
 
 
 class Relation(Enum):
-    """Why an id is listed."""
+    """How an id is related to its owner."""
 
     CHILD = "child"
     ATTACHED = "attached"
@@ -56,7 +57,9 @@ class Belonging(NamedTuple):
     owner: str
 
     def includes(self, document: Document) -> bool:
-        """Whether the agent with this id and state does. An id may be another agent's."""
+        """Whether the agent with this id, whose state is ``document``, really belongs to the owner.
+        An unrelated agent may have the id.
+        """
         if self.relation is Relation.CHILD:
             return parent_of(document) == self.owner
         if self.relation is Relation.THREAD:
@@ -65,50 +68,63 @@ class Belonging(NamedTuple):
 
 
 def belongings_of(agent_id: str, document: Document, *, kept: bool = False) -> Iterator[Belonging]:
-    """What is deleted with an agent; with ``kept``, also what only an erasure reaches. Children
-    come first, since they may use the rest.
+    """The ids that are deleted with an agent. ``kept`` adds the ids that only an erasure deletes.
+
+    Children come first, since they may use the rest.
     """
     attached = attached_to(agent_id, document)
-    found = dict.fromkeys(children_of(document), Relation.CHILD)
-    found |= {name: Relation.ATTACHED for name, keep in attached.items() if kept or not keep}
-    if kept and not agent_id.startswith((THREAD_PREFIX, PAGE_PREFIX)):
-        found.setdefault(prefixed_id(THREAD_PREFIX, agent_id), Relation.THREAD)
-    return (Belonging(name, how, agent_id) for name, how in found.items() if name != agent_id)
+    relations = dict.fromkeys(children_of(document), Relation.CHILD)
+    relations |= {name: Relation.ATTACHED for name, keep in attached.items() if kept or not keep}
+    is_thread_or_page = agent_id.startswith((THREAD_PREFIX, PAGE_PREFIX))
+    if kept and not is_thread_or_page:
+        relations.setdefault(prefixed_id(THREAD_PREFIX, agent_id), Relation.THREAD)
+    return (
+        Belonging(name, relation, agent_id)
+        for name, relation in relations.items()
+        if name != agent_id
+    )
 
 
 def has_relatives(agent_id: str, document: Document) -> bool:
-    """Whether the agent's deletion can take several steps. Only its life entry then tells that
-    this has begun, so senders need not read the entry of any other agent.
+    """Whether deleting the agent can take several writes.
+
+    Only its life entry shows that such a deletion has begun. So senders must read that entry for an
+    agent with relatives, and need not for any other.
     """
     return bool(children_of(document) or parent_of(document) or attached_to(agent_id, document))
 
 
 def attached_to(agent_id: str, document: Document) -> dict[str, bool]:
-    """By id, whether only an erasure reaches it."""
+    """The ids that are attached to an agent. True marks an id that only an erasure deletes."""
     declared: dict[str, bool] = runtime_of(document).get(ATTACHED, {})
     return dict.fromkeys(_pages_in_layout(agent_id, document), False) | declared
 
 
 def _is_thread(agent_id: str, document: Document) -> bool:
-    """False for an older release's fork of a thread, whose data name the original's pages."""
+    """Whether the state is a LangGraph thread under its own id. That excludes an older release's
+    fork of a thread, whose data name the original's pages.
+    """
     data = document["data"]
-    return LAYOUT_KEY in data and prefixed_id(THREAD_PREFIX, str(data.get("thread_id"))) == agent_id
+    if LAYOUT_KEY not in data:
+        return False
+    return prefixed_id(THREAD_PREFIX, str(data.get("thread_id"))) == agent_id
 
 
 def _pages_in_layout(agent_id: str, document: Document) -> list[str]:
+    """The ids of the pages that a thread's data name; empty for any other state."""
+    if not _is_thread(agent_id, document):
+        return []
     data = document["data"]
-    if _is_thread(agent_id, document):
-        with suppress(LookupError, TypeError, msgspec.DecodeError):  # not written by a saver
-            names = [
-                *(page[0] for page in msgspec.msgpack.decode(shallow(data["pages"]))),
-                *data["loose"],
-            ]
-            return [name for name in names if str(name).startswith(PAGE_PREFIX)]
+    with suppress(LookupError, TypeError, msgspec.DecodeError):  # not written by a saver
+        pages = msgspec.msgpack.decode(shallow(data["pages"]))
+        names = [page[0] for page in pages]  # each page's entry begins with its id
+        names.extend(data["loose"])
+        return [name for name in names if str(name).startswith(PAGE_PREFIX)]
     return []
 
 
 def thread_labels(agent_id: str, document: Document) -> dict[str, str]:
-    """The labels that a saver takes a thread to have, and so does not set again."""
+    """The labels that a thread's data list. A saver assumes that they are set, and skips them."""
     return dict(document["data"].get("labels", ())) if _is_thread(agent_id, document) else {}
 
 
@@ -122,13 +138,17 @@ def keep_belongings(agent_id: str, document: Document, present: Document) -> Non
 
 
 def note_restored_run(agent_id: str, document: Document, present: Document) -> None:
-    """Tell a hosted graph that it was restored to a point between two runs."""
-    if prefixed_id(THREAD_PREFIX, agent_id) in attached_to(agent_id, present):
-        entries, data = document["tool_contexts"][RUNTIME], document["data"]
-        if document["status"] not in ("interrupted", "idle") or "run_id" not in data:
-            entries.pop(RESTORED_RUN, None)
-        elif data != present["data"]:
-            entries[RESTORED_RUN] = [data["run_id"], document["step"]]
+    """Set `RESTORED_RUN` if a hosted graph is restored to a point between two runs."""
+    has_thread = prefixed_id(THREAD_PREFIX, agent_id) in attached_to(agent_id, present)
+    if not has_thread:
+        return
+    entries = document["tool_contexts"][RUNTIME]
+    data = document["data"]
+    is_between_runs = document["status"] in ("interrupted", "idle") and "run_id" in data
+    if not is_between_runs:
+        entries.pop(RESTORED_RUN, None)
+    elif data != present["data"]:
+        entries[RESTORED_RUN] = [data["run_id"], document["step"]]
 
 
 def attach(draft: RuntimeDraft, agent_id: IdLike, keep: bool) -> None:

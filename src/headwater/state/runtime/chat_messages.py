@@ -1,5 +1,7 @@
-"""A chat's messages: those of an unfinished turn, and the tool calls and results in SDKs' messages,
-which may be objects, stored values or tagged JSON. Pure.
+"""Reading a chat's messages: the ones of an unfinished turn, and their tool calls and results.
+
+The functions accept the messages of several SDKs, as objects, stored values or tagged JSON. They do
+no I/O.
 """
 
 from typing import Any
@@ -10,49 +12,68 @@ from headwater.state.values.codec import unpack
 from headwater.state.values.previews import opened
 
 CALLS = "tool_use", "function_call", "tool-call"
+"""The types that the SDKs give a tool call."""
 RESULTS = "tool", "tool_result", "function_call_output", "tool-return"
+"""The roles and types that they give a tool's result."""
 
 
 def turn_messages(document: Document) -> list[Any]:
-    """What a function's turn has added to ``ctx.messages``, in stored forms. They follow the
-    state's messages. None stands for one that was too large, or has a type that cannot be stored.
+    """The messages that a function's turn has added to ``ctx.messages``, in their stored forms.
+
+    They follow the state's messages. None stands for a message that was too large, or has a type
+    that cannot be stored.
     """
-    return list(map(unpack, journal_of(document).get(NOTES, {}).get(APPENDED, ())))
+    notes = journal_of(document).get(NOTES, {})
+    return [unpack(packed) for packed in notes.get(APPENDED, ())]
 
 
 def field_of(value: Any, *names: str) -> Any:
-    """The first of these fields that is set. An empty one counts last."""
-    if (is_map := isinstance(value := opened(value), dict)) and "$object" in value:
+    """The first of these fields that is not empty, in a map or an object. If all are empty, the
+    first that is not None.
+    """
+    value = opened(value)
+    is_map = isinstance(value, dict)
+    if is_map and "$object" in value:  # an object as tagged JSON
         return field_of(value.get("fields"), *names)
-    empty = None
+    first_empty = None
     for name in names:
-        if found := value.get(name) if is_map else getattr(value, name, None):
-            return opened(found)
-        if empty is None:
-            empty = found
-    return empty
+        field = value.get(name) if is_map else getattr(value, name, None)
+        if field:
+            return opened(field)
+        if first_empty is None:
+            first_empty = field
+    return first_empty
 
 
-def kind_of(value: Any) -> str:
+def type_of(value: Any) -> str:
     """A message's role, or a block's type."""
-    kind = field_of(value, "role", "part_kind", "type", "kind")
-    return kind if type(kind) is str else str(field_of(kind, "value") or kind)  # of an enum
+    name = field_of(value, "role", "part_kind", "type", "kind")
+    if type(name) is str:
+        return name
+    return str(field_of(name, "value") or name)  # an enum stands for its value
 
 
 def listed(value: Any) -> list[Any]:
-    """The items of a field that holds none, one or several."""
-    return list(value) if isinstance(value, list | tuple) else [] if value is None else [value]
+    """The items of a field that holds None, one item, or a list of items."""
+    if isinstance(value, list | tuple):
+        return list(value)
+    return [] if value is None else [value]
 
 
-def blocks_in(message: Any, kinds: tuple[str, ...] = ()) -> list[Any]:
-    """Its content, or only that of some kinds. A call or a result may be a message itself."""
-    is_block = kind_of(message) in CALLS + RESULTS
+def blocks_in(message: Any, types: tuple[str, ...] = ()) -> list[Any]:
+    """The blocks of a message's content, or only the blocks of some ``types``.
+
+    In some SDKs, a tool call or result is a message of its own. That message is its only block.
+    """
+    is_block = type_of(message) in CALLS + RESULTS
     blocks = listed(message if is_block else field_of(message, "content", "parts"))
-    return [each for each in blocks if not kinds or kind_of(each) in kinds]
+    if not types:
+        return blocks
+    return [block for block in blocks if type_of(block) in types]
 
 
 def calls_in(message: Any) -> list[Any]:
-    """Its tool calls. LangChain may repeat them in the content."""
+    """A message's tool calls. LangChain may repeat its ``tool_calls`` in the content."""
     return listed(field_of(message, "tool_calls")) or blocks_in(message, CALLS)
 
 
@@ -62,7 +83,7 @@ def call_id(block: Any) -> str:
 
 
 def name_and_arguments(block: Any) -> tuple[str, Any]:
-    """Of a tool call. The arguments may be JSON text."""
+    """The name and the arguments of a tool call. The arguments may be JSON text."""
     call = field_of(block, "function", "custom") or block
     arguments = field_of(call, "arguments", "args", "input", "action", "queries", "code")
     return str(field_of(call, "name", "tool_name", "type") or ""), arguments or {}

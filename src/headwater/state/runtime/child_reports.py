@@ -1,4 +1,4 @@
-"""Which reports of its children a state has taken, so that a restore can owe them again.
+"""The reports that a parent has taken from its children, so that a restore can have them resent.
 
 ========== ===========================================================================
 awaited    for each child whose report was not taken, its round: 0 after the spawn, -n
@@ -6,12 +6,12 @@ awaited    for each child whose report was not taken, its round: 0 after the spa
 failed     the children whose last report was taken, and had an error
 retries    how often each child was spawned again with ``retry=True``
 retry      of a child: the number of its last retry
-topics     the topic of each child that reports to another one than ``children``
+topics     the topic of each child that does not report to ``children``
 former     of a restored child: the outcome that it had reported
 ========== ===========================================================================
 
-Each round has a message key of its own, so the inbox takes one report of it from any number of
-senders. Format 3 keeps none of these entries; then the keys in the inbox tell what was taken.
+Each round has its own message key, so the inbox accepts one report per round, however many
+processes send it. Format 3 has none of these entries; the inbox's keys then show what was taken.
 """
 
 from __future__ import annotations
@@ -29,29 +29,30 @@ USUAL_TOPIC = "children"
 
 
 def round_of(parent: Document, child: str) -> int:
-    """0 unless the report is that of a retry, or a restore owes it."""
-    found: int = runtime_of(parent).get(AWAITED, {}).get(child, 0)
-    return found
+    """The round of the child's awaited report: 0 unless it follows a retry or a restore."""
+    round_: int = runtime_of(parent).get(AWAITED, {}).get(child, 0)
+    return round_
 
 
 def owed_reports(parent: Document) -> dict[str, int]:
-    """The round of each report that a restore owes, until it is taken."""
-    return {child: n for child, n in runtime_of(parent).get(AWAITED, {}).items() if n > 0}
+    """By child, the round of each report that is owed after a restore, and not yet taken."""
+    awaited = runtime_of(parent).get(AWAITED, {})
+    return {child: round_ for child, round_ in awaited.items() if round_ > 0}
 
 
 def own_round(child: Document) -> int:
-    """The round in which a child reports by itself."""
+    """The round of the report that a child sends when it finishes: 0, or -n after its nth retry."""
     return -int(runtime_of(child).get(RETRY, 0))
 
 
 def may_retry(parent: Document, child: str) -> bool:
-    """Whether the parent has taken an error of this child, and awaits nothing else of it."""
+    """Whether the child's last report was an error, and the parent awaits no further report."""
     runtime = runtime_of(parent)
     return child in runtime.get(FAILED_CHILDREN, ()) and child not in runtime.get(AWAITED, ())
 
 
 def await_report(draft: RuntimeDraft, child: str, topic: str, *, is_retry: bool = False) -> None:
-    """Note a spawn."""
+    """Record that a child was spawned or retried, and that its report is awaited on ``topic``."""
     runtime = runtime_of(draft.document)
     retry = runtime.get(RETRIES, {}).get(child, 0) + 1 if is_retry else 0
     if topic != USUAL_TOPIC or child in runtime.get(TOPICS, ()):
@@ -61,17 +62,21 @@ def await_report(draft: RuntimeDraft, child: str, topic: str, *, is_retry: bool 
     put_entry(draft, AWAITED, child, -retry)
 
 
-def put_entry(draft: RuntimeDraft, name: str, child: str, value: object) -> None:
-    """Set a child's value in the entry ``name``."""
+def put_entry(draft: RuntimeDraft, name: str, key: str, value: object) -> None:
+    """Set one item of the runtime entry ``name``, which is a map. A missing entry is created."""
     if name not in runtime_of(draft.document):
         set_runtime(draft, name, {})
-    draft.tool_contexts[RUNTIME][name][child] = value
+    draft.tool_contexts[RUNTIME][name][key] = value
 
 
 def note_reports(draft: RuntimeDraft, taken: Iterable[tuple[str, str | None, Any]]) -> None:
-    """Note the reports among messages that were taken, given by sender, key and payload."""
-    reports = {who: said for who, key, said in taken if key and key.startswith(report_key(who))}
-    cross_off(draft, reports)
+    """Record the children's reports among ``taken`` messages, given as sender, key and payload."""
+    reports = {
+        sender: payload
+        for sender, key, payload in taken
+        if key and key.startswith(report_key(sender))
+    }
+    cross_off(draft, reports)  # a child that has reported has certainly started
     for child, payload in reports.items():
         if isinstance(payload, dict) and payload.get("error") is not None:
             put_entry(draft, FAILED_CHILDREN, child, True)

@@ -1,14 +1,15 @@
 """Headwater's own data about an agent, such as which messages it took: a map in ``tool_contexts``.
 
-It belongs to the agent, not to a version of its state. A restore, a replacement and a repair keep
-it; a copy of the state under another id does not get it. `headwater.state.runtime.kept_calls` then
-adjusts the entries about calls.
+These *runtime entries* belong to the agent, not to a version of its state. A restore, a replacement
+and a repair keep them; a copy of the state under another id does not get them.
+`headwater.state.runtime.kept_calls` then adjusts the entries about calls.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Protocol
 
 from headwater.errors import PathItem
@@ -19,18 +20,18 @@ from headwater.state.values.conversion import Stored
 
 RUNTIME = "headwater.runtime"
 NEXT = "next"
-"""What the agent does after its step. A restore takes this entry from the past, and the next."""
+"""What the agent does after its step. A restore rewinds this entry, and `FAILING`."""
 FAILING = "failing"
 """Why the agent has failed, until its ``on_failure`` has ended."""
 UNDOES = "undoes"
-"""True once a node has had the agent whose class has ``on_failure``."""
+"""True once a node has hosted the agent with a class that has ``on_failure``."""
 CANCELLED = "cancelled"
-"""With this entry, a restore keeps `NEXT`, too."""
+"""The reason of the agent's cancellation. With this entry, a restore rewinds no entry."""
 DEFERRED = "deferred"
 """The messages that are answered later."""
 
 OWN_PREFIX = "headwater."
-"""Begins the keys of Headwater's own entries in ``tool_contexts`` and ``metadata``."""
+"""The prefix of the keys of Headwater's own entries in ``tool_contexts`` and ``metadata``."""
 
 _FIELD = "tool_contexts"
 
@@ -40,14 +41,17 @@ class RuntimeDraft(Protocol):
 
     document: Document
     runtime: dict[str, Any] | None
+    """The map of the entries as Headwater last set it. If the document has another object there,
+    the program has replaced the map.
+    """
 
     @property
     def tool_contexts(self) -> Any:
-        """That field as the document has it, to be changed."""
+        """A view of the document's ``tool_contexts`` that records changes."""
 
 
 def is_reserved(place: Sequence[PathItem]) -> bool:
-    """Whether a place is within Headwater's own entries, whose code reads the document directly."""
+    """Whether a path leads into Headwater's own entries, which are read without a view."""
     has_reserved_keys = place[0] in (_FIELD, "metadata")
     return has_reserved_keys and len(place) > 1 and str(place[1]).startswith(OWN_PREFIX)
 
@@ -71,7 +75,7 @@ def set_runtime(draft: RuntimeDraft, name: str, value: Any) -> None:
 
 
 def reinstate_runtime(draft: RuntimeDraft) -> None:
-    """Undo it if the program has replaced or removed the map as a whole in this draft."""
+    """Put the map back if the program has replaced or removed it as a whole in this draft."""
     if draft.document[_FIELD].get(RUNTIME) is draft.runtime:
         return
     if draft.runtime is None:
@@ -90,10 +94,11 @@ def keep_runtime(document: Document, current: Document) -> None:
 
 
 def restore_runtime(document: Document, current: Document) -> None:
-    """`keep_runtime` for a state of the agent's past."""
+    """Give a restored document the entries of ``current``, but its own `NEXT` and `FAILING`."""
     past = runtime_of(document)
     keep_runtime(document, current)
-    if (entries := document[_FIELD].get(RUNTIME)) is None or CANCELLED in entries:
+    entries = document[_FIELD].get(RUNTIME)
+    if entries is None or CANCELLED in entries:
         return
     for name in (NEXT, FAILING):
         if name in past:
@@ -103,9 +108,12 @@ def restore_runtime(document: Document, current: Document) -> None:
 
 
 def replay_runtime(document: Document, patches: Iterable[Sequence[Op]]) -> None:
-    """Apply the changes of the entries alone, of patches that may not apply to this document."""
-    for op in (op for patch in patches for op in patch):
-        if list(op[1][:2]) == [_FIELD, RUNTIME]:
+    """For a repair: apply only the operations on runtime entries. The patches as a whole need not
+    apply to this document.
+    """
+    for op in chain.from_iterable(patches):
+        path = op[1]
+        if list(path[:2]) == [_FIELD, RUNTIME]:
             document[_FIELD].setdefault(RUNTIME, {})
-            with suppress(PatchError):  # it changes an entry that was lost before
+            with suppress(PatchError):  # the operation changes an entry that was lost before
                 apply_patch(document, [op])

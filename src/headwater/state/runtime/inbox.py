@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import sha256
-from itertools import islice, takewhile
+from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 from headwater.errors import ChangeRejected, ConfigError, TooLarge, describe
@@ -45,21 +45,22 @@ CURSOR = "inbox"
 
 
 class StoredMessage(NamedTuple):
-    """A message as an inbox holds it: ``payload`` is packed, ``sent_at`` in ms since 1970.
-    ``redelivered_at`` is the number of its failed attempts at its last redelivery. ``trace`` is the
-    sender's W3C ``traceparent``. ``rerun_id`` is the id under which its last redelivery asks for a
-    run: one that a new message would have got.
-    """
+    """A message as an inbox holds it."""
 
     id: int
     topic: str
     payload: bytes
+    """The packed payload."""
     key: str | None
     sender: str
     sent_at: int
+    """In ms since 1970."""
     redelivered_at: int = 0
+    """Not a time: the number of its failed attempts when it was last redelivered."""
     trace: str = ""
+    """The sender's W3C ``traceparent``."""
     rerun_id: int = 0
+    """The id under which its last redelivery asks for a run, drawn like a new message's id."""
 
 
 class WakeRequest(NamedTuple):
@@ -96,31 +97,36 @@ class Message:
 
 @dataclass(slots=True)
 class InboxCursor:
-    """Every message up to the id ``last`` was taken, except those in ``passed``.
+    """The record of which messages an agent has taken.
 
-    It holds only ids of unread messages, so the limit of the inbox bounds its size. Programs
-    see each id plus ``shift``.
+    Its collections hold only ids of unread messages, so the limit of the inbox bounds its size.
     """
 
     last: int
+    """Every message up to this id was taken, except for the ``passed`` ones."""
     passed: set[int]
+    """The unread messages below ``last``."""
     attempts: dict[int, int]
+    """By id, the number of changes that took a message and failed."""
     aside: set[int]
+    """The messages that were set aside. Each has an entry in ``attempts``."""
     shift: int = 0
+    """Programs see each id plus this; see `headwater.state.runtime.kept_calls`."""
 
     @classmethod
     def of(cls, runtime: Mapping[str, Any] | None) -> InboxCursor:
         """The cursor among an agent's runtime entries."""
-        last, passed, attempts, aside = (runtime or {}).get(CURSOR) or (0, (), (), ())
-        return cls(last, set(passed), dict(attempts), set(aside), (runtime or {}).get(SHIFT, 0))
+        runtime = runtime or {}
+        last, passed, attempts, aside = runtime.get(CURSOR) or (0, (), (), ())
+        return cls(last, set(passed), dict(attempts), set(aside), runtime.get(SHIFT, 0))
 
     def store(self, draft: RuntimeDraft) -> None:
-        """Write it as one value, which a repair can apply although earlier changes are lost."""
+        """Write the cursor as one value, so that a repair can apply it after lost changes."""
         set_runtime(draft, CURSOR, self.stored())
 
     def stored(self) -> list[Any]:
-        """The runtime entry."""
-        attempts = sorted(map(list, self.attempts.items()))
+        """The cursor as its runtime entry."""
+        attempts = sorted([list(item) for item in self.attempts.items()])
         return [self.last, sorted(self.passed), attempts, sorted(self.aside)]
 
     def is_unread(self, message_id: int) -> bool:
@@ -128,25 +134,27 @@ class InboxCursor:
         return message_id > self.last or message_id in self.passed
 
     def is_aside(self, message: StoredMessage) -> bool:
-        """Whether the message is set aside. A redelivery lifts that until it fails once more."""
+        """Whether the message is set aside. After a redelivery it is not, until it fails again."""
         return message.id in self.aside and message.redelivered_at < self.attempts[message.id]
 
     def select(
         self, messages: Iterable[StoredMessage], topics: Collection[str], *, aside: bool = False
     ) -> Iterator[StoredMessage]:
-        """The unread messages of some topics (none: of all) that are set aside, or are not. Stops
-        are included only if their topic is named.
+        """The unread messages of some topics. No topics, or ``"*"``, selects all topics but the
+        stops'.
+
+        With ``aside``, it yields only the messages that are set aside, and otherwise only the rest.
         """
         wants_all = not topics or "*" in topics
         for message in messages:
-            wanted = message.topic in topics or (wants_all and message.topic != STOP_TOPIC)
-            if wanted and self.is_unread(message.id) and self.is_aside(message) == aside:
+            is_wanted = message.topic in topics or (wants_all and message.topic != STOP_TOPIC)
+            if is_wanted and self.is_unread(message.id) and self.is_aside(message) == aside:
                 yield message
 
     def advance(self, messages: Iterable[StoredMessage], taken: Collection[int]) -> None:
-        """Note that some of ``messages``, the whole inbox, are taken."""
+        """Mark the ids ``taken`` as taken. ``messages`` must be the whole inbox."""
         last = max(self.last, *taken)
-        self.passed.update(each.id for each in messages if self.last < each.id < last)
+        self.passed.update(message.id for message in messages if self.last < message.id < last)
         self.passed.difference_update(taken)
         self.aside.difference_update(taken)
         for message_id in taken:
@@ -154,7 +162,7 @@ class InboxCursor:
         self.last = last
 
     def load(self, message: StoredMessage, types: Types) -> Message:
-        """A message for the program, with a payload of its own."""
+        """A message as the program gets it, with a newly unpacked payload."""
         return Message(
             id=message.id + self.shift,
             topic=message.topic,
@@ -174,7 +182,7 @@ class MessageSource(Protocol):
     max_attempts: int
 
     def messages(self) -> Sequence[StoredMessage]:
-        """All that the inbox holds, oldest first. Some may have been taken."""
+        """All messages in the inbox, oldest first. Some may have been taken."""
 
     def reply_terms(self) -> ReplyTerms:
         """The time and the limits for a reply that is made now."""
@@ -184,12 +192,26 @@ class InboxDraft(RuntimeDraft, Protocol):
     """What this module needs of a `Recorder`."""
 
     refusal: str | None
+    """Why the draft cannot be changed; None inside a change."""
     types: Types
     source: MessageSource | None
     taken: dict[int, int] | None
+    """By stored id, the failed attempts of the messages that this change has taken. Messages that
+    were set aside are not listed.
+    """
 
     def shown(self, container: Any) -> Any:
-        """A container without the open draft of another caller."""
+        """A container without the edits of another caller's open draft."""
+
+
+class _ReplyTarget(NamedTuple):
+    """A message that the program answers or defers."""
+
+    message_id: int
+    """The stored id, without the shift."""
+    is_awaited: bool
+    """Whether any call can get the reply. If not, no reply is stored."""
+    has_key: bool = False
 
 
 class Inbox:
@@ -223,39 +245,52 @@ class Inbox:
         draft = self._draft
         if draft.refusal is not None:
             raise ChangeRejected(draft.refusal)
-        stored, cursor = self._source.messages(), self._cursor()
-        if set_aside and _has_finished(draft.document):  # no step would take the redelivered ones
-            stored = [each._replace(redelivered_at=0) for each in stored]
-        found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
-        return self._take(found if set_aside else self._isolated(found, cursor), stored, cursor)
+        stored = self._source.messages()
+        cursor = self._cursor()
+        if set_aside and _has_finished(draft.document):
+            # No step will take the redelivered messages, so they count as set aside again.
+            stored = [message._replace(redelivered_at=0) for message in stored]
+        selected = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
+        if not set_aside:
+            selected = self._isolate_last_attempt(selected, cursor)
+        return self._take(selected, stored, cursor)
 
-    def _take_these(self, found: Sequence[StoredMessage]) -> list[Message]:
-        """For a function, which has acted on these unread messages."""
-        return self._take(found, self._source.messages(), self._cursor())
+    def _take_these(self, selected: Sequence[StoredMessage]) -> list[Message]:
+        """Take the unread messages on which a function has acted already."""
+        return self._take(selected, self._source.messages(), self._cursor())
 
     def _take(
-        self, found: Sequence[StoredMessage], stored: Sequence[StoredMessage], cursor: InboxCursor
+        self,
+        selected: Sequence[StoredMessage],
+        stored: Sequence[StoredMessage],
+        cursor: InboxCursor,
     ) -> list[Message]:
+        """Mark the ``selected`` messages as taken in the draft. ``stored`` is the whole inbox."""
         draft = self._draft
-        messages = [cursor.load(each, draft.types) for each in found]
-        if messages:
-            cursor.advance(stored, [each.id for each in found])
-            cursor.store(draft)
-            pairs = zip(found, messages, strict=True)
-            note_reports(draft, [(each.sender, each.key, loaded.payload) for each, loaded in pairs])
-            counted = {
-                each.id - cursor.shift: each.attempts for each in messages if not each.set_aside
-            }
-            draft.taken = (draft.taken or {}) | counted
+        messages = [cursor.load(message, draft.types) for message in selected]
+        if not messages:
+            return messages
+        cursor.advance(stored, [message.id for message in selected])
+        cursor.store(draft)
+        note_reports(
+            draft, [(message.sender, message.key, message.payload) for message in messages]
+        )
+        attempts_by_id = {
+            message.id - cursor.shift: message.attempts
+            for message in messages
+            if not message.set_aside
+        }
+        draft.taken = (draft.taken or {}) | attempts_by_id
         return messages
 
     def peek(
         self, *topics: str, limit: int | None = None, set_aside: bool = False
     ) -> list[Message]:
         """As :meth:`take`, but the messages stay unread. Also works outside of a change."""
-        stored, cursor = self._source.messages(), self._cursor()
-        found = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
-        return [cursor.load(each, self._draft.types) for each in found]
+        stored = self._source.messages()
+        cursor = self._cursor()
+        selected = _first(cursor.select(stored, as_topics(topics), aside=set_aside), limit)
+        return [cursor.load(message, self._draft.types) for message in selected]
 
     def reply(self, message: Message | int, value: Any = None) -> None:
         """Answer a message that this change has taken, or an earlier one has deferred. ``hw.call``
@@ -264,16 +299,16 @@ class Inbox:
         Stores nothing for a message that was sent by ``send`` without a key, or for an id that is
         no longer deferred, as in a fork. Raises `TooLarge` for a value above ``max_message_bytes``.
         """
-        message_id, has_key = self._awaiting(message)
-        if has_key is None:
+        message_id, is_awaited, has_key = self._reply_target(message)
+        if not is_awaited:
             return
-        terms, is_refusal = self._source.reply_terms(), isinstance(value, RefusedReply)
+        terms = self._source.reply_terms()
+        is_refusal = isinstance(value, RefusedReply)
         if is_refusal:
             packed = pack(value._entry()["error"])
         else:
-            _, packed = self._draft.types.limited(terms.max_bytes, "a reply").store(
-                value, ("reply",)
-            )
+            types = self._draft.types.limited(terms.max_bytes, "a reply")
+            _, packed = types.store(value, ("reply",))
             if len(packed) > terms.max_bytes:
                 raise TooLarge("a reply", len(packed), terms.max_bytes)
         reply = StoredReply(packed, is_refusal, terms.now_ms)
@@ -289,35 +324,48 @@ class Inbox:
           deferred it and it has no reply. The others raise `CallFailed`, until the restore is
           undone.
         """
-        message_id, has_key = self._awaiting(message)
-        runtime, source = runtime_of(self._draft.document), self._source
-        if has_key is not None and str(message_id) not in runtime.get(DEFERRED, ()):
+        message_id, is_awaited, has_key = self._reply_target(message)
+        runtime = runtime_of(self._draft.document)
+        if is_awaited and str(message_id) not in runtime.get(DEFERRED, ()):
             defer_reply(self._draft, message_id, has_key=has_key)
         if DEFERRER not in runtime:
-            life = pack([source.agent_id, message_id, source.reply_terms().now_ms])
+            # After a replacement, `keep_calls` recognises a state of another life by this entry.
+            life = pack([self._source.agent_id, message_id, self._source.reply_terms().now_ms])
             set_runtime(self._draft, DEFERRER, sha256(life).hexdigest()[:16])
         return _shown_id(message)
 
-    def _awaiting(self, message: object) -> tuple[int, bool | None]:
-        """A message's stored id, and whether it has a key; None if no call can get its reply."""
+    def _reply_target(self, message: object) -> _ReplyTarget:
+        """Look up a message, given as itself or by its id, that is to be answered or deferred.
+
+        Raises `ChangeRejected` if it has a reply, or is neither deferred nor taken by this change.
+        """
         draft = self._draft
         if draft.refusal is not None:
             raise ChangeRejected(draft.refusal)
         shown_id = _shown_id(message)
         reinstate_runtime(draft)
         runtime = runtime_of(draft.document)
-        if (message_id := deferred_message(runtime, shown_id)) is not None:
-            return message_id, runtime[DEFERRED][str(message_id)]
+        deferred_id = deferred_message(runtime, shown_id)
+        if deferred_id is not None:
+            has_key = runtime[DEFERRED][str(deferred_id)]
+            return _ReplyTarget(deferred_id, is_awaited=True, has_key=has_key)
+
         message_id = shown_id - runtime.get(SHIFT, 0)
         is_taken = message_id in (draft.taken or ())
         if isinstance(message, Message):
-            is_taken |= message.set_aside and not self._cursor().is_unread(message_id)
+            # `draft.taken` does not list a message that was set aside, so ask the cursor.
+            if message.set_aside and not self._cursor().is_unread(message_id):
+                is_taken = True
         elif is_taken:
-            message = next((m for m in self._source.messages() if m.id == message_id), None)
-        if not isinstance(message, Message | StoredMessage):  # as after a restore or a fork
-            return message_id, None
+            inbox = self._source.messages()
+            message = next((stored for stored in inbox if stored.id == message_id), None)
+        if not isinstance(message, Message | StoredMessage):
+            # The id is no longer deferred, as after a restore or a fork.
+            return _ReplyTarget(message_id, is_awaited=False)
         if message.key is None and message.sender != CALLER:
-            return message_id, None
+            # The sender of a plain `send` has no way to ask for the reply.
+            return _ReplyTarget(message_id, is_awaited=False)
+
         if reply_to(runtime, message_id):
             raise ChangeRejected(f"message {shown_id} has a reply already")
         if not is_taken:
@@ -325,29 +373,41 @@ class Inbox:
                 f"this change has not taken message {shown_id}; reply in the change that takes "
                 "it, or call state.inbox.defer() there"
             )
-        return message_id, message.key is not None
+        return _ReplyTarget(message_id, is_awaited=True, has_key=message.key is not None)
 
     def __len__(self) -> int:
         stored = self._source.messages()
         return sum(1 for _ in self._cursor().select(stored, ()))
 
     def _cursor(self) -> InboxCursor:
-        draft, shown = self._draft, self._draft.shown
+        draft = self._draft
         if draft.refusal is None:
             return InboxCursor.of(draft.runtime)
-        runtime = shown(shown(draft.document)["tool_contexts"]).get(RUNTIME)
-        return InboxCursor.of(None if runtime is None else shown(runtime))
+        # Outside of a change, another caller's open draft must not show at any level of the path.
+        contexts = draft.shown(draft.shown(draft.document)["tool_contexts"])
+        runtime = contexts.get(RUNTIME)
+        return InboxCursor.of(None if runtime is None else draft.shown(runtime))
 
-    def _isolated(self, found: list[StoredMessage], cursor: InboxCursor) -> list[StoredMessage]:
-        """A last attempt shares its change with no other message, so its failure is its own."""
-        suspect, before = max(1, self._source.max_attempts - 1), self._draft.taken or {}
-        if any(attempts >= suspect for attempts in before.values()):
+    def _isolate_last_attempt(
+        self, selected: list[StoredMessage], cursor: InboxCursor
+    ) -> list[StoredMessage]:
+        """Shorten ``selected`` so that a message on its last attempt is alone in its change.
+
+        A failure of that change can then be attributed to the message.
+        """
+        last_attempt_after = max(1, self._source.max_attempts - 1)
+        taken_before = self._draft.taken or {}
+        if any(attempts >= last_attempt_after for attempts in taken_before.values()):
             return []
-        sound = list(takewhile(lambda each: cursor.attempts.get(each.id, 0) < suspect, found))
-        return sound if sound or before else found[:1]
+        for index, message in enumerate(selected):
+            if cursor.attempts.get(message.id, 0) >= last_attempt_after:
+                is_first_in_change = index == 0 and not taken_before
+                return [message] if is_first_in_change else selected[:index]
+        return selected
 
 
 def _shown_id(message: object) -> int:
+    """The id under which the program knows a message, given the message or that id."""
     shown_id = message.id if isinstance(message, Message) else message
     if type(shown_id) is not int:
         raise ConfigError(f"expected a message or its id, not {describe(message)}")
@@ -355,6 +415,7 @@ def _shown_id(message: object) -> int:
 
 
 def _has_finished(document: Document) -> bool:
+    """Whether an earlier change has stored an outcome: `NEXT` is dated, and is not a wait."""
     entry = runtime_of(document).get(NEXT, ())
     return "at" in entry and "topics" not in entry
 
@@ -369,41 +430,54 @@ def unread_stops(
     document: Document,
     is_taken: Callable[[StoredMessage], bool] = lambda _: False,
 ) -> list[StoredMessage]:
-    """The stops that an agent has not taken, except any that names a queued message."""
-    if not messages or all(each.topic != STOP_TOPIC for each in messages):
+    """The stops that an agent has not taken, except for stops of messages that are still queued."""
+    if not messages or all(message.topic != STOP_TOPIC for message in messages):
         return []
     cursor = InboxCursor.of(runtime_of(document))
-    unread = [each for each in cursor.select(messages, ["*", STOP_TOPIC]) if not is_taken(each)]
-    queued = {each.id + cursor.shift for each in unread}
-    return [e for e in unread if e.topic == STOP_TOPIC and named_input(e.sender) not in queued]
+    selected = cursor.select(messages, ["*", STOP_TOPIC])
+    unread = [message for message in selected if not is_taken(message)]
+    queued_ids = {message.id + cursor.shift for message in unread}
+    stops = (message for message in unread if message.topic == STOP_TOPIC)
+    return [stop for stop in stops if named_input(stop.sender) not in queued_ids]
 
 
 def has_set_aside(document: Document) -> bool:
     """Whether a message was set aside, and has not been taken since."""
     entry = runtime_of(document).get(CURSOR)
-    return bool(entry and entry[3])
+    if not entry:
+        return False
+    _last, _passed, _attempts, aside = entry
+    return bool(aside)
 
 
 def note_failure(draft: RuntimeDraft, taken: Collection[int], max_attempts: int) -> list[int]:
-    """Count an attempt for the messages that a failed change took; returns those set aside."""
+    """Count an attempt for each message that a failed change took. Returns the ids among them that
+    are set aside.
+    """
     cursor = InboxCursor.of(draft.runtime)
-    for message_id in filter(cursor.is_unread, taken):
+    was_alone = len(taken) == 1  # otherwise another message may have caused the failure
+    for message_id in taken:
+        if not cursor.is_unread(message_id):
+            continue
         cursor.attempts[message_id] = cursor.attempts.get(message_id, 0) + 1
-        if len(taken) == 1 and cursor.attempts[message_id] >= max_attempts:
+        if was_alone and cursor.attempts[message_id] >= max_attempts:
             cursor.aside.add(message_id)
     cursor.store(draft)
-    return [each for each in taken if each in cursor.aside]
+    return [message_id for message_id in taken if message_id in cursor.aside]
 
 
 def as_topics(topics: Iterable[Any]) -> frozenset[str]:
-    """Topics that are given one by one, or in collections. Raises `ConfigError`."""
+    """The names of topics that are given one by one, or in collections. Raises `ConfigError`."""
     names: list[Any] = []
-    for each in topics:
-        names += each if isinstance(each, list | tuple | set | frozenset) else [each]
+    for topic in topics:
+        if isinstance(topic, list | tuple | set | frozenset):
+            names.extend(topic)
+        else:
+            names.append(topic)
     for name in names:
         if not isinstance(name, str):
             raise ConfigError(f"topic must be a string, not {describe(name)}")
-    return frozenset(map(str.__str__, names))  # of an enum, its value
+    return frozenset(map(str.__str__, names))  # unlike str(), this gives an enum member's value
 
 
 def _first(messages: Iterator[StoredMessage], limit: int | None) -> list[StoredMessage]:

@@ -1,6 +1,6 @@
 """The journal of a function's turn: a map in ``tool_contexts``. Its calls are in the effect ledger.
 
-This module alone spells the stored keys. Turns continue across releases, so a key keeps its
+Only this module defines the stored keys. Turns continue across releases, so a key keeps its
 meaning, and no further note may have an integer as its value; see `ATTEMPTS`.
 
 A run of the function writes each field, unless its docstring names another writer. A restore
@@ -22,14 +22,14 @@ JOURNAL = "headwater.function"
 # The entries that end with their turn.
 
 RECORDS = "records"
-"""By name, what a rerun must come to: waits and children. Up to 0.12.0, a call that has an undo
-was added with True."""
+"""By name, the waits and children that a rerun must reach. Releases up to 0.12.0 also added each
+call that has an undo, with the value True."""
 NOTES = "notes"
 """By name, each `Note`. Changed code may leave one unused."""
 WAITS_AT = "waits_at"
 """File and line of the present wait."""
 REPORTS = "reports"
-"""How many children that wait lacks. An upgrade of the state removes it."""
+"""How many children's reports the present wait still needs. An upgrade of the state removes it."""
 ERRORS = "errors"
 """Key, start, end and text of each call that raised in the last failed attempt."""
 OUTCOME = "outcome"
@@ -44,15 +44,15 @@ UNDONE = "undone"
 KEPT = "kept"
 """For the timeline: the last turn whose sagas kept calls unexpectedly, and a text on each saga."""
 LATER = "later"
-"""The keys of the calls that followed the restored version. A restore writes it, and it ends with
+"""The keys of the calls that followed the restored version. A restore writes it. It is removed with
 the last turn that has such a call."""
 DETOUR = "detour"
 """True once the restored function has passed a wait. It ends with `LATER`, or at a restore."""
 ENDED = "ended"
 """The number of the last turn, and its `IDENTIFYING` notes for a restore into that turn."""
 REACHED = "reached"
-"""The highest turn before a restore that preceded a freed ``ctx.uuid()``. That restore writes it.
-It is kept, and ends with that turn."""
+"""The highest turn that the function had reached, if it was restored to before a ``ctx.uuid()``
+that the ledger has freed. That restore writes it. It is kept, and is removed with that turn."""
 REDRAWN = "redrawn"
 """The first 32 bits of a UUID that may replace a freed one, in a list. It is kept, and exists
 exactly as long as `REACHED`."""
@@ -73,12 +73,12 @@ STOP = "stop of the turn"
 
 
 class Note[T_co](str):
-    """The key of a note with the type of its value, or the beginning of such keys."""
+    """The key of a note whose value has the type ``T_co``, or the prefix of such keys."""
 
     __slots__ = ()
 
     def of(self, name: object) -> Note[T_co]:
-        """The note on one call, wait, child or task."""
+        """The key of the note on one call, wait, child or task."""
         return Note(f"{self}{name}")
 
 
@@ -94,13 +94,15 @@ class CallNote(NamedTuple):
     arguments: str
     """A digest of its arguments; empty for a model."""
     essence: str
-    """The same without classes' modules, private attributes, and fields that have their default."""
+    """A digest of its arguments without classes' modules, private attributes, and fields that have
+    their default.
+    """
     in_main: bool
-    """Whether the function's own task has asked for it."""
+    """Whether the function's own task has asked for the call."""
     began_at: int = 0
     """The time in ms at which an idempotent effect began."""
     began_in: str = ""
-    """`HANDLER` if that was in clean-up code, and `CLEAN_UP` after a cancellation or a stop."""
+    """`HANDLER` if it began in clean-up code, and `CLEAN_UP` after a cancellation or a stop."""
     fingerprint: str = ""
     """A digest of what its identity leaves out. Releases up to 0.12.0 noted none."""
     captured: str = ""
@@ -114,7 +116,7 @@ HANDLER, CLEAN_UP = "handler", "clean-up"
 
 CALL = Note[list[Any]]("block of call ")
 """A `CallNote`, also for a call that is only planned. Their order is the order of the calls. It is
-kept, since it begins like `BLOCK_OF`."""
+kept, since its key has the prefix `BLOCK_OF`."""
 ATTEMPTS = Note[int]("")
 """The start of an idempotent effect, in place of an intent. It is 1, and a clean-up adds its
 failures. It is 0 once the effect is known not to have been made, or a stop has interrupted it. It
@@ -124,14 +126,16 @@ FAILURES = Note[list[int]]("failures of ")
 BOOKS = Note[list[int]]("books ")
 """The time at which an idempotent effect in a saga began, outside of clean-up code."""
 DOUBTED = Note[list[int] | bool]("doubted ")
-"""The token of the unknown effect that rule 6 has made of a call. 0.11.0 wrote True."""
+"""The token of the unknown effect into which a restore or a fork has turned a call, by rule 6 of
+docs/internals/functions.md. Release 0.11.0 wrote True.
+"""
 MAY_UNDO = Note[bool]("may undo ")
 """For an inherited undo call: False once it is an unknown effect, and True once that was withdrawn.
 A fork removes it."""
 VOID = Note[list[str]]("void replies")
 """The `LATER` calls that were unused when the restored turn passed a wait or got `Cancelled`."""
 _OLD_STARTS = "uuids of ", "under way ", "begun "
-"""Begin the notes with which 0.11.0 marked a start that has no `ATTEMPTS`."""
+"""The prefixes of the notes with which 0.11.0 marked a start that has no `ATTEMPTS`."""
 
 # The notes on values, waits, children and sagas.
 
@@ -140,7 +144,7 @@ BLOCK_OF = Note[str]("block of ")
 SINCE = Note[bool]("since ")
 """The answer of ``ctx.since``."""
 CLEAN_UP_WAIT = Note[dict[str, Any]]("")
-"""The record of a clean-up's wait, to which a retry or a fork does not come."""
+"""The record of a clean-up's wait, which a retry or a fork does not reach."""
 OPENING = Note[str]("opening")
 """The name of the turn's first ``ctx.receive``, without the count. Empty if work preceded that,
 which a new turn would repeat."""
@@ -157,18 +161,21 @@ SAGAS_OF = Note[list[str]]("sagas of ")
 UNDONE_AHEAD = Note[bool]("undone ahead")
 """A clean-up has not waited for an overdue call."""
 CAUGHT, CAUGHT_FROM_TASK = Note[bool]("caught"), Note[bool]("caught from a task")
-"""With a count: a handler catches the exception that has come to a ``finally`` block."""
+"""With a count: a handler catches the exception that has reached a ``finally`` block."""
 
 # The notes on parallel tasks.
 
 PARALLEL = Note[str | bool]("parallel")
 """Other tasks than the function's own have used the context. It is `GRANTED` if their permits have
 a noted order, and True in a turn that began without one."""
-CANCELLED, BARRED, GRANTED, LEFT = (
-    Note[list[int]](each) for each in ("cancelled", "barred", "granted", "left")
-)
-"""The place among the results at which a task has continued without one: by `Cancelled`, by a
-sibling's failure, with a limit's permit, or after its saga's undo calls."""
+CANCELLED = Note[list[int]]("cancelled")
+"""The place in the order of the results at which a task has got `Cancelled`."""
+BARRED = Note[list[int]]("barred")
+"""The place in that order at which a task has continued because a sibling failed."""
+GRANTED = Note[list[int]]("granted")
+"""The place in that order at which a task has got a limit's permit."""
+LEFT = Note[list[int]]("left")
+"""The place in that order at which a task has continued after its saga's undo calls."""
 BRANCH_OF = Note[list[int]]("branch of ")
 """The number under which a task draws its values. It is kept."""
 
@@ -184,21 +191,28 @@ QUESTION_OF = Note[str]("question of ")
 """A question's name, by its digest without the fields that a ``default_factory`` fills."""
 BEFORE_UPGRADE = "before upgrade"
 """The version in the log that preceded the last upgrade of the state, which writes this note."""
-APPENDED, REPLACED, COVERED = "appended messages", "replaced drafts", "covered input"
-"""For people: the turn's new messages, each packed, the drafts that preceded them, and a list with
-the id of the last input that did. A packed None stands for a message that could not be stored."""
+APPENDED = "appended messages"
+"""For display: the turn's new messages, each packed. A packed None stands for a message that could
+not be stored."""
+REPLACED = "replaced drafts"
+"""For display: the drafts that preceded the `APPENDED` messages."""
+COVERED = "covered input"
+"""For display: a list with the id of the last input that preceded the `APPENDED` messages."""
 
 IDENTIFYING = BLOCK_OF, BRANCH_OF
-"""Begin the notes that identify a turn's calls and values after a restore."""
+"""The prefixes of the notes that identify a turn's calls and values after a restore."""
 
 UNDO, VALUE, UUID_VALUE = "undo:", "ctx.", "ctx.uuid~"
-"""Begin the ledger's names of an undo call, of any recorded value, and of a ``ctx.uuid()``."""
+"""The prefixes of the ledger's names of an undo call, of any recorded value, and of a
+``ctx.uuid()``.
+"""
 
 REFUSAL = "headwater.raised"
 """A call that raised a class of its ``raises`` has a map with this key as its result: the name of
 that class. ``text`` describes the exception, and ``error`` rebuilds it with its JSON values.
-``attributes`` has those that a state can hold, and ``lost`` names the others. A ``ValidationError``
-of Pydantic has ``lines`` instead."""
+``attributes`` has the attributes that a state can hold, and ``lost`` names the others. A
+``ValidationError`` of Pydantic has ``lines`` instead.
+"""
 
 _FIELD = "tool_contexts"
 
@@ -215,7 +229,7 @@ def journal_of(document: Document) -> Mapping[str, Any]:
 
 
 def is_refusal(result: Any) -> bool:
-    """See `REFUSAL`."""
+    """Whether a recorded result stands for an exception; see `REFUSAL`."""
     return type(result) is dict and REFUSAL in result
 
 
@@ -226,9 +240,11 @@ def clear_turn(tool_contexts: Any) -> None:
 
 
 def note_rewound(document: Document, later: Iterable[str], undone: int = -1) -> None:
-    """The ledger of this state has the calls ``later``, which its function has not come to."""
+    """Record the keys of the ``later`` calls: the ledger has them, but the rewound function has not
+    reached them. ``undone`` is the last turn that made an undo call.
+    """
     journal = document[_FIELD].setdefault(JOURNAL, {})
-    if keys := {*later}:
+    if keys := set(later):
         journal[LATER] = sorted(keys.union(journal.get(LATER, ())))
         journal.pop(DETOUR, None)
     if undone > journal.get(UNDONE, -1):
@@ -240,54 +256,67 @@ def call_key(name: str, turn: int) -> str:
     return f"{name}@{turn}"
 
 
-def notes_like(journal: Mapping[str, Any], start: str) -> dict[str, Any]:
-    """The notes whose keys have this beginning, by the rest of their keys."""
+def notes_like(journal: Mapping[str, Any], prefix: str) -> dict[str, Any]:
+    """The notes whose keys have this prefix, by the rest of their keys."""
     notes = journal.get(NOTES, {}).items()
-    return {key.removeprefix(start): value for key, value in notes if key.startswith(start)}
+    return {key.removeprefix(prefix): value for key, value in notes if key.startswith(prefix)}
 
 
 def begun_calls(journal: Mapping[str, Any]) -> dict[str, int]:
     """The `ATTEMPTS` of the idempotent effects that have begun, by name."""
-    attempts = {name: 1 for start in _OLD_STARTS for name in notes_like(journal, start)}
+    attempts: dict[str, Any] = {}
+    for prefix in _OLD_STARTS:
+        attempts |= dict.fromkeys(notes_like(journal, prefix), 1)
+    # `ATTEMPTS` has no prefix. It is recognised by its integer value, which only one other note
+    # has.
     attempts |= journal.get(NOTES, {})
     attempts.pop(BEFORE_UPGRADE, None)
-    return {name: count for name, count in attempts.items() if type(count) is int and count}
+    return {name: count for name, count in attempts.items() if type(count) is int and count != 0}
 
 
 def forget_call(journal: Any, name: str, turn: int) -> None:
-    """Remove from a draft all that makes a rerun require a call, or take its name."""
-    for start in (CALL, ATTEMPTS, BOOKS, *_OLD_STARTS):
-        journal.get(NOTES, {}).pop(f"{start}{name}", None)
+    """Remove a call from a draft's journal, so that a rerun neither requires it nor matches it."""
+    for prefix in (CALL, ATTEMPTS, BOOKS, *_OLD_STARTS):
+        journal.get(NOTES, {}).pop(f"{prefix}{name}", None)
     journal.get(RECORDS, {}).pop(name, None)
-    if (key := call_key(name, turn)) in journal.get(LATER, ()):
+    key = call_key(name, turn)
+    if key in journal.get(LATER, ()):
         journal[LATER].remove(key)
 
 
 def keep_for_calls(document: Document, later: Document, freed_turn: int) -> None:
-    """Give a rewound function what belongs to its ``later`` calls: the converted task that was
-    their argument, their starts, and what identifies them. ``freed_turn`` is the last turn whose
-    UUIDs the ledger has freed.
+    """Copy the *kept* fields from the state ``later`` into a rewound function's journal.
+
+    They belong to the calls that the ledger still has: the converted task that was their argument,
+    their starts, and the notes that identify them. ``freed_turn`` is the last turn whose UUIDs the
+    ledger has freed.
     """
-    journal, entries = document[_FIELD].setdefault(JOURNAL, {}), journal_of(later)
-    if TASK in entries:
-        journal.setdefault(TASK, copy_value(entries[TASK]))
-    turn = later["step"]
-    if document["step"] <= freed_turn or REACHED in entries:
-        journal[REACHED] = max(turn, freed_turn, entries.get(REACHED, 0))
-        journal[REDRAWN] = [*dict.fromkeys([*journal.get(REDRAWN, ()), *entries.get(REDRAWN, ())])]
-    if turn != document["step"] and ENDED in entries:
-        turn, entries = entries[ENDED][0], {NOTES: entries[ENDED][1]}
+    journal = document[_FIELD].setdefault(JOURNAL, {})
+    later_journal = journal_of(later)
+    turn, later_turn = document["step"], later["step"]
+    if TASK in later_journal:
+        journal.setdefault(TASK, copy_value(later_journal[TASK]))
+    if turn <= freed_turn or REACHED in later_journal:
+        journal[REACHED] = max(later_turn, freed_turn, later_journal.get(REACHED, 0))
+        redrawn = [*journal.get(REDRAWN, ()), *later_journal.get(REDRAWN, ())]
+        journal[REDRAWN] = list(dict.fromkeys(redrawn))
+    if later_turn != turn and ENDED in later_journal:
+        # The restored turn may be the one that has just ended.
+        ended = later_journal[ENDED]
+        later_turn = ended[0]
+        later_journal = {NOTES: ended[1]}
     journal.pop(ENDED, None)  # that turn may have been restored since, and made further calls
-    if turn == document["step"]:
-        starts = dict.fromkeys(begun_calls(entries), 1)
-        later_starts = starts.keys() - begun_calls(journal)
-        note_rewound(document, [call_key(name, turn) for name in later_starts])
-        if notes := identifying_notes(entries) | starts:
-            journal.setdefault(NOTES, {}).update(copy_value(notes))
+    if later_turn != turn:
+        return
+    starts = dict.fromkeys(begun_calls(later_journal), 1)
+    later_starts = starts.keys() - begun_calls(journal)
+    note_rewound(document, [call_key(name, turn) for name in later_starts])
+    if notes := identifying_notes(later_journal) | starts:
+        journal.setdefault(NOTES, {}).update(copy_value(notes))
 
 
 def identifying_notes(journal: Mapping[str, Any]) -> dict[str, Any]:
-    """See `IDENTIFYING`."""
+    """The notes that identify a turn's calls and values after a restore."""
     notes = journal.get(NOTES, {}).items()
     return {key: value for key, value in notes if key.startswith(IDENTIFYING)}
 
@@ -298,18 +327,20 @@ def published_keys(notes: Mapping[str, Any]) -> dict[str, list[Any]]:
 
 
 def published_as(key: str) -> str:
-    """With a count, the name of a published value's `SHOWN` note."""
+    """The name of a published value's `SHOWN` note, without its count."""
     return f"ctx.publish({key}=)"
 
 
 def data_at_start(data: Mapping[Any, Any], notes: Mapping[str, Any]) -> dict[Any, Any]:
     """``state.data`` at the start of the turn."""
-    values = {key: [value] for key, value in data.items()} | published_keys(notes)
-    return {key: value[0] for key, value in values.items() if value}
+    # As in `DATA_BEFORE`, each value is in a list, which is empty if the key did not exist.
+    boxed = {key: [value] for key, value in data.items()} | published_keys(notes)
+    return {key: box[0] for key, box in boxed.items() if box}
 
 
 def keep_outcome(document: Document) -> None:
-    """For the copy of a finished agent: a function that has returned must not run a second time."""
+    """Keep the outcome in a copy of a function that has returned, so that it does not run again."""
     outcome = runtime_of(document).get(NEXT)
-    if outcome and is_function(document) and RECORDS not in journal_of(document):
+    has_ended_turn = is_function(document) and RECORDS not in journal_of(document)
+    if outcome and has_ended_turn:
         document[_FIELD][JOURNAL][OUTCOME] = [document["task"], outcome]

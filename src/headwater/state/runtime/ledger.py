@@ -10,13 +10,12 @@ ended_at   when the call returned; None while there is no result
 result     what the call returned; ``(ended_at, reason)`` if that could not be stored
 ========== ===========================================================================
 
-A tuple, because patches replace it as a whole: a repair can then apply changes of the ledger though
-those before them are lost.
+An entry is a tuple because patches replace a tuple as a whole. A repair can therefore apply a
+change of the ledger even if the changes before it are lost.
 
-The notes are those of `ledger_notes`, the step that keeps an effect with a key, its inputs,
-`freed_turn`, and the marks of `count_rounds` and `doubt`.
- Readers of format 2 reject any other shape of entry, so a note is stored
-as the result of a finished effect named `NOTE`.
+The same map holds *notes*, whose keys begin with `NOTE`. Readers of format 2 reject any other shape
+of entry, so a note is stored as the result of a finished effect named `NOTE`. Most notes have a
+type in `ledger_notes`.
 """
 
 from __future__ import annotations
@@ -24,7 +23,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Self
+from itertools import chain
+from typing import Any, NamedTuple, Self
 
 from headwater.errors import EffectUnknown, InvalidState
 from headwater.state.drafts.views import MapView, unwrap
@@ -49,7 +49,7 @@ LEDGER = "headwater.effects"
 """The ledger's key in ``tool_contexts``. Only this module changes what is there."""
 
 NOTE = "headwater.note"
-"""The name of entries that are notes, and the beginning of their keys."""
+"""The name of entries that are notes, and the prefix of their keys."""
 
 CLEAN_UP = "headwater.clean-up"
 """The key of the unknown effect that stops an agent which runs again after ``on_failure``."""
@@ -59,15 +59,34 @@ MAX_RESULT_BYTES = 16 << 20
 _FIELD = "tool_contexts"
 _ENTRY = ("name", "epoch", "version", "began_at", "step", "ended_at", "result")
 _NAME, _STEP, _ENDED_AT, _RESULT = map(_ENTRY.index, ("name", "step", "ended_at", "result"))
+_TOKEN = slice(1, 3)  # epoch and version
+
+# The keys of the notes on one effect. The effect's key follows each prefix.
+_ABOUT = f"{NOTE}:"
+"""For an effect without a key, its `StepCall`. For one with a key, the step that keeps it."""
 _ATTEMPT = f"{NOTE}.attempt:"
+"""An `AttemptNote`."""
 _INPUTS = f"{NOTE}.inputs:"
+"""The `StepCall` of an effect with a key."""
 _DOUBTED = f"{NOTE}.doubted:"
+"""The time of the cluster's restore that has made the effect unknown."""
+
+# The keys of the notes on the agent. `Rounds` has the key `NOTE` itself.
 _CANCELLED = f"{NOTE}.cancelled"
+"""A `CancelledStep`."""
 _CLEANED = f"{NOTE}.cleaned"
+"""A `CleanUpNote`."""
 _FREED = f"{NOTE}.freed"
+"""See `LedgerEntries.freed_turn`."""
 _UNCOUNTED = f"{NOTE}.uncounted"
+"""See `LedgerEntries.count_rounds`."""
+
 _MOST_NAMED = 5
+"""The most effects that an error message names."""
 _LAST_STEP = 2**63 - 1  # an entry of this step never expires
+
+EffectAge = tuple[int, ...]
+"""What a finished effect expires by: its round and step or, if it has a key, its end time."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,7 +136,8 @@ class RecordedEffect:
         begun = self.name, self.epoch, self.version, self.began_at, self.step
         if self.lost is None:
             return (*begun, self.ended_at, self.result)
-        # Unknown to readers of format 2, so they neither repeat it nor return a false result.
+        # Readers of format 2 see an unknown effect, so they neither repeat it nor return a false
+        # result.
         return (*begun, None, (self.ended_at, self.lost))
 
     @classmethod
@@ -125,8 +145,10 @@ class RecordedEffect:
         """The inverse of :meth:`entry`; :class:`InvalidState` for anything else."""
         name, epoch, version, began_at, step, ended_at, result = _checked(key, entry)
         lost = None
-        if ended_at is None and isinstance(result, tuple | list) and len(result) == 2:
-            (ended_at, lost), result = result, None
+        is_lost = ended_at is None and isinstance(result, tuple | list) and len(result) == 2
+        if is_lost:
+            ended_at, lost = result
+            result = None
         return cls(
             key=key,
             name=name,
@@ -141,6 +163,7 @@ class RecordedEffect:
 
 
 def _checked(key: str, entry: Any) -> tuple[Any, ...]:
+    """Return the entry, or raise :class:`InvalidState` if it has another shape."""
     if type(entry) is not tuple or len(entry) != len(_ENTRY):
         where = f"{_FIELD}[{LEDGER!r}][{key!r}]"
         raise InvalidState(f"{where} is not an effect: {entry!r}; remove it", "effects")
@@ -165,94 +188,132 @@ class LedgerEntries:
         entries = self._contexts.setdefault(LEDGER, {})
         entries[key] = Stored(entry) if isinstance(entries, MapView) else entry
 
+    def _set_note(
+        self, key: str, value: tuple[Any, ...], token: Token = (0, 0), step: int | None = _LAST_STEP
+    ) -> None:
+        """Store a note in the shape of a finished effect, whose times are 0."""
+        self._set(key, (NOTE, *token, 0, step, 0, value))
+
+    def _note_entry(self, prefix: str, effect: RecordedEffect) -> Any:
+        """The entry of a note on an effect. None if it is missing, or has the token of an earlier
+        effect of the same key.
+        """
+        entry = self._entries.get(prefix + effect.key)
+        return entry if entry and entry[_TOKEN] == effect.token else None
+
     def _delete(self, key: str) -> None:
         if key in self._entries:
             del self._contexts[LEDGER][key]
 
-    def get(self, key: str) -> RecordedEffect | None:
-        """The effect of this key."""
-        entry = self._entries.get(key)
-        return None if entry is None or key.startswith(NOTE) else self._effect(key, entry)
+    # Effects.
 
-    def _effect(self, key: str, entry: Any) -> RecordedEffect:
+    def get(self, key: str) -> RecordedEffect | None:
+        """The effect of this key, if the ledger has one."""
+        entry = self._entries.get(key)
+        if entry is None or key.startswith(NOTE):
+            return None
+        return self._with_notes(key, entry)
+
+    def _with_notes(self, key: str, entry: Any) -> RecordedEffect:
+        """The effect of an entry, with ``unused`` and ``follows_restore`` taken from its notes."""
         effect = RecordedEffect.of(key, entry)
-        if key == CLEAN_UP and (cleaned := self.clean_up) is not None:
-            return replace(effect, unused=cleaned.effects)
-        if not effect.finished and self._entries.get(_DOUBTED + key, ())[1:3] == effect.token:
+        if key == CLEAN_UP and (clean_up := self.clean_up) is not None:
+            return replace(effect, unused=clean_up.effects)
+        if not effect.finished and self._note_entry(_DOUBTED, effect):
             effect = replace(effect, follows_restore=True)
         note = self.attempt_note(key)
-        if note is None or not note.unused or note.token != effect.token:
-            return effect
-        return replace(effect, unused=note.unused)
+        if note is not None and note.unused and note.token == effect.token:
+            return replace(effect, unused=note.unused)
+        return effect
 
     def _scan(self) -> Iterator[tuple[str, tuple[Any, ...]]]:
+        """The keys and entries of all effects, without the notes."""
         entries = self._entries.copy()  # another thread may be making an effect
-        return (item for item in entries.items() if _checked(*item)[_NAME] != NOTE)
+        return (
+            (key, entry) for key, entry in entries.items() if _checked(key, entry)[_NAME] != NOTE
+        )
 
     def effects(self, *, with_result: bool = True) -> list[RecordedEffect]:
-        """All effects, oldest first; or only those that have no result, or have stopped a step."""
-        stopped = () if with_result else {key for key, note in self.attempt_notes() if note.unused}
-        found = (
-            (key, entry)
+        """All effects, oldest first. Without ``with_result``, only the effects that have no result,
+        or at which a step has diverged.
+        """
+        if with_result:
+            return [self._with_notes(key, entry) for key, entry in self._scan()]
+        diverged = {key for key, note in self.attempt_notes() if note.unused}
+        return [
+            self._with_notes(key, entry)
             for key, entry in self._scan()
-            if with_result or entry[_ENDED_AT] is None or key in stopped
-        )
-        return [self._effect(*item) for item in found]
+            if entry[_ENDED_AT] is None or key in diverged
+        ]
 
     def unanswered(self) -> list[RecordedEffect]:
         """The effects that have an intent, and neither a result nor a decision."""
-        return [e for e in self.effects(with_result=False) if not e.finished and e.key != CLEAN_UP]
+        effects = self.effects(with_result=False)
+        return [effect for effect in effects if not effect.finished and effect.key != CLEAN_UP]
 
     def keyless(self) -> list[RecordedEffect]:
-        """The effects whose key was made from a step."""
-        return [RecordedEffect.of(*item) for item in self._scan() if item[1][_STEP] is not None]
+        """The effects for which the program gave no key, so that their key was made from a step."""
+        entries = self._scan()
+        return [RecordedEffect.of(key, entry) for key, entry in entries if entry[_STEP] is not None]
 
     def put(self, effect: RecordedEffect, call: StepCall | None = None) -> None:
-        """Add or replace an effect."""
+        """Add or replace an effect, and the note on its ``call``."""
         self._set(effect.key, effect.entry())
-        if call is not None and effect.step is not None:
+        if call is None:
+            return
+        if effect.step is not None:
             self.note(effect, call)
-        elif call is not None and call.inputs is not None:
-            self._set(_INPUTS + effect.key, (NOTE, *effect.token, 0, _LAST_STEP, 0, tuple(call)))
+        elif call.inputs is not None:
+            self._set_note(_INPUTS + effect.key, tuple(call), effect.token)
+
+    # The notes on effects.
 
     def inputs_of(self, effect: RecordedEffect) -> StepCall | None:
-        """For an effect with a key. Confirmed ones and those of releases up to 0.12.0 have none."""
-        entry = self._entries.get(_INPUTS + effect.key)
-        return StepCall(*entry[_RESULT]) if entry and entry[1:3] == effect.token else None
+        """The inputs of an effect with a key; None if confirmed, or made up to release 0.12.0."""
+        entry = self._note_entry(_INPUTS, effect)
+        return StepCall(*entry[_RESULT]) if entry else None
 
     def doubt(self, intent: RecordedEffect, restored_at: int) -> None:
-        """Note that an intent stands for a call that the backup of this restore may lack."""
-        self._set(_DOUBTED + intent.key, (NOTE, *intent.token, 0, _LAST_STEP, 0, (restored_at,)))
+        """Mark an intent whose call may have been made after the backup from which the cluster was
+        restored at ``restored_at``.
+        """
+        self._set_note(_DOUBTED + intent.key, (restored_at,), intent.token)
 
     def was_doubted(self, key: str, restored_at: int) -> bool:
-        """Whether an effect has had such an intent. Once that is withdrawn, its call is made."""
+        """Whether :meth:`doubt` has marked this key for this restore. The mark outlasts a
+        withdrawal, so that the call is then made.
+        """
         entry = self._entries.get(_DOUBTED + key)
         return entry is not None and restored_at in entry[_RESULT]
 
     def note(self, effect: RecordedEffect, call: StepCall) -> None:
         """Set the note on an effect without a key."""
-        self._set(f"{NOTE}:{effect.key}", (NOTE, *effect.token, 0, effect.step, 0, tuple(call)))
+        self._set_note(_ABOUT + effect.key, tuple(call), effect.token, effect.step)
 
-    def _note_on(self, effect: RecordedEffect) -> StepCall | None:
-        entry = self._entries.get(f"{NOTE}:{effect.key}")
-        return StepCall(*entry[_RESULT]) if entry and entry[1:3] == effect.token else None
+    def _stored_call(self, effect: RecordedEffect) -> StepCall | None:
+        entry = self._note_entry(_ABOUT, effect)
+        return StepCall(*entry[_RESULT]) if entry else None
 
     def call_of(self, effect: RecordedEffect) -> StepCall:
-        """The note on an effect without a key. Format 2 has none: it is of the current round."""
-        return self._note_on(effect) or StepCall(self.rounds.current)
+        """The note on an effect without a key. Format 2 wrote no notes, so an effect without one
+        belongs to the current round.
+        """
+        return self._stored_call(effect) or StepCall(self.rounds.current)
 
     def keep(self, effect: RecordedEffect, step: int) -> None:
         """Let an effect with a key outlast ``effects_keep``, until the state leaves this step."""
-        self._set(f"{NOTE}:{effect.key}", (NOTE, *effect.token, 0, step, 0, (0,)))
+        self._set_note(_ABOUT + effect.key, (0,), effect.token, step)
 
     def kept_for(self, effect: RecordedEffect) -> int:
         """The last step that keeps an effect with a key; -1 if none does."""
-        entry = self._entries.get(f"{NOTE}:{effect.key}")
-        return entry[_STEP] if entry and effect.step is None and entry[1:3] == effect.token else -1
+        entry = self._note_entry(_ABOUT, effect)
+        return entry[_STEP] if entry and effect.step is None else -1
 
     def is_kept(self, effect: RecordedEffect, step: int) -> bool:
-        """Whether this step keeps an effect, or an ``on_failure`` that may have to undo it."""
-        return self.kept_for(effect) >= (0 if self._has_on_failure else step)
+        """Whether an effect with a key must outlast ``effects_keep`` at this step."""
+        # An `on_failure` may have to undo the effects of any step.
+        first_step = 0 if self._has_on_failure else step
+        return self.kept_for(effect) >= first_step
 
     @property
     def _has_on_failure(self) -> bool:
@@ -260,42 +321,50 @@ class LedgerEntries:
         return UNDOES in contexts.get(RUNTIME, ()) and journal.JOURNAL not in contexts
 
     def attempt_note(self, key: str) -> AttemptNote | None:
-        """The note on the calls of a key, of whichever step."""
+        """The note on the calls of a key. It may belong to any step."""
         if (entry := self._entries.get(_ATTEMPT + key)) is None:
             return None
-        note = AttemptNote(*entry[_RESULT][: len(AttemptNote._fields)])
-        return note._replace(failures=tuple(FailedCall(*each) for each in note.failures))
+        known_fields = entry[_RESULT][: len(AttemptNote._fields)]  # a later release may add some
+        note = AttemptNote(*known_fields)
+        return note._replace(failures=tuple(FailedCall(*failure) for failure in note.failures))
 
     def attempt_notes(self) -> list[tuple[str, AttemptNote]]:
-        """All such notes, with their keys."""
-        names = (name for name in self._entries.copy() if name.startswith(_ATTEMPT))
-        keys = (name.removeprefix(_ATTEMPT) for name in names)
-        return [(key, note) for key in keys if (note := self.attempt_note(key))]
+        """All attempt notes, each with the key of its effect."""
+        notes = []
+        for name in self._entries.copy():  # another thread may be making an effect
+            if name.startswith(_ATTEMPT):
+                key = name.removeprefix(_ATTEMPT)
+                if note := self.attempt_note(key):
+                    notes.append((key, note))
+        return notes
 
     def put_attempt_note(self, key: str, note: AttemptNote | None) -> None:
-        """Set or remove that note."""
+        """Set the attempt note of a key; None removes it."""
         if note is None:
             self._delete(_ATTEMPT + key)
-        else:
-            stored = tuple(note._replace(failures=tuple(map(tuple, note.failures))))  # type: ignore[arg-type]
-            self._set(_ATTEMPT + key, (NOTE, 0, 0, 0, note.position[1], 0, stored))
+            return
+        plain_failures: Any = tuple(tuple(failure) for failure in note.failures)
+        _round, step = note.position
+        self._set_note(_ATTEMPT + key, tuple(note._replace(failures=plain_failures)), step=step)
 
     def _rewind_failures(self, past: LedgerEntries) -> None:
-        """The state is restored to one with the ledger ``past``, whose failures are replayed again.
-        What an earlier restore has recalled belongs to another state, and is forgotten.
-        """
-        recalled = past.attempt_notes()  # first: in a new agent, both are the same ledger
+        """Bring back the failures of ``past``, a restored state's ledger, to be replayed again."""
+        past_notes = past.attempt_notes()  # read first: in a new agent, both are the same ledger
+        # The failures that an earlier restore has recalled belong to another state.
         for key, note in self.attempt_notes():
             if note.is_recalled:
                 self.put_attempt_note(key, note.with_(failures=(), reliance=(), is_recalled=False))
-        for key, note in recalled:
+        for key, note in past_notes:
             self._recall_failures(key, note)
 
     def _recall_failures(self, key: str, past: AttemptNote) -> None:
-        note, effect = self.attempt_note(key), self.get(key)
+        """Merge the failures of a restored state's note into the present note of its key."""
+        note = self.attempt_note(key)
         if note is None or note.position != past.position:
             note = AttemptNote(past.position)
-        if effect and effect.finished and effect.token in (f[:2] for f in past.failures):
+        effect = self.get(key)
+        failed_tokens = (failure.token for failure in past.failures)
+        if effect and effect.finished and effect.token in failed_tokens:
             return  # that call was confirmed since
         if len(past.failures) > len(note.failures):
             note = note._replace(failures=past.failures, reliance=past.reliance, is_recalled=True)
@@ -305,66 +374,78 @@ class LedgerEntries:
             reliance = past.reliance + note.reliance[len(past.reliance) :]
             self.put_attempt_note(key, note._replace(reliance=reliance))
 
+    # Rounds and expiry.
+
     def position_of(self, effect: RecordedEffect) -> StepPosition | None:
-        """The step that an effect belongs to; None for one with a key."""
+        """The round and step that an effect belongs to; None for an effect with a key."""
         return None if effect.step is None else (self.call_of(effect).round, effect.step)
 
     @property
     def rounds(self) -> Rounds:
-        """The note on the agent's steps."""
+        """The current round, and how far effects have been forgotten."""
         entry = self._entries.get(NOTE)
         return Rounds() if entry is None else Rounds(*entry[_RESULT])
 
     def _set_rounds(self, rounds: Rounds) -> None:
         if rounds != self.rounds:
-            self._set(NOTE, (NOTE, 0, 0, 0, _LAST_STEP, 0, tuple(rounds)))
+            self._set_note(NOTE, tuple(rounds))
 
     def _forget_through(self, position: StepPosition) -> None:
+        """Record that non-idempotent effects up to this position may be missing."""
         current, forgotten, highest_step = self.rounds
-        self._set_rounds(Rounds(current, max(forgotten, position), max(highest_step, position[1])))
+        _round, step = position
+        self._set_rounds(Rounds(current, max(forgotten, position), max(highest_step, step)))
 
     def expire(self, effect: RecordedEffect) -> None:
-        """Remove a finished effect."""
+        """Remove a finished effect, and leave the traces that a restore to its step needs."""
         position = self.position_of(effect)
-        if position is not None and not self.call_of(effect).idempotent:
-            self._forget_through(position)
-        if position and effect.name.startswith(journal.UUID_VALUE):
-            self._set(_FREED, (NOTE, 0, 0, 0, _LAST_STEP, 0, (max(position[1], self.freed_turn),)))
+        if position is not None:
+            if not self.call_of(effect).idempotent:
+                self._forget_through(position)
+            if effect.name.startswith(journal.UUID_VALUE):
+                _round, turn = position
+                self._set_note(_FREED, (max(turn, self.freed_turn),))
         self._remove(effect)
 
     @property
     def freed_turn(self) -> int:
         """A function's last turn of which a ``ctx.uuid()`` has expired; -1 if there is none."""
-        return entry[_RESULT][0] if (entry := self._entries.get(_FREED)) else -1
+        entry = self._entries.get(_FREED)
+        return entry[_RESULT][0] if entry else -1
 
     def _remove(self, effect: RecordedEffect) -> None:
-        for start in ("", f"{NOTE}:", _INPUTS, _DOUBTED):
-            self._delete(start + effect.key)
+        """Remove an effect with its notes, except for the attempt note."""
+        self._delete(effect.key)
+        for prefix in (_ABOUT, _INPUTS, _DOUBTED):
+            self._delete(prefix + effect.key)
 
     def withdraw(self, effect: RecordedEffect) -> None:
-        """Remove an effect that is to be made. In a forgotten step its note stays, to say so."""
+        """Remove an effect, so that its call is made when the program next asks for it."""
         position = self.position_of(effect)
         if position is not None and self.rounds.has_forgotten(position):
-            self.note(effect, StepCall(position[0]))
+            # The note stays, to show `may_have_expired` that the effect is missing on purpose.
+            round_, _step = position
+            self.note(effect, StepCall(round_))
         else:
-            self._delete(f"{NOTE}:{effect.key}")
+            self._delete(_ABOUT + effect.key)
         self._delete(_INPUTS + effect.key)
         self._delete(effect.key)
 
     def may_have_expired(self, key: str, position: StepPosition) -> bool:
         """Whether an effect that is not in the ledger may have been made before a restore."""
-        note = self._entries.get(f"{NOTE}:{key}")
-        withdrawn = note is not None and StepCall(*note[_RESULT]).round == position[0]
-        return self.rounds.has_forgotten(position) and not withdrawn
+        round_, _step = position
+        note = self._entries.get(_ABOUT + key)
+        was_withdrawn = note is not None and StepCall(*note[_RESULT]).round == round_
+        return self.rounds.has_forgotten(position) and not was_withdrawn
 
     def begin_round(self) -> None:
-        """The program has lowered the step: the effects that follow are new ones."""
+        """Begin a round, because the program has lowered the step. Later effects are new ones."""
         if not self._counts_rounds:
             return
-        keyed = (key for key, entry in self._scan() if entry[_STEP] is None)
-        kept = [name for key in keyed if (name := f"{NOTE}:{key}") in self._entries]
-        for name in () if self._has_on_failure else kept:
-            self._delete(name)
+        keys = [key for key, entry in self._scan() if entry[_STEP] is None]
+        if not self._has_on_failure:
+            for key in keys:  # the steps that kept these effects with a key are over
+                self._delete(_ABOUT + key)
         self.enter_round(self.rounds.current + 1)
 
     @property
@@ -377,42 +458,49 @@ class LedgerEntries:
         return _UNCOUNTED in self._entries
 
     def count_rounds(self) -> bool:
-        """The program has come to an effect. Returns whether that changes the ledger.
+        """Count rounds from here on, because the program has reached an effect. Returns whether
+        that changes the ledger.
 
         Rounds count from an agent's first effect on, since it has no ledger before. A state that is
-        restored to before that effect is marked, so that its steps get their former rounds again.
+        restored to before that effect is marked as uncounted, so that its steps get their former
+        rounds again.
         """
         is_marked = self.is_uncounted
         self._delete(_UNCOUNTED)
         return is_marked
 
     def _rewind_counting(self, past: LedgerEntries) -> None:
+        """Count rounds only if ``past``, the ledger of a restored state, did."""
         if past._counts_rounds:
             self._delete(_UNCOUNTED)
         elif self._counts_rounds:
-            self._set(_UNCOUNTED, (NOTE, 0, 0, 0, _LAST_STEP, 0, ()))
+            self._set_note(_UNCOUNTED, ())
 
     def renew_step(self, step: int) -> None:
-        """For a retry: what a returned step has made is made anew, in another round. A step that
-        raised is repeated, so its calls move to that round.
+        """Prepare the step of a child that is retried.
+
+        If a step has returned, its effects are made anew, in another round. A step that raised is
+        repeated, so its calls and attempt notes move to that round.
         """
-        old, new = (self.rounds.current, step), (self.rounds.current + 1, step)
-        calls = [(each, self.call_of(each)) for each in self._at(old)]
+        new_round = self.rounds.current + 1
+        old_position = self.rounds.current, step
+        calls = [(effect, self.call_of(effect)) for effect in self._effects_at(old_position)]
         if not any(call.spent for _, call in calls):
             return
-        self.enter_round(new[0])
+        self.enter_round(new_round)
         for effect, call in calls:
             if not call.spent:
-                self.note(effect, call._replace(round=new[0]))
+                self.note(effect, call._replace(round=new_round))
         for key, note in self.attempt_notes():
-            if note.position == old:
-                self.put_attempt_note(key, note._replace(position=new))
+            if note.position == old_position:
+                self.put_attempt_note(key, note._replace(position=(new_round, step)))
 
     def enter_round(self, number: int) -> None:
         """Continue in another round, or at another step of this one."""
         for effect in self.keyless():
-            if effect.step is not None and self._note_on(effect) is None:
-                # Format 2 removed the effects of the steps before it without a trace.
+            if effect.step is not None and self._stored_call(effect) is None:
+                # This effect is of format 2, which removed the effects of earlier steps without a
+                # trace. It needs a note, or it would move to the new round.
                 self._forget_through((self.rounds.current, effect.step - 1))
                 self.note(effect, self.call_of(effect))
         self._set_rounds(self.rounds._replace(current=number))
@@ -421,133 +509,169 @@ class LedgerEntries:
 
     @property
     def cancelled_step(self) -> CancelledStep | None:
-        """That note. Older releases write none."""
+        """The step that a clean-up has interrupted. Older releases did not record it."""
         entry = self._entries.get(_CANCELLED)
-        return None if entry is None else CancelledStep(*entry[_RESULT][:2])
+        if entry is None:
+            return None
+        return CancelledStep(*entry[_RESULT][: len(CancelledStep._fields)])
 
     def _as_cancelled(self, step: int) -> CancelledStep:
-        attempts = (item for item in self._entries.items() if item[0].startswith(_ATTEMPT))
+        """The note for a cancellation at this step of the current round."""
+        entries = self._entries.items()
+        attempts = [(key, entry) for key, entry in entries if key.startswith(_ATTEMPT)]
         return CancelledStep((self.rounds.current, step), tuple(attempts))
 
     def _set_cancelled(self, note: CancelledStep | None) -> None:
         if note is None:
             self._delete(_CANCELLED)
         else:
-            self._set(_CANCELLED, (NOTE, 0, 0, 0, _LAST_STEP, 0, tuple(note)))
+            self._set_note(_CANCELLED, tuple(note))
 
     def cancel(self, step: int, *, cleans_up: bool) -> None:
-        """Note the interrupted step, and begin the round of the clean-up."""
+        """Record the interrupted step, and begin the round of the clean-up."""
         if cleans_up or self._entries:
-            self._set_cancelled(note := self._as_cancelled(step))
-            self.enter_round(note.position[0] + 1)
+            note = self._as_cancelled(step)
+            self._set_cancelled(note)
+            interrupted_round, _step = note.position
+            self.enter_round(interrupted_round + 1)
 
     def is_kept_for_forks(self, effect: RecordedEffect) -> bool:
         """Whether an effect outlasts its step, because its agent is cancelled or cleans up."""
         runtime = unwrap(self._contexts).get(RUNTIME, ())
-        if effect.step is None or not (CANCELLED in runtime or FAILING in runtime):
+        is_cleaning = CANCELLED in runtime or FAILING in runtime
+        if effect.step is None or not is_cleaning:
             return False
         call = self.call_of(effect)
+        # Only the clean-up's own idempotent effects expire.
         return not call.idempotent or call.round != self.rounds.current
 
-    def _at(self, position: StepPosition) -> list[RecordedEffect]:
-        return [each for each in self.keyless() if self.position_of(each) == position]
+    def _effects_at(self, position: StepPosition) -> list[RecordedEffect]:
+        return [effect for effect in self.keyless() if self.position_of(effect) == position]
 
     def repeat_step(self, step: int) -> None:
         """Let a step that has returned get its recorded results again."""
-        self.offer_again(self._at((self.rounds.current, step)))
+        self.offer_again(self._effects_at((self.rounds.current, step)))
 
     def offer_again(self, effects: Iterable[RecordedEffect]) -> None:
         """Forget that the steps which made these effects have returned."""
         for effect in effects:
-            if (call := self.call_of(effect)).spent:
+            call = self.call_of(effect)
+            if call.spent:
                 self.note(effect, call._replace(spent=False))
 
     @property
     def lacks_cancelled_step(self) -> bool:
         """Whether :meth:`undo_cancellation` needs the state before the cancellation."""
         note = self.cancelled_step
-        return bool(self._entries) if note is None else self.rounds.has_forgotten(note.position)
+        if note is None:
+            return bool(self._entries)
+        return self.rounds.has_forgotten(note.position)
 
     def undo_cancellation(self, step: int, before: Document | None) -> int:
         """Return to the interrupted step, without the clean-up's finished effects that have no key.
-        Returns the step at which the state has to continue.
+
+        ``before`` is the state before the cancellation, if it is available. Returns the step at
+        which the state has to continue.
         """
         if not self._entries:
             return step
         if before is not None:
-            self._take_back(LedgerEntries(before[_FIELD]), before["step"])
+            self._recover_removed(LedgerEntries(before[_FIELD]), before["step"])
         note = self.cancelled_step or self._guess_cancelled(step)
-        number, interrupted = note.position
-        if number < self.rounds.current:  # else a restore has left the clean-up's round
-            has_calls = self._at(note.position) or self.rounds.has_forgotten(note.position)
-            step = interrupted if has_calls or note.attempts else step
-            self.enter_round(number)
+        interrupted_round, interrupted_step = note.position
+        if interrupted_round < self.rounds.current:  # else a restore has left the clean-up's round
+            had_calls = self._effects_at(note.position) or self.rounds.has_forgotten(note.position)
+            if had_calls or note.attempts:
+                step = interrupted_step
+            self.enter_round(interrupted_round)
         for effect in self.keyless():
-            if effect.finished and self.call_of(effect).round > number:
+            if effect.finished and self.call_of(effect).round > interrupted_round:
                 self._remove(effect)
         for key, entry in note.attempts:
             self._set(key, entry)
         self._set_cancelled(None)
         return step
 
-    def _take_back(self, before: LedgerEntries, step: int) -> None:
-        """Add what a clean-up has removed from the ledger ``before`` the cancellation."""
+    def _recover_removed(self, before: LedgerEntries, step: int) -> None:
+        """Add what a clean-up has removed, from the ledger as it was ``before`` the clean-up."""
         if self.cancelled_step is None:
             self._set_cancelled(before._as_cancelled(step))
-        if not (before.keyless() or NOTE in before._entries):  # the clean-up may have no round
+        if not before.keyless() and NOTE not in before._entries:
+            # The clean-up may have no round of its own, but it has made all effects without a key.
             for effect in self.keyless():
                 if effect.finished:
                     self._remove(effect)
         for effect in before.keyless():
-            found, call = self.get(effect.key), before.call_of(effect)
+            present = self.get(effect.key)
+            is_present = present is not None and present.token == effect.token
+            call = before.call_of(effect)
             has_expired = self.may_have_expired(effect.key, (call.round, effect.step or 0))
-            if (has_expired or call.idempotent) and not (found and found.token == effect.token):
+            if (has_expired or call.idempotent) and not is_present:
                 self.put(effect, call)
         self._set_rounds(before.rounds._replace(current=self.rounds.current))
 
     def _guess_cancelled(self, step: int) -> CancelledStep:
-        """Without note and history. Where that leaves doubt, missing effects become unknown."""
+        """Assume that ``step`` of the previous round was interrupted, for lack of a note and of the
+        earlier state.
+        """
         current = self.rounds.current
         position = max(current - 1, 0), step
-        if current and any(self.call_of(each).round >= current for each in self.keyless()):
+        rounds_of_effects = (self.call_of(effect).round for effect in self.keyless())
+        if current > 0 and any(round_ >= current for round_ in rounds_of_effects):
+            # The clean-up has made effects, and may have removed the step's. Any that are missing
+            # become unknown.
             self._forget_through(position)
         return CancelledStep(position)
 
     # The clean-up after a failure.
 
     def end_clean_up(self, step: int, *, is_complete: bool) -> None:
-        """Return to the step that failed, unless the clean-up has left it."""
-        if (cleaned := self.clean_up) is not None and cleaned.is_open:
-            self._set_clean_up(cleaned._replace(is_complete=is_complete))
-        if (note := self.cancelled_step) is not None and note.position[1] == step:
-            self.undo_cancellation(step, None)
+        """End ``on_failure``. The ledger returns to the step that failed, unless the clean-up has
+        changed ``state.step``.
+        """
+        clean_up = self.clean_up
+        if clean_up is not None and clean_up.is_open:
+            self._set_clean_up(clean_up._replace(is_complete=is_complete))
+        if (cancelled := self.cancelled_step) is not None:
+            _round, failed_step = cancelled.position
+            if failed_step == step:
+                self.undo_cancellation(step, None)
         self._set_cancelled(None)
 
     @property
     def clean_up(self) -> CleanUpNote | None:
-        """That note."""
+        """The note on the last ``on_failure`` that made effects."""
         entry = self._entries.get(_CLEANED)
         return None if entry is None else CleanUpNote(*entry[_RESULT][: len(CleanUpNote._fields)])
 
     def _set_clean_up(self, note: CleanUpNote) -> None:
         if note != self.clean_up:
-            self._set(_CLEANED, (NOTE, 0, 0, 0, _LAST_STEP, 0, tuple(note)))
+            self._set_note(_CLEANED, tuple(note))
 
     def note_clean_up(self, effect: RecordedEffect) -> None:
-        """``on_failure`` begins an effect."""
-        if (note := self.clean_up) is None or not note.is_open:
-            note = CleanUpNote(effect.token, (), number=0 if note is None else note.number + 1)
+        """Record that ``on_failure`` begins an effect."""
+        note = self.clean_up
+        if note is None:
+            note = CleanUpNote(effect.token, effects=())
+        elif not note.is_open:
+            note = CleanUpNote(effect.token, effects=(), number=note.number + 1)
         elif note.is_rewound:  # this is another clean-up than the one that the restore has undone
             note = note._replace(token=effect.token, number=note.number + 1)
-        effects = dict.fromkeys((*note.effects, (effect.key, effect.name)))
-        self._set_clean_up(note._replace(effects=tuple(effects)[:_MOST_NAMED]))
+        distinct = dict.fromkeys((*note.effects, (effect.key, effect.name)))
+        self._set_clean_up(note._replace(effects=tuple(distinct)[:_MOST_NAMED]))
 
     def stop_for_clean_up(self, token: Token, now_ms: int) -> None:
-        """Add the unknown effect `CLEAN_UP`."""
-        self._set(CLEAN_UP, ("on_failure", *token, now_ms, None, None, None))
+        """Add the unknown effect `CLEAN_UP`, which stops the agent until it is decided."""
+        epoch, version = token
+        effect = RecordedEffect(
+            key=CLEAN_UP, name="on_failure", epoch=epoch, version=version, began_at=now_ms
+        )
+        self.put(effect)
 
     def decide_clean_up(self, *, has_undone: bool) -> None:
-        """Let the agent take steps again. What the clean-up ``has_undone`` is made again."""
+        """Let the agent take steps again. If the clean-up ``has_undone`` the recorded effects, all
+        are removed, and so are made again.
+        """
         self._delete(CLEAN_UP)
         if (note := self.clean_up) is not None:
             self._set_clean_up(note._replace(is_open=False, is_rewound=False))
@@ -557,18 +681,21 @@ class LedgerEntries:
             for effect in self.effects():
                 if effect.finished:
                     self._remove(effect)
-            self.enter_round(max(self.rounds.current, self.rounds.forgotten[0]) + 1)
+            # In a round after all forgotten steps, no missing effect counts as unknown.
+            forgotten_round, _step = self.rounds.forgotten
+            self.enter_round(max(self.rounds.current, forgotten_round) + 1)
 
     def _rewind_clean_up(self, past: LedgerEntries, step: int) -> None:
-        """The state is restored to one with the ledger ``past``."""
-        if (note := self.clean_up) is not None:
-            known = past.clean_up
-            if known is None or (known.number, known.token) != (note.number, note.token):
-                known = note._replace(is_open=True, is_rewound=True)
-            self._set_clean_up(known)
-            if known.is_rewound or past.get(CLEAN_UP):
-                began_at = max((each.began_at for each in self.effects()), default=0)
-                self.stop_for_clean_up(known.token, began_at)
+        """Adjust the notes on ``on_failure`` to ``past``, the ledger of a restored state."""
+        if (present := self.clean_up) is not None:
+            note = past.clean_up
+            if note is None or (note.number, note.token) != (present.number, present.token):
+                # The restored state precedes the last clean-up, whose effects remain.
+                note = present._replace(is_open=True, is_rewound=True)
+            self._set_clean_up(note)
+            if note.is_rewound or past.get(CLEAN_UP):
+                began_at = max((effect.began_at for effect in self.effects()), default=0)
+                self.stop_for_clean_up(note.token, began_at)
             else:
                 self._delete(CLEAN_UP)
         if past.cancelled_step is not None and self.cancelled_step is None:
@@ -589,101 +716,128 @@ def recorded_effects(
 
 
 def expired(tool_contexts: Mapping[str, Any], step: int, now_ms: int, keep_ms: int) -> list[str]:
-    """The keys of finished effects that are no longer needed: those of earlier steps with a key
-    made from the step, and others that ended ``keep_ms`` ago, unless this step keeps them.
+    """The keys of the finished effects that are no longer needed.
+
+    An effect without a key expires with its step. An effect with a key expires ``keep_ms`` after it
+    ended, unless this step keeps it.
     """
     entries = LedgerEntries(tool_contexts)
     limits = expiry_limits(entries, step, now_ms - keep_ms)
-    return [
-        effect.key
-        for effect in entries.effects()
-        if effect.finished and age_of(entries, effect) < limits[effect.step is None]
-        if not entries.is_kept(effect, step)
-    ]
+    keys = []
+    for effect in entries.effects():
+        limit = limits.keyed if effect.step is None else limits.keyless
+        is_old = effect.finished and age_of(entries, effect) < limit
+        if is_old and not entries.is_kept(effect, step):
+            keys.append(effect.key)
+    return keys
 
 
-def age_of(entries: LedgerEntries, effect: RecordedEffect) -> tuple[int, ...]:
-    """What a finished effect expires by: its step or, with a key, the time at which it ended."""
+def age_of(entries: LedgerEntries, effect: RecordedEffect) -> EffectAge:
+    """The `EffectAge` of a finished effect. A lower one expires first."""
     return entries.position_of(effect) or (effect.ended_at or 0,)
 
 
-def expiry_limits(entries: LedgerEntries, step: int, oldest_ms: int) -> dict[bool, tuple[int, ...]]:
-    """The least `age_of` an effect that stays, by whether it has a key."""
-    return {False: (entries.rounds.current, step), True: (oldest_ms,)}
+class ExpiryLimits(NamedTuple):
+    """The lowest age with which an effect stays, without a key and with one."""
+
+    keyless: EffectAge
+    keyed: EffectAge
+
+
+def expiry_limits(entries: LedgerEntries, step: int, oldest_ms: int) -> ExpiryLimits:
+    """The limits at this step, if effects that ended from ``oldest_ms`` on stay."""
+    return ExpiryLimits(keyless=(entries.rounds.current, step), keyed=(oldest_ms,))
 
 
 def keep_ledger(document: Document, current: Document) -> None:
-    """Let a document that replaces ``current`` have its ledger: what was done stays done. Without
-    any, as in a new agent, the document's own remains.
+    """Give a document that replaces ``current`` the ledger of ``current``, since a replacement
+    undoes no call. If ``current`` has no ledger, as in a new agent, the document keeps its own.
     """
     if LEDGER in current[_FIELD]:
         document[_FIELD][LEDGER] = copy_value(current[_FIELD][LEDGER])
 
 
 def restore_ledger(document: Document, current: Document) -> None:
-    """`keep_ledger` for a state of the agent's past, which continues in its own round.
+    """Give a restored document the ledger of ``current``, adjusted to the restored step.
 
-    Its own finished effects with a key stay, too: a repair may have lost them since. So do the
-    failures of the attempt that it was in.
+    The state continues in its own round. It keeps its own finished effects with a key, since a
+    repair may have lost them since. It also keeps the failures of the attempt that it was in.
     """
-    entries, own = LedgerEntries(document[_FIELD]), LedgerEntries(dict(document[_FIELD]))
-    number = entries.rounds.current
-    spent = {each.token for each in entries.keyless() if entries.call_of(each).spent}
+    entries = LedgerEntries(document[_FIELD])
+    past = LedgerEntries(dict(document[_FIELD]))  # the copy keeps the ledger that is replaced below
+    past_round = past.rounds.current
+    spent_then = {effect.token for effect in past.keyless() if past.call_of(effect).spent}
     keep_ledger(document, current)
-    entries.offer_again([each for each in entries.keyless() if each.token not in spent])
-    for effect in own.effects():
+
+    entries.offer_again([effect for effect in entries.keyless() if effect.token not in spent_then])
+    for effect in past.effects():
         if not effect.decidable and entries.get(effect.key) is None:
-            entries.put(effect, own.inputs_of(effect))
-        if (found := entries.get(effect.key)) and entries.kept_for(found) < own.kept_for(effect):
-            entries.keep(found, own.kept_for(effect))
+            entries.put(effect, past.inputs_of(effect))
+        present = entries.get(effect.key)
+        if present and entries.kept_for(present) < past.kept_for(effect):
+            entries.keep(present, past.kept_for(effect))
     if journal.is_function(current):
-        _rewind_turn(document, current, own)
-    entries._rewind_failures(own)
-    entries._rewind_counting(own)
+        _rewind_turn(document, current, past)
+    entries._rewind_failures(past)
+    entries._rewind_counting(past)
     if CANCELLED not in current[_FIELD].get(RUNTIME, ()):
-        entries._rewind_clean_up(own, document["step"])
-    if (number, document["step"]) != (entries.rounds.current, current["step"]):
-        entries.enter_round(number)
+        entries._rewind_clean_up(past, document["step"])
+    if (past_round, document["step"]) != (entries.rounds.current, current["step"]):
+        entries.enter_round(past_round)
 
 
-def _rewind_turn(document: Document, current: Document, own: LedgerEntries) -> None:
-    """A function replays the restored turn, so its expired calls return, unless a saga may have
-    undone them since.
+def _rewind_turn(document: Document, current: Document, past: LedgerEntries) -> None:
+    """Prepare a function to replay the restored turn. The turn's expired calls are put back from
+    ``past``, unless a saga may have undone them since.
     """
-    entries, turn = LedgerEntries(document[_FIELD]), document["step"]
-    undone = journal.journal_of(current).get(journal.UNDONE, -1)
-    later = (each for each in entries.keyless() if (each.step or 0) >= turn)
-    journal.note_rewound(document, [e.key for e in later if own.get(e.key) is None], undone)
+    entries = LedgerEntries(document[_FIELD])
+    turn = document["step"]
+    last_undo_turn = journal.journal_of(current).get(journal.UNDONE, -1)
+    from_turn_on = (effect for effect in entries.keyless() if (effect.step or 0) >= turn)
+    later_keys = [effect.key for effect in from_turn_on if past.get(effect.key) is None]
+    journal.note_rewound(document, later_keys, last_undo_turn)
     journal.keep_for_calls(document, current, entries.freed_turn)
-    has_ended = turn < current["step"] or entries.rounds.has_forgotten((own.rounds.current, turn))
-    for effect in own.keyless() if has_ended and undone < turn else ():
+
+    has_ended = turn < current["step"] or entries.rounds.has_forgotten((past.rounds.current, turn))
+    may_be_undone = last_undo_turn >= turn
+    if not has_ended or may_be_undone:
+        return
+    for effect in past.keyless():
         if effect.finished and effect.step == turn and entries.get(effect.key) is None:
-            entries.put(effect, own.call_of(effect))
+            entries.put(effect, past.call_of(effect))
 
 
 def replay_ledger(document: Document, patches: Iterable[Sequence[Op]]) -> None:
-    """Apply the ledger's changes alone, of patches that may not apply to this document."""
+    """For a repair: apply only the operations on the ledger. The patches as a whole need not apply
+    to this document.
+    """
     entries = LedgerEntries(document[_FIELD])
-    number, known = entries.rounds.current, set(entries._entries)
+    own_round = entries.rounds.current
+    known_keys = set(entries._entries)
     is_function = journal.is_function(document)
-    own = {journal.JOURNAL: copy_value(journal.journal_of(document))}
-    later = {"step": document["step"], _FIELD: own}
-    for op in (op for patch in patches for op in patch):
-        path = list(op[1])
-        is_function |= path[:2] == [_FIELD, journal.JOURNAL]
-        if path[:2] in (["step"], [_FIELD, journal.JOURNAL]):
+    # The step and the journal are replayed on a copy, since only their kept fields are wanted.
+    journal_copy = copy_value(journal.journal_of(document))
+    later = {"step": document["step"], _FIELD: {journal.JOURNAL: journal_copy}}
+    for op in chain.from_iterable(patches):
+        code, path = op[0], list(op[1])
+        changes_journal = path[:2] == [_FIELD, journal.JOURNAL]
+        if changes_journal:
+            is_function = True
+        if changes_journal or path == ["step"]:
             with suppress(PatchError):
                 apply_patch(later, [op])
         if path[:2] == [_FIELD, LEDGER]:
             document[_FIELD].setdefault(LEDGER, {})
-            with suppress(PatchError):  # it removes an effect that was lost before
+            with suppress(PatchError):  # the operation removes an effect that was lost before
                 apply_patch(document, [op])
-        elif op[0] == SET and path == [_FIELD] and LEDGER in op[2]:
-            document[_FIELD][LEDGER] = copy_value(op[2][LEDGER])
+        elif code == SET and path == [_FIELD]:
+            new_contexts = op[2]
+            if LEDGER in new_contexts:
+                document[_FIELD][LEDGER] = copy_value(new_contexts[LEDGER])
     if is_function:
-        journal.note_rewound(document, {each.key for each in entries.keyless()} - known)
+        journal.note_rewound(document, {effect.key for effect in entries.keyless()} - known_keys)
         journal.keep_for_calls(document, later, entries.freed_turn)
-    entries.enter_round(number)
+    entries.enter_round(own_round)
 
 
 def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectUnknown:
@@ -703,7 +857,7 @@ def unknown_effects(agent_id: str, effects: Sequence[RecordedEffect]) -> EffectU
 
 def advice_after_restore(effects: Sequence[RecordedEffect]) -> str:
     """A further sentence about unknown effects; empty unless a restore is their cause."""
-    if not any(each.follows_restore for each in effects):
+    if not any(effect.follows_restore for effect in effects):
         return ""
     return (
         ". The cluster was restored from a backup, which may lack this call. Once you have "
@@ -712,7 +866,7 @@ def advice_after_restore(effects: Sequence[RecordedEffect]) -> str:
 
 
 def divergence_of(effect: RecordedEffect) -> str:
-    """Why a call with ``unused`` ones was not made."""
+    """The reason for which an effect with ``unused`` calls has stopped its agent."""
     named = ", ".join(f"{name} ({key!r})" for key, name in effect.unused[:_MOST_NAMED])
     if effect.key == CLEAN_UP:
         return (

@@ -10,12 +10,13 @@ from enum import IntEnum
 from typing import Any, NamedTuple
 
 Token = tuple[int, int]
+"""A fencing token: the epoch of the owner, and the version of the agent."""
 StepPosition = tuple[int, int]
 """Round and step. It decreases only by a restore: a change that lowers the step begins a round."""
 
 
 class StepCall(NamedTuple):
-    """The note on an effect without a key, which tells its repetition from another call."""
+    """The note on an effect without a key, which distinguishes a repetition from another call."""
 
     round: int
     idempotent: bool = False
@@ -24,21 +25,26 @@ class StepCall(NamedTuple):
     outputs: tuple[str, ...] = ()
     """The values that are not in that digest, because they changed during the call."""
     spent: bool = False
-    """Whether the program has continued past it: asking for it again is no repetition."""
+    """Whether the program has continued past the effect. A further request for it is then an error,
+    and does not get the recorded result.
+    """
 
 
 class Rounds(NamedTuple):
-    """The note on the agent's steps."""
+    """The note on the agent's rounds. A round is the steps between two changes that lower
+    ``state.step``.
+    """
 
     current: int = 0
     forgotten: StepPosition = (0, -1)
-    """The last step of which an effect was removed that must not be repeated."""
+    """The last position from which a non-idempotent effect was removed."""
     highest_step: int = -1
-    """The highest such step of any round."""
+    """The highest step, in any round, from which such an effect was removed."""
 
     def has_forgotten(self, position: StepPosition) -> bool:
-        """Whether such an effect of this step may have been removed."""
-        return position <= self.forgotten and position[1] <= self.highest_step
+        """Whether a non-idempotent effect of this position may have been removed."""
+        _round, step = position
+        return position <= self.forgotten and step <= self.highest_step
 
 
 class FailedCall(NamedTuple):
@@ -49,17 +55,25 @@ class FailedCall(NamedTuple):
     inputs: bytes | None
     outputs: tuple[str, ...]
     error: str
+    """The exception, as `dump_error` stores it."""
+
+    @property
+    def token(self) -> Token:
+        """The fencing token of the call."""
+        return self.epoch, self.version
 
 
 class Reliance(IntEnum):
     """How much a step has built on a recorded failure."""
 
     NONE = 0
-    """It is forgotten if its replay fails the step again."""
+    """No call relies on the failure. It is forgotten if the step fails again after replaying it."""
     ACTED = 1
     """A later call may have changed something outside, so every repetition gets the failure."""
     ACTED_ELSEWHERE = 2
-    """That call had another key: the failure also precedes a later result of its own key."""
+    """That later call had another key. The failure is then replayed even if its own key has got a
+    result since.
+    """
 
 
 class AttemptNote(NamedTuple):
@@ -67,11 +81,11 @@ class AttemptNote(NamedTuple):
 
     position: StepPosition
     token: Token | None = None
-    """Of a call that must not be repeated, until a change of the program has followed it."""
+    """The token of a non-idempotent call, until a change of the program has followed the call."""
     in_branch: bool = False
     """Whether a thread or task other than the step's own made that call."""
     within: tuple[str, ...] = ()
-    """The keys of the effects whose calls made it."""
+    """The keys of the effects inside whose calls that call was made."""
     unused: tuple[tuple[str, str], ...] = ()
     """See `RecordedEffect.unused`."""
     failures: tuple[FailedCall, ...] = ()
@@ -81,7 +95,7 @@ class AttemptNote(NamedTuple):
     """Whether a restore has brought back these failures, after the agent had forgotten them."""
 
     def with_(self, **fields: Any) -> AttemptNote | None:
-        """A changed copy; None if that has nothing to tell."""
+        """A changed copy; None if it has neither a token nor failures, and so is not stored."""
         note = self._replace(**fields)
         return note if note.token is not None or note.failures else None
 
@@ -91,21 +105,21 @@ class CancelledStep(NamedTuple):
 
     position: StepPosition
     attempts: tuple[tuple[str, tuple[Any, ...]], ...] = ()
-    """Keys and entries of its attempt notes, which a clean-up drops."""
+    """The keys and ledger entries of the step's attempt notes, which a clean-up drops."""
 
 
 class CleanUpNote(NamedTuple):
-    """The note on the last ``on_failure`` that made effects. It outlasts restores, as they do."""
+    """The note on the last ``on_failure`` that made effects. Like them, it outlasts restores."""
 
     token: Token
-    """Of its first effect."""
+    """The token of the clean-up's first effect."""
     effects: tuple[tuple[str, str], ...]
-    """Key and name of the first few."""
+    """The key and name of each of its first few effects."""
     is_open: bool = True
-    """Whether it has yet to be decided that the agent may take steps again."""
+    """True until it is decided that the agent may take steps again."""
     is_complete: bool = False
-    """Whether it has ended, and has not failed."""
+    """Whether the clean-up has ended without failing."""
     is_rewound: bool = False
-    """Whether the state was restored to one from before it."""
+    """Whether the state was restored to a version from before the clean-up."""
     number: int = 0
-    """Counts the clean-ups, since a fork's token can equal the one that it has inherited."""
+    """Counts the clean-ups, since a fork's token can equal the token that it has inherited."""

@@ -8,18 +8,21 @@ next       `StoredWait` or `AgentOutcome`: what follows its last step; see also 
 children   the kind of each child, by id
 requests   what each child of ``state.spawn`` was asked; see `headwater.state.drafts.spawn`
 outbox     the children that may not have been started yet: their start and task, by id
-versions   the state version of those among them that have one, by id
+versions   the state version of each of these children that has one, by id
 spawned    of a child: a version of its parent, which names the life that gets the outcome
 reported   True once the parent has the outcome
 fresh      the version of the start, if that left the state version to the node
-strict     True once a kind with upgrades has had it: no kind ignores its state version
+strict     True once a kind with upgrades has run it: no kind may ignore its state version
 blocks     how many steps in a row have cost a node its event loop
 reopened   the id of the last message or redelivery for which its outcome was removed
 cancelled  the reason of its cancellation; until it has an outcome, it cleans up
-cleans     True once a node has had it whose class has ``on_cancel``
+cleans     True once a node has hosted it with a class that has ``on_cancel``
 failing    the reason of its failure, while it cleans up; then that becomes its outcome
-undoes     True once a node has had it whose class has ``on_failure``
+undoes     True once a node has hosted it with a class that has ``on_failure``
 ========== ===========================================================================
+
+The entry ``next`` is a wait if it has the key ``topics``, and otherwise an outcome. It gets the key
+``at`` from `seal_next`, so an entry without that key is new in the open draft.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ FRESH, STRICT, BLOCKS, CLEANS = "fresh", "strict", "blocks", "cleans"
 REOPENED, STARTED_AT, FIRST_TASK = "reopened", "started_at", "first_task"
 
 NODES_VERSION = 0
-"""As the state version of a new agent: that of the node that takes its first step."""
+"""A new agent with this state version adopts that of the node which takes its first step."""
 
 KindLike = type | str
 """A subclass of `HostedAgent`, or the name of its kind."""
@@ -75,6 +78,7 @@ LabelsLike = Mapping[str, Any]
 """Names with values: strings, or UUIDs and whole numbers, which stand for their text."""
 
 _ENDING = "ending"
+"""The key, within a wait, of an outcome that is held back; see `is_ending`."""
 _CLEAN_UP_FAILED = "; its clean-up failed: "
 _MOST_LABELS = 64
 _LONGEST_LABEL = 1024
@@ -102,7 +106,7 @@ class Done:
 
 
 on_failed: ContextVar[Callable[[Failed], None] | None] = ContextVar("on_failed", default=None)
-"""Gets each new `Failed`. A function's sagas set it, to learn which blocks were open then."""
+"""A callback for each new `Failed`. A function's sagas set it, to learn which blocks are open."""
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -126,8 +130,8 @@ class Failed(RefusedReply):
             error = AgentFailed(agent_id, text or "no reason was given")
         object.__setattr__(self, "agent_id", agent_id)
         object.__setattr__(self, "error", error)
-        if (note := on_failed.get()) is not None:
-            note(self)
+        if (callback := on_failed.get()) is not None:
+            callback(self)
 
     @property
     def reason(self) -> str:
@@ -139,15 +143,15 @@ class Failed(RefusedReply):
 
 
 class StartRecord(NamedTuple):
-    """How an agent was started. A child's outcome goes to the ``topic`` of its ``parent``. Epochs
-    up to ``epoch`` belong to deleted agents with the same id.
-    """
+    """How an agent was started."""
 
     kind: str
     labels: dict[str, str]
     parent: str | None = None
     topic: str = ""
+    """The topic of the ``parent`` to which a child's outcome goes."""
     epoch: int = 0
+    """Epochs up to this one belong to deleted agents with the same id."""
 
 
 class StoredWait(NamedTuple):
@@ -158,13 +162,14 @@ class StoredWait(NamedTuple):
 
 
 class StepOrigin(NamedTuple):
-    """How a step began: at a ``version`` of the agent, after the wake with the id ``woken``.
-    ``is_early``: its wait had not ended.
-    """
+    """How a step began."""
 
     version: int
+    """The agent's version at the beginning of the step."""
     woken: int
+    """The id of the last wake request before the step."""
     is_early: bool
+    """Whether the agent's wait had not ended yet."""
 
 
 class AgentOutcome(NamedTuple):
@@ -199,13 +204,14 @@ def wait_of(document: Document) -> StoredWait | None:
     entry = runtime_of(document).get(NEXT)
     if entry is None or "topics" not in entry:
         return None
-    topics, after_ms = entry["topics"], entry.get("after_ms")
+    topics = entry["topics"]
+    after_ms = entry.get("after_ms")  # a duration counts from the change that stored the wait
     due_at = entry.get("until") if after_ms is None else entry.get("at", 0) + after_ms
     return StoredWait(None if topics is None else tuple(topics), due_at)
 
 
 def is_woken(document: Document, wake: WakeRequest) -> bool:
-    """Whether a wake came too late for the step that stored the agent's wait."""
+    """Whether a wake request is still due, because the step that stored the wait did not see it."""
     entry = runtime_of(document).get(NEXT, {})
     return bool(wake.id > entry.get("woken", 0) and wake.version >= entry.get("since", 0))
 
@@ -219,22 +225,29 @@ def outcome_of(document: Document) -> AgentOutcome | None:
 
 
 def reopening_message(document: Document, requests: Sequence[StoredMessage]) -> int:
-    """Of the unread messages that ask for a run, the lowest id or ``rerun_id`` for which the agent
-    was not reopened yet; 0 if there is none, or if it was cancelled.
+    """The id for which a finished agent is reopened next; 0 if there is none, or if it was
+    cancelled.
+
+    ``requests`` are the messages that ask for a run, each under its ``rerun_id`` or else its id.
+    The result is the lowest such id of an unread message for which the agent was not reopened yet.
     """
     runtime = runtime_of(document)
-    unread, last = list(InboxCursor.of(runtime).select(requests, ())), runtime.get(REOPENED, 0)
+    unread = list(InboxCursor.of(runtime).select(requests, ()))
     if CANCELLED in runtime or not unread:
         return 0
-    own = [asked for each in unread if (asked := each.rerun_id or each.id) > last]
-    # A redelivered message is taken first and alone, perhaps in the run of a later message. That
-    # one then gets the run of the redelivery.
-    spare = (each.rerun_id for each in requests if each.rerun_id > last and each.id < unread[-1].id)
-    return min(own or spare, default=0)
+    last_reopened = runtime.get(REOPENED, 0)
+    run_ids = (message.rerun_id or message.id for message in unread)
+    if due_ids := [run_id for run_id in run_ids if run_id > last_reopened]:
+        return min(due_ids)
+    # A redelivered message is taken first and alone, perhaps in the run of a later message. The
+    # later message then gets the run that the redelivery has asked for.
+    earlier = (message for message in requests if message.id < unread[-1].id)
+    spare_ids = (message.rerun_id for message in earlier if message.rerun_id > last_reopened)
+    return min(spare_ids, default=0)
 
 
 def reopen(draft: RuntimeDraft, message_id: int) -> None:
-    """Remove the outcome. A child keeps the one that it has reported."""
+    """Remove the outcome. A child keeps the outcome that it has reported, in the entry `FORMER`."""
     runtime = runtime_of(draft.document)
     if REPORTED in runtime and FORMER not in runtime:
         set_runtime(draft, FORMER, Stored(runtime[NEXT]))
@@ -277,13 +290,15 @@ def awaits_on_failure(document: Document) -> bool:
 
 def failure_of(agent_id: str, document: Document, error: str) -> AgentFailed:
     """What a wait for the result raises, if ``error`` keeps the agent from having one."""
-    if (reason := cancel_reason(document)) is None:
+    reason = cancel_reason(document)
+    if reason is None:
         failed = AgentFailed(agent_id, error)
         if outcome_of(document) is None and not is_failing(document):  # paused or quarantined
             failed.args = (f"agent {agent_id!r} has no result: {error}",)
         return failed
     cancelled = AgentCancelled(agent_id, reason)
-    cancelled.args = (str(cancelled) + "".join(error.partition(_CLEAN_UP_FAILED)[1:]),)
+    _, separator, clean_up_error = error.partition(_CLEAN_UP_FAILED)  # both empty if it succeeded
+    cancelled.args = (str(cancelled) + separator + clean_up_error,)
     return cancelled
 
 
@@ -295,53 +310,66 @@ def as_reason(reason: object) -> str:
 
 
 def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
-    """Cancel an agent that has not finished. It ends now, unless it ``cleans_up`` and has a
-    clean-up to run or an effect to decide. The first reason stays. One that cleans up after a
-    failure is left to do so.
+    """Cancel an agent that has not finished. A repeated cancellation keeps the first reason.
+
+    Without ``cleans_up``, the agent ends at once. With it, the agent first runs its clean-up or
+    decides its unknown effects, if it has any. An ``on_failure`` that is running is left to finish.
     """
-    if outcome_of(draft.document) is not None or (cleans_up and is_failing(draft.document)):
+    document = draft.document
+    if outcome_of(document) is not None:
         return
-    if cancel_reason(draft.document) is None:
+    if cleans_up and is_failing(document):
+        return
+    if cancel_reason(document) is None:
         set_runtime(draft, CANCELLED, reason)
         set_runtime(draft, NEXT, None)
-        # The clean-up does not repeat the interrupted step, and owes it no effects.
+        # The clean-up does not repeat the interrupted step, and need not use its effects.
         ledger = LedgerEntries(draft.tool_contexts)
         if ledger.cancelled_step is None:
-            ledger.cancel(draft.document["step"], cleans_up=CLEANS in runtime_of(draft.document))
+            ledger.cancel(document["step"], cleans_up=CLEANS in runtime_of(document))
         set_runtime(draft, FAILING, None)
+
+    entries = LedgerEntries(document["tool_contexts"])
     # An agent that has taken no step since its `on_failure` would only refund a second time.
-    entries = LedgerEntries(draft.document["tool_contexts"])
-    cleaned = entries.clean_up
-    is_clean = cleaned is not None and cleaned.is_open and cleaned.is_complete
-    has_work = CLEANS in runtime_of(draft.document) or entries.unanswered()
-    if is_clean or not (cleans_up and has_work):
+    note = entries.clean_up
+    is_cleaned_already = note is not None and note.is_open and note.is_complete
+    has_work = CLEANS in runtime_of(document) or entries.unanswered()
+    if is_cleaned_already or not (cleans_up and has_work):
         set_next(draft, Done())
 
 
 def set_next(draft: RuntimeDraft, following: NextStep) -> None:
-    """See ``StateView.then``. Any outcome of a clean-up is the cancellation or the failure."""
+    """See ``StateView.then``. A clean-up's outcome is replaced by the cancellation or the failure
+    that caused it.
+    """
     if isinstance(following, type) or not hasattr(following, "_entry"):
         raise ConfigError(f"then() takes a Wait, Done or Failed, not {describe(following)}")
     reinstate_runtime(draft)
     outcome = outcome_of(draft.document)
-    if (outcome is not None and outcome.at) or awaits_on_failure(draft.document):
+    has_finished = outcome is not None and outcome.at  # this draft's own outcome has no time yet
+    if has_finished or awaits_on_failure(draft.document):
         raise ChangeRejected("the agent has finished; restore an earlier version to continue it")
-    entry, error = following._entry(), runtime_of(draft.document).get(FAILING)
-    if (reason := cancel_reason(draft.document)) is not None:
-        error = f"it was cancelled: {reason}" if reason else "it was cancelled"
-    if "topics" not in entry and error is not None:
-        problem = _CLEAN_UP_FAILED + entry["error"] if "error" in entry else ""
-        entry = {"error": error + problem}
+    entry = following._entry()
+    cause = runtime_of(draft.document).get(FAILING)
+    reason = cancel_reason(draft.document)
+    if reason is not None:
+        cause = f"it was cancelled: {reason}" if reason else "it was cancelled"
+    is_outcome = "topics" not in entry
+    if is_outcome and cause is not None:
+        clean_up_error = _CLEAN_UP_FAILED + entry["error"] if "error" in entry else ""
+        entry = {"error": cause + clean_up_error}
     set_runtime(draft, NEXT, entry)
 
 
 def hold_outcome(draft: RuntimeDraft) -> None:
-    """Before `seal_next`, in a change of a class: hold a new outcome back while effects are
-    unknown. A failure that begins ``on_failure`` is no outcome yet.
+    """Hold a new outcome back while any effect is unknown; see `is_ending`.
+
+    Each change of a hosted class calls this before `seal_next`. A failure that begins
+    ``on_failure`` is not an outcome yet.
     """
     runtime = runtime_of(draft.document)
     entry = runtime[NEXT]
-    if "at" in entry or "topics" in entry:
+    if "at" in entry or "topics" in entry:  # an earlier change's entry, or a wait
         return
     begins_clean_up = "error" in entry and UNDOES in runtime and not is_cleaning(draft.document)
     if not begins_clean_up and LedgerEntries(draft.document["tool_contexts"]).unanswered():
@@ -349,32 +377,38 @@ def hold_outcome(draft: RuntimeDraft) -> None:
 
 
 def seal_next(draft: RuntimeDraft, ended_wait: Any, origin: StepOrigin | None, now_ms: int) -> None:
-    """At the end of a change: date a new entry ``next``, or remove a wait that has ended.
+    """At the end of a change: date a new entry ``next``, or remove the ``ended_wait``.
 
     A step's first change removes the wait. Otherwise an agent that took its message and crashed
-    would wait again, instead of repeating the step. A number tells a wait from an equal one before.
+    would wait again, instead of repeating the step.
 
-    An early step keeps the wait to its end, since its wake holds as long. If it asks for the same
-    wait again, the time that has passed counts.
+    An early step keeps the wait until the step ends, since its wake request stays due as long.
     """
     entry = runtime_of(draft.document)[NEXT]
     is_early = origin is not None and origin.is_early
-    if "at" not in entry:
-        if "error" in entry and _cleans_up_first(draft, entry["error"]):
-            return
-        _check_awaits_child(runtime_of(draft.document))
-        marks = {"at": now_ms, "number": (ended_wait or {}).get("number", 0) + 1}
-        if origin is not None and "topics" in entry:
-            marks |= {"since": origin.version, "woken": origin.woken}
-            if is_early and "after_ms" in entry and entry["after_ms"] == ended_wait.get("after_ms"):
-                marks["at"] = ended_wait["at"]
-        _entries(draft)[NEXT].update(marks)
-    elif entry == ended_wait and not is_early:
-        set_runtime(draft, NEXT, None)
+    if "at" in entry:  # an earlier change has stored it
+        if entry == ended_wait and not is_early:
+            set_runtime(draft, NEXT, None)
+        return
+    if "error" in entry and _begin_or_end_on_failure(draft, entry["error"]):
+        return
+    _check_awaits_child(runtime_of(draft.document))
+    # The number distinguishes a wait from an equal one before it.
+    marks = {"at": now_ms, "number": (ended_wait or {}).get("number", 0) + 1}
+    if origin is not None and "topics" in entry:
+        marks |= {"since": origin.version, "woken": origin.woken}
+        # If an early step asks for the same duration again, the time that has passed counts.
+        if is_early and "after_ms" in entry and entry["after_ms"] == ended_wait.get("after_ms"):
+            marks["at"] = ended_wait["at"]
+    draft.tool_contexts[RUNTIME][NEXT].update(marks)
 
 
-def _cleans_up_first(draft: RuntimeDraft, error: str) -> bool:
-    """For a new outcome with an error: put it off until ``on_failure`` has ended, or end that."""
+def _begin_or_end_on_failure(draft: RuntimeDraft, error: str) -> bool:
+    """Handle a new outcome with an error. Returns whether it is postponed until ``on_failure``
+    ends.
+
+    If ``on_failure`` is running, this outcome ends it.
+    """
     runtime = runtime_of(draft.document)
     if FAILING in runtime:
         ledger = LedgerEntries(draft.tool_contexts)
@@ -387,8 +421,9 @@ def _cleans_up_first(draft: RuntimeDraft, error: str) -> bool:
 
 
 def _check_awaits_child(runtime: Mapping[str, Any]) -> None:
-    is_for_children = runtime[NEXT] == {"topics": [USUAL_TOPIC]}
-    if is_for_children and REOPENED in runtime and runtime.get(AWAITED) == {}:
+    """Refuse a reopened agent's wait for children alone, if none of them will report."""
+    waits_only_for_children = runtime[NEXT] == {"topics": [USUAL_TOPIC]}
+    if waits_only_for_children and REOPENED in runtime and runtime.get(AWAITED) == {}:
         raise ChangeRejected(
             "this wait would never end: the reopened agent has taken the reports of all its "
             "children, and spawning an id again does nothing; give each run's children new ids"
@@ -400,17 +435,14 @@ def run_again(draft: RuntimeDraft, retry: int, topic: str) -> None:
     for name in (NEXT, REPORTED, FORMER, BLOCKS):
         set_runtime(draft, name, None)
     set_runtime(draft, RETRY, retry)
-    if topic != (start := runtime_of(draft.document)[START])["topic"]:
+    start = runtime_of(draft.document)[START]
+    if topic != start["topic"]:
         set_runtime(draft, START, Stored({**start, "topic": topic}))
     LedgerEntries(draft.tool_contexts).renew_step(draft.document["step"])
 
 
-def _entries(draft: RuntimeDraft) -> Any:
-    return draft.tool_contexts[RUNTIME]
-
-
 def _text_of(reason: object) -> str:
-    """Abbreviated if it is a huge container, of whose text only the beginning would be kept."""
+    """A reason as text. A huge container is abbreviated, since its text would be cut off anyway."""
     if isinstance(reason, dict | list | tuple):
         try:
             NO_TYPES.limited(1 << 20).check_size(reason)
@@ -420,6 +452,7 @@ def _text_of(reason: object) -> str:
 
 
 def _encodable(text: str, length: int) -> str:
+    """The text with its lone surrogates escaped, and cut to at most ``length`` characters."""
     kept = text[: length + 1].encode(errors="backslashreplace").decode()
     return kept if len(kept) <= length else kept[: length - 1] + "…"
 
@@ -436,11 +469,15 @@ def kind_name(kind: KindLike) -> str:
 def former_names(kind: KindLike) -> tuple[str, ...]:
     """The ``former_kinds`` of a class. A subclass of another kind does not inherit them."""
     for cls in getattr(kind, "__mro__", ()):
-        if (names := vars(cls).get("former_kinds")) is not None:
-            if not isinstance(names, list | tuple | set | frozenset):
-                raise ConfigError(f"{cls.__name__}.former_kinds must be a list of names")
-            is_own = (getattr(cls, "kind", "") or cls.__name__) == kind_name(kind)
-            return tuple(map(kind_name, names)) if is_own else ()
+        names = vars(cls).get("former_kinds")
+        if names is None:
+            continue
+        if not isinstance(names, list | tuple | set | frozenset):
+            raise ConfigError(f"{cls.__name__}.former_kinds must be a list of names")
+        declaring_kind = getattr(cls, "kind", "") or cls.__name__
+        if declaring_kind != kind_name(kind):
+            return ()
+        return tuple(kind_name(name) for name in names)
     return ()
 
 
@@ -454,24 +491,25 @@ def state_version_of(kind: KindLike) -> int | None:
 
 def as_labels(labels: LabelsLike | None) -> dict[str, str]:
     """Labels as text. Raises `ConfigError`."""
-    found = as_selector({} if labels is None else labels)
-    return {name: as_id(value, f"label {name!r}") for name, value in found.items()}
+    selector = as_selector({} if labels is None else labels)
+    # `as_id` refuses the None that stands for `...`.
+    return {name: as_id(value, f"label {name!r}") for name, value in selector.items()}
 
 
 def as_selector(labels: object) -> dict[str, str | None]:
-    """`as_labels`, where a value may be ``...``, which becomes None. None itself is refused: a
-    missing user id must not select the agents of all users.
+    """Like `as_labels`, but a value may be ``...``, which becomes None.
+
+    None itself is refused: a missing user id must not select the agents of all users.
     """
     if not isinstance(labels, Mapping):
         raise ConfigError(f"labels must be a mapping of names to values, not {describe(labels)}")
     if len(labels) > _MOST_LABELS:
         raise ConfigError(f"{len(labels)} labels are over the limit of {_MOST_LABELS}")
-    return {
-        _label_text(name, "a label's name"): (
-            None if value is ... else _label_text(value, f"label {name!r}")
-        )
-        for name, value in labels.items()
-    }
+    selector: dict[str, str | None] = {}
+    for name, value in labels.items():
+        name_text = _label_text(name, "a label's name")
+        selector[name_text] = None if value is ... else _label_text(value, f"label {name!r}")
+    return selector
 
 
 def _label_text(value: object, name: str) -> str:

@@ -8,8 +8,8 @@ forgotten     for each of the first two, the highest id whose reply was removed;
               ``at``, the time of the last reply to a key that was removed early
 id_shift      what is added to a stored id for programs; see `headwater.state.runtime.kept_calls`
 deferred_as   by the id of a deferred message, the one that the program got, if it differs
-deferrer      names this life, from its first deferral on
-undone        by id, when a call ended that the state has not known since its replacement
+deferrer      a digest that identifies this life of the agent, set by its first deferral
+undone        by id, the end time of each call that a replacement has removed from the state
 ============= ========================================================================
 
 A reply adds one entry and removes the oldest, so its change does not grow with earlier calls.
@@ -29,7 +29,7 @@ from headwater.state.runtime.entries import DEFERRED, RUNTIME, RuntimeDraft, run
 CALLER = "headwater.call"
 """The sender of a message whose caller waits for a reply."""
 CLOSED_QUESTION = "the question was answered before"
-"""Is part of the refusal of an answer that came too late."""
+"""Text that occurs in the refusal of an answer that came too late."""
 REPLIES, BRIEF_REPLIES, FORGOTTEN = "replies", "brief_replies", "forgotten"
 SHIFT, DEFERRED_AS, DEFERRER, UNDONE = "id_shift", "deferred_as", "deferrer", "undone"
 DISPLACED_AT = "at"
@@ -43,7 +43,7 @@ class RefusedReply(ABC):
 
     @abstractmethod
     def _entry(self) -> dict[str, Any]:
-        """Has the reason as ``error``."""
+        """A map that has the reason under the key ``error``."""
 
 
 class ReplyTerms(NamedTuple):
@@ -55,11 +55,12 @@ class ReplyTerms(NamedTuple):
 
 
 class ReplyRetention(NamedTuple):
-    """Replies are kept for ``keep_ms``, within a number and a ``share`` of the state's limit."""
+    """The bounds on the replies in a state. The newest reply is kept regardless."""
 
     keep_ms: int
-    most: int
-    share: float
+    max_count: int
+    state_share: float
+    """The share of ``max_state_bytes`` that the replies may take."""
 
 
 RETENTION = {
@@ -67,17 +68,19 @@ RETENTION = {
     BRIEF_REPLIES: ReplyRetention(600_000, 100, 1 / 64),  # callers read these from the changes
 }
 _OVERHEAD_BYTES = 40
+"""The size that is counted for a stored reply in addition to its value."""
 
 
 class StoredReply(NamedTuple):
-    """A packed ``value``, which is a reason if it ``is_refusal``. ``at`` is in ms since 1970.
-    ``position_bytes`` is the size of all earlier replies, so that no change has to add them up.
-    """
+    """A reply as the runtime entries hold it."""
 
     value: bytes
+    """The packed value, or the packed reason if the reply ``is_refusal``."""
     is_refusal: bool
     at: int
+    """The time of the reply, in ms since 1970."""
     position_bytes: int = 0
+    """The total size of all earlier replies, so that no change has to add them up."""
 
     @property
     def end_bytes(self) -> int:
@@ -90,31 +93,44 @@ def store_reply(
 ) -> None:
     """Add a reply, and remove the ones that are past their retention."""
     name = REPLIES if has_key else BRIEF_REPLIES
+    id_text = str(message_id)
     if earlier := runtime_of(draft.document).get(name):
         last = StoredReply(*next(reversed(earlier.values())))
         reply = reply._replace(position_bytes=last.end_bytes)
-    put_entry(draft, name, str(message_id), list(reply))
-    entries, runtime = draft.tool_contexts[RUNTIME], runtime_of(draft.document)
-    for each in (DEFERRED, DEFERRED_AS):
-        if str(message_id) in runtime.get(each, ()):
-            del entries[each][str(message_id)]
-    kept, (keep_ms, most, share) = runtime[name], RETENTION[name]
-    forgotten = displaced_at = 0
+    put_entry(draft, name, id_text, list(reply))
+
+    # Changes go through the view. Reads use the document, which shows them at once.
+    view = draft.tool_contexts[RUNTIME]
+    runtime = runtime_of(draft.document)
+    for entry_name in (DEFERRED, DEFERRED_AS):
+        if id_text in runtime.get(entry_name, ()):
+            del view[entry_name][id_text]
+
+    kept = runtime[name]
+    retention = RETENTION[name]
+    keep_since_ms = reply.at - retention.keep_ms
+    highest_removed_id = 0
+    last_removed_at = 0
     while len(kept) > 1:
-        oldest = StoredReply(*kept[oldest_id := next(iter(kept))])
-        has_room = reply.end_bytes - oldest.position_bytes <= max_state_bytes * share
-        if has_room and len(kept) <= most and oldest.at >= reply.at - keep_ms:
+        oldest_id = next(iter(kept))
+        oldest = StoredReply(*kept[oldest_id])
+        size_bytes = reply.end_bytes - oldest.position_bytes
+        has_room = size_bytes <= max_state_bytes * retention.state_share
+        if has_room and len(kept) <= retention.max_count and oldest.at >= keep_since_ms:
             break
-        del entries[name][oldest_id]
-        forgotten, displaced_at = max(forgotten, int(oldest_id)), oldest.at
-    if has_key and displaced_at and displaced_at >= reply.at - keep_ms:
-        put_entry(draft, FORGOTTEN, DISPLACED_AT, displaced_at)
-    if forgotten > runtime.get(FORGOTTEN, {}).get(name, 0):
-        put_entry(draft, FORGOTTEN, name, forgotten)
+        del view[name][oldest_id]
+        highest_removed_id = max(highest_removed_id, int(oldest_id))
+        last_removed_at = oldest.at
+
+    was_removed_early = last_removed_at != 0 and last_removed_at >= keep_since_ms
+    if has_key and was_removed_early:
+        put_entry(draft, FORGOTTEN, DISPLACED_AT, last_removed_at)
+    if highest_removed_id > runtime.get(FORGOTTEN, {}).get(name, 0):
+        put_entry(draft, FORGOTTEN, name, highest_removed_id)
 
 
 def defer_reply(draft: RuntimeDraft, message_id: int, *, has_key: bool) -> None:
-    """Note that a later change replies."""
+    """Record that a later change will reply to a message."""
     if len(runtime_of(draft.document).get(DEFERRED, ())) >= MAX_DEFERRED:
         raise ChangeRejected(f"{MAX_DEFERRED:,} replies are deferred already; reply to some first")
     put_entry(draft, DEFERRED, str(message_id), has_key)
@@ -123,11 +139,17 @@ def defer_reply(draft: RuntimeDraft, message_id: int, *, has_key: bool) -> None:
 
 
 def deferred_message(runtime: Mapping[str, Any], shown_id: int) -> int | None:
-    """The stored id of the deferred message that the program knows by this one."""
-    shift, shown = runtime.get(SHIFT, 0), runtime.get(DEFERRED_AS, {})
-    for each in (str(shown_id - shift), str(shown_id), *(shown if shown_id <= shift else ())):
-        if each in runtime.get(DEFERRED, ()) and shown.get(each, int(each)) == shown_id:
-            return int(each)
+    """The stored id of the deferred message that the program knows as ``shown_id``, if any."""
+    shift = runtime.get(SHIFT, 0)
+    shown_ids = runtime.get(DEFERRED_AS, {})
+    # The message was deferred under the current shift, or before there was any shift.
+    candidates = [str(shown_id - shift), str(shown_id)]
+    if shown_id <= shift:  # it may also have been deferred under an earlier shift
+        candidates.extend(shown_ids)
+    for candidate in candidates:
+        is_deferred = candidate in runtime.get(DEFERRED, ())
+        if is_deferred and shown_ids.get(candidate, int(candidate)) == shown_id:
+            return int(candidate)
     return None
 
 
@@ -146,10 +168,11 @@ def may_be_forgotten(runtime: Mapping[str, Any], message_id: int, *, has_key: bo
 
 
 def replies_in(ops: Iterable[Op]) -> dict[int, StoredReply]:
-    """The replies that a patch adds, even if it removes them again."""
-    return {
-        int(path[3]): StoredReply(*rest[0])
-        for code, path, *rest in ops
-        if code == SET and len(path) == 4 and path[:2] == ["tool_contexts", RUNTIME]
-        if path[2] in RETENTION
-    }
+    """By message id, the replies that a patch adds, even if it removes them again."""
+    replies = {}
+    for code, path, *arguments in ops:
+        if code == SET and len(path) == 4 and path[:2] == ["tool_contexts", RUNTIME]:
+            name, message_id = path[2:]
+            if name in RETENTION:
+                replies[int(message_id)] = StoredReply(*arguments[0])
+    return replies

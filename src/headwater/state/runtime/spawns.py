@@ -13,25 +13,35 @@ OUTBOX, VERSIONS, TRACES, RETRIES = "outbox", "versions", "traces", "retries"
 
 
 class Spawn(NamedTuple):
-    """The fields of a child's `StartRecord`, its task in the stored form, its state version, and
-    the ``traceparent`` of the spawn. ``retry`` is 0 for its first run, and counts the others.
-    """
+    """A child in the outbox."""
 
     start: dict[str, Any]
+    """The fields of the child's `StartRecord`."""
     task: Any
+    """The child's task, in its stored form."""
     version: int | None
+    """The child's state version."""
     trace: str = ""
+    """The W3C ``traceparent`` of the spawn."""
     retry: int = 0
+    """0 for the child's first run, and n for its nth retry."""
 
 
 def spawns_of(document: Document) -> dict[str, Spawn]:
     """The outbox, by the child's id."""
     runtime = runtime_of(document)
-    outbox, versions = runtime.get(OUTBOX, {}), runtime.get(VERSIONS, {})
-    traces, retries = runtime.get(TRACES, {}), runtime.get(RETRIES, {})
+    versions = runtime.get(VERSIONS, {})
+    traces = runtime.get(TRACES, {})
+    retries = runtime.get(RETRIES, {})
     return {
-        name: Spawn(start, task, versions.get(name), traces.get(name, ""), retries.get(name, 0))
-        for name, (start, task) in outbox.items()
+        child: Spawn(
+            start=start,
+            task=task,
+            version=versions.get(child),
+            trace=traces.get(child, ""),
+            retry=retries.get(child, 0),
+        )
+        for child, (start, task) in runtime.get(OUTBOX, {}).items()
     }
 
 
@@ -42,20 +52,22 @@ def report_key(agent_id: str, round_: int = 0) -> str:
 
 
 def unchanged(document: Document, spawns: Mapping[str, Spawn]) -> list[str]:
-    """Those of some spawns that no retry has replaced in the outbox."""
+    """The ids among ``spawns`` whose entry in the outbox has not been replaced by a retry."""
     retries = runtime_of(document).get(RETRIES, {})
-    return [name for name, spawn in spawns.items() if retries.get(name, 0) == spawn.retry]
+    return [child for child, spawn in spawns.items() if retries.get(child, 0) == spawn.retry]
 
 
 def cross_off(draft: RuntimeDraft, agent_ids: Iterable[str]) -> None:
-    """Remove children from the outbox. It goes as a whole with its last child, which tells the
-    compactor that nothing is owed.
+    """Remove started children from the outbox.
+
+    The outbox itself is removed with its last child. That operation shows the compactor that no
+    child is left to start.
     """
     started = set(agent_ids)
     for name in (OUTBOX, VERSIONS, TRACES):
-        held = runtime_of(draft.document).get(name, {})
-        if held and held.keys() <= started:
+        by_child = runtime_of(draft.document).get(name, {})
+        if by_child and by_child.keys() <= started:
             del draft.tool_contexts[RUNTIME][name]
             continue
-        for agent_id in sorted(started & held.keys()):
+        for agent_id in sorted(started & by_child.keys()):
             del draft.tool_contexts[RUNTIME][name][agent_id]
