@@ -57,9 +57,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 _BY_KEYWORD: Any = None
-_OWN = "headwater."
+"""The default of `Effect.run`'s function, which is then given as ``call=``."""
+_OWN_MODULES = "headwater."
 _LONGEST_REASON = 200
-_DECIDE = (
+_HOW_TO_DECIDE = (
     "agent.effect.confirm(key, result) sets its result, and agent.effect.withdraw(key) lets it be "
     "made again; so does `headwater effects`"
 )
@@ -68,10 +69,10 @@ _enclosing: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("headwater_effe
 """Agent and key of each effect whose call is running this code."""
 running_call: ContextVar[str] = ContextVar("headwater_call", default="")
 """The name of the ``ctx.run`` whose call is running this code."""
-_cleanups: set[asyncio.Task[None]] = set()
-"""An event loop refers to its tasks only weakly."""
+_recording_tasks: set[asyncio.Task[None]] = set()
+"""The tasks that record cancelled blocks' outcomes. An event loop holds its tasks only weakly."""
 _MOST_SHAPES = 4096
-_fitting_calls: set[tuple[object, ...]] = set()
+_valid_shapes: set[tuple[object, ...]] = set()
 """The code and argument names of calls that passed the check, since `signature` is slow."""
 
 
@@ -80,7 +81,12 @@ class _OtherInputs(EffectUnknown, ChangeRejected):
 
 
 class EffectBlock:
-    """One ``agent.effect(...)``: all decisions. Its subclasses wait, and make the call."""
+    """All decisions of one ``agent.effect(...)``. Its subclasses do the waiting, and make the call.
+
+    Entering the block takes the key's mutex. It then finds a recorded outcome or failure, or writes
+    the intent. ``run()`` returns or raises what was recorded, or makes the call and records its
+    outcome.
+    """
 
     def __init__(
         self,
@@ -93,35 +99,49 @@ class EffectBlock:
         generated: bool = False,
     ) -> None:
         self._writer = writer
-        self._session, self._mine = self._writer.session, self._writer.mine
+        self._session = writer.session
+        self._memory = writer.memory
         self._name = self._scoped(effect_text(name, "an effect's name"), key is not None)
         self._given_key = None if key is None else effect_text(key, "an effect's key")
         if self._given_key == CLEAN_UP:
             raise ConfigError(f"an effect's key cannot be {CLEAN_UP!r}: it is reserved")
         self._explicit = key is not None and not generated
+        """Whether the program has chosen the key, so that a repeated step has the same one."""
         if isinstance(idempotent, str):
             idempotent = as_switch(idempotent, "idempotent")
         self._idempotent = idempotent
-        self._is_kept = self._explicit and not idempotent and bool(self._mine.keeps_effects)
+        self._is_kept = self._explicit and not idempotent and bool(self._memory.keeps_effects)
+        """Whether the step keeps the effect beyond ``effects_keep``."""
         self._expires_late = idempotent and key is None and writer.is_roomy
         """Whether old effects expire with the outcome, so that no record precedes the call."""
         self._types = types.including(result_type)
         self._position: StepPosition | None = None
+        """The round and step of an effect without a key; None with a key."""
         self._recorded: RecordedEffect | None = None
+        """The effect, once the block is entered. It is finished if its call was made."""
         self._replaces: Token | None = None
+        """The token of the entry that the key had when this effect began."""
         self._note: StepCall | None = None
+        """The note that has the digest of the inputs; None if inputs are not compared."""
         self._inputs: CallInputs | None = None
         self._error: Exception | None = None
-        """To be raised once the change that goes with it is sent."""
-        self._open = self._called = self._replaying = False
+        """An error that is raised only after the change that goes with it is sent."""
+        self._open = False
+        self._called = False
+        """Whether ``run()`` was called."""
+        self._replaying = False
+        """Whether the block was entered for a recorded failure, and so has no intent."""
         self._with_outcome: LedgerEdit | None = None
-        """Shares the change that records the outcome."""
+        """An edit that shares the change that records the outcome."""
 
     def _scoped(self, name: str, has_key: bool) -> str:
-        """In a function, an effect belongs to one ``ctx.run``: a replay skips both or neither."""
-        if not self._mine.is_replayed:
+        """The effect's name. In a function, an effect belongs to the enclosing ``ctx.run``, so that
+        a replay skips both or neither.
+        """
+        if not self._memory.is_replayed:
             return name
-        if not (call := running_call.get()):
+        call = running_call.get()
+        if not call:
             raise ChangeRejected(
                 f"effect {name!r}: a function makes its calls with ctx.run(). Put a framework's "
                 "run into a function of its own, and pass that to ctx.run()"
@@ -154,54 +174,74 @@ class EffectBlock:
     # Entering the block.
 
     def _locate(self) -> None:
-        """Find the effect's key, and the turn of that key."""
+        """Find the effect's key, and the mutex of that key."""
         if self._open:
             raise ChangeRejected(f"effect {self.key!r} is being made by this block")
-        self._key = self._given_key or ""
         if self._given_key is None:
             entries, step = self._session._peek_ledger()
-            self._position, self._key = (entries.rounds.current, step), f"{self._name}@{step}"
-            if self._mine.is_replayed and (found := entries.get(self._key)):
-                self._position = entries.position_of(found)  # a clean-up replays the same turn
-        self._turn = self._mine.turn(self._key)
-        self._held = self._turn()
+            self._key = f"{self._name}@{step}"
+            self._position = entries.rounds.current, step
+            if self._memory.is_replayed and (recorded := entries.get(self._key)):
+                # A clean-up has a round of its own, but replays the same turn.
+                self._position = entries.position_of(recorded)
+        else:
+            self._key = self._given_key
+        self._mutex = self._memory.mutex_of(self._key)
+        self._held = self._mutex()
 
-    def _is_recorded(self) -> bool:
-        """Whether the ledger has the outcome or a failure, so that the block needs no change."""
-        self._turn.token = self._recorded = None
+    def _find_recorded(self) -> bool:
+        """Look for a recorded failure or outcome. Returns whether there is one, so that the block
+        needs no change.
+        """
+        self._mutex.token = self._recorded = None
         self._attempt = self._writer.attempt()
         self._failures = self._attempt.failures
         self._failures.withdrawn.discard(self._key)
         self._failures_before = self._failures.count
         entries = self._writer.entries()
-        self._replaying = self._has_failure(entries)
+        self._replaying = self._find_failure(entries)
         if self._replaying:
             return True
-        return self._changes_at_return() is None and self._take_outcome(entries)
+        if self._changes_at_return() is not None:
+            return False  # a second request in one step, which `_decide` refuses
+        return self._take_outcome(entries)
 
-    def _has_failure(self, entries: LedgerEntries) -> bool:
-        if (failure := self._failures.next(self._key)) is None:
+    def _find_failure(self, entries: LedgerEntries) -> bool:
+        """Look for a failure of the interrupted attempt that this block must replay."""
+        failure = self._failures.peek(self._key)
+        if failure is None:
             return False
-        if (found := entries.get(self._key)) is not None:
-            if not found.finished and found.token == failure.call[:2]:  # it was not withdrawn
+        recorded = entries.get(self._key)
+        if recorded is not None:
+            # The failed call was not withdrawn, so it has to be decided first.
+            is_still_unknown = not recorded.finished and recorded.token == failure.call.token
+            if is_still_unknown:
                 return False
-            if self._explicit and found.finished and failure.reliance < Reliance.ACTED_ELSEWHERE:
+            has_keyed_result = self._explicit and recorded.finished
+            if has_keyed_result and failure.reliance < Reliance.ACTED_ELSEWHERE:
                 return False
-        self._recorded = self._unfinished(*failure.call[:2])
+        self._recorded = self._unfinished(*failure.call.token)
         return True
 
     def _level(self) -> Level:
-        """Of the change before the call. An idempotent one has no intent to wait for."""
-        is_first = self._failures.has_open(self._key) or self._mine.cleans_up
-        return WEAK if self._idempotent and not is_first else EVENTUAL
+        """The level of the change before the call. `EVENTUAL` waits until it is acknowledged.
+
+        An idempotent call has no intent to wait for. It waits only if the change has a note that
+        must survive a crash: on an earlier failure, or on the clean-up.
+        """
+        needs_note = self._failures.may_be_first_to_rely(self._key) or self._memory.cleans_up
+        return WEAK if self._idempotent and not needs_note else EVENTUAL
 
     def _pauses_for_siblings(self) -> Iterator[float]:
-        """How long to sleep each time, while parallel callers may yet ask for unused results."""
+        """Yield durations to sleep, while parallel callers may yet ask for unused results."""
         yield from stop_points.get().pauses_before_effect(self._session)
-        left, deadline_s, pause_s = 0, 0.0, _FIRST_POLL_S
+        unused_count = 0
+        deadline_s = 0.0
+        pause_s = _FIRST_POLL_S
         while unused := self._unused(self._writer.entries()):
-            if len(unused) != left:
-                left, deadline_s = len(unused), suspended_clock() + self._writer.wait_s
+            if len(unused) != unused_count:  # the wait begins anew after any progress
+                unused_count = len(unused)
+                deadline_s = suspended_clock() + self._writer.wait_s
             if suspended_clock() >= deadline_s or not self._attempt.may_be_reached(unused):
                 return
             yield pause_s
@@ -209,89 +249,129 @@ class EffectBlock:
 
     def _unused(self, entries: LedgerEntries) -> list[RecordedEffect]:
         """The calls of an interrupted attempt that forbid this one."""
-        if self._idempotent or self._explicit or self._changes_at_return() is not None:
+        if self._idempotent or self._explicit:
             return []
-        found = entries.get(self._key)
-        is_unknown = found and not (found.finished or self._writer.is_local(found))
-        unused = [] if is_unknown else self._attempt.unused(entries)
-        return [each for each in unused if each.finished or not self._writer.is_local(each)]
+        # In the next two cases, the block is refused for a reason of its own.
+        if self._changes_at_return() is not None:
+            return []
+        own = entries.get(self._key)
+        if own is not None and not own.finished and not self._writer.is_local(own):
+            return []
+        unused = self._attempt.unused(entries)
+        return [effect for effect in unused if effect.finished or not self._writer.is_local(effect)]
 
     def _take_outcome(self, entries: LedgerEntries) -> bool:
-        found = entries.get(self._key)
-        if found is None:
+        """Adopt the key's recorded outcome, if it is this effect's. Returns whether it is."""
+        recorded = entries.get(self._key)
+        if recorded is None:
             return False
-        self._attempt.count_rounds()  # also if it gets an error in place of the outcome
-        if found.name != self._name or (found.step is None and self._position is not None):
+        self._attempt.count_rounds()  # also if the program gets an error in place of the outcome
+        has_key = self._position is None
+        clashes_with_given_key = recorded.step is None and not has_key
+        if recorded.name != self._name or clashes_with_given_key:
             raise ChangeRejected(
                 f"effect {self._name!r}: its key {self._key!r} belongs to the effect "
-                f"{found.name!r}; give each its own key, such as '{self._name}-{self._key}'"
+                f"{recorded.name!r}; give each its own key, such as '{self._name}-{self._key}'"
             )
-        if not found.finished or self._position not in (None, entries.position_of(found)):
+        if not recorded.finished:
             return False
-        self._note = entries.inputs_of(found) if self._position is None else entries.call_of(found)
+        if not has_key and entries.position_of(recorded) != self._position:
+            return False  # it was made in another round
+        self._note = entries.inputs_of(recorded) if has_key else entries.call_of(recorded)
         if self._note is not None and self._note.spent:
             raise self._made_already()
-        self._recorded = found
+        self._recorded = recorded
         self._attempt.use(self._key)
         if self._is_kept:
             self._attempt.reuse(self._key)
         return True
 
     def _changes_at_return(self) -> int | None:
-        """If this session has had the result in this step: the program's changes until then."""
-        position, changes = self._mine.returned.get(self._key, (None, None))
+        """The number of the program's changes when it got this effect's result; None unless that
+        was in this session and this step.
+        """
+        position, changes = self._memory.returned.get(self._key, (None, None))
         return changes if position == self._position else None
 
     def _made_already(self, how: str = "") -> ChangeRejected:
         step = self._key.rpartition("@")[2]
         return ChangeRejected(
             f"effect {self._name!r} was already made in step {step}{how}: give each a key=..., or "
-            f"raise the state's step between them. For the key {self._key!r}, {_DECIDE}"
+            f"raise the state's step between them. For the key {self._key!r}, {_HOW_TO_DECIDE}"
         )
 
     def _not_begun(self) -> Unavailable:
-        """In place of InDoubt, after which a flush would vouch for the intent, not for the call."""
+        """The error for an intent that is in doubt.
+
+        It replaces `InDoubt`, after which a successful flush would suggest that the call was made.
+        """
         return Unavailable(
             f"agent {self._session.agent_id!r}: effect {self._name!r} was not made, because the "
             "brokers did not acknowledge its intent; try again"
         )
 
     def _decide(self, entries: LedgerEntries, state: StateView) -> None:
-        """Within a change: take the outcome, or write what has to precede the call."""
+        """The edit before the call: take the outcome, or write what has to precede the call.
+
+        An error is kept for :meth:`_enter`. Raising it here would take back the change, which may
+        have an unknown effect to decide.
+        """
         try:
             self._check_first_use(entries)
-            if (found := entries.get(self._key)) is not None:
-                self._writer.add_known(entries, self._writer.id_of(found))
+            if (recorded := entries.get(self._key)) is not None:
+                self._writer.add_known(entries, self._writer.id_of(recorded))
             if not self._take_outcome(entries):
                 self._begin(entries, state)
         except HeadwaterError as error:
             self._error = error
 
     def _check_first_use(self, entries: LedgerEntries) -> None:
-        if (changes := self._changes_at_return()) is not None:
-            if changes < self._session.version - self._mine.writes:
-                spend(entries, self._key)  # or a restart would take this for a repetition
-            raise self._made_already()
+        """Refuse an effect without a key whose result the program has had in this step."""
+        changes_then = self._changes_at_return()
+        if changes_then is None:
+            return
+        changes_now = self._session.version - self._memory.writes
+        if changes_then < changes_now:
+            # A restart may begin from a later change, and must not take this for a repetition.
+            spend(entries, self._key)
+        raise self._made_already()
 
     def _begin(self, entries: LedgerEntries, state: StateView) -> None:
-        agent_id, found = self._session.agent_id, entries.get(self._key)
-        if found is not None and found.finished:  # in another round
-            entries.expire(found)
-        elif found is not None and not self._idempotent:
-            if not found.unused:
+        """Check that a new call may be made, and write its notes and its intent."""
+        agent_id = self._session.agent_id
+        previous = entries.get(self._key)
+        if previous is not None and previous.finished:  # in another round
+            entries.expire(previous)
+        elif previous is not None and not self._idempotent:
+            if not previous.unused:
                 self._attempt.use(self._key)
-            raise unknown_effects(agent_id, [found])
+            raise unknown_effects(agent_id, [previous])
         unused = self._unused(entries)
-        if cut_off := [each for each in unused if not each.finished]:
-            raise unknown_effects(agent_id, cut_off)
+        if unknown := [effect for effect in unused if not effect.finished]:
+            raise unknown_effects(agent_id, unknown)
         _check_rules(agent_id, state)
         self._writer.check_room(self._name, entries)
-        effect = self._new_attempt(found)
+
+        effect = self._start_effect(previous)
         self._failures.call_begins(self._key, self._failures_before, is_idempotent=self._idempotent)
-        if self._mine.cleans_up:
+        if self._memory.cleans_up:
             entries.note_clean_up(effect)
-        if self._idempotent:
-            return
+        if not self._idempotent:
+            self._write_intent(effect, unused, entries, state)
+
+    def _write_intent(
+        self,
+        effect: RecordedEffect,
+        unused: list[RecordedEffect],
+        entries: LedgerEntries,
+        state: StateView,
+    ) -> None:
+        """Put an intent into the draft, and raise if its call may have been made before.
+
+        The intent stays in that case, as the unknown effect that a person decides.
+        """
+        agent_id = self._session.agent_id
+        # This comes first, since `put` replaces the note that shows a withdrawal.
         forgotten = self._position and entries.may_have_expired(self._key, self._position)
         entries.put(effect, self._note)
         self._attempt.count_rounds()
@@ -299,34 +379,43 @@ class EffectBlock:
             entries.keep(effect, state.step)
         if not self._explicit:
             within = tuple(key for agent, key in _enclosing.get() if agent == agent_id)
-            names = tuple((each.key, each.name) for each in unused)
-            self._attempt.open(effect, within, names)
-            if names:
-                raise unknown_effects(agent_id, [replace(effect, unused=names)])
+            keys_and_names = tuple((call.key, call.name) for call in unused)
+            self._attempt.open(effect, within, keys_and_names)
+            if keys_and_names:  # the step has diverged
+                raise unknown_effects(agent_id, [replace(effect, unused=keys_and_names)])
         self._check_not_doubted(effect, entries)
         if forgotten:
             unknown = unknown_effects(agent_id, [effect])
             raise EffectUnknown(
                 f"step {effect.step} is repeated after a restore: {unknown}", [effect]
             )
+        # Until the call begins, this process knows that it was not made.
         self._writer.local.put(self._writer.id_of(effect), CallOutcome(effect=effect))
 
     def _check_not_doubted(self, intent: RecordedEffect, entries: LedgerEntries) -> None:
+        """After a restore of the cluster, make each new effect unknown once."""
         restored_at = self._writer.local.doubt.restored_at
         if restored_at and not entries.was_doubted(intent.key, restored_at):
             entries.doubt(intent, restored_at)
             error = unknown_effects(self._session.agent_id, [replace(intent, follows_restore=True)])
             # A node repeats the step after any other error, and so calls `decide_effects` first.
-            raise ChangeRejected(str(error)) if self._mine.is_of_class else error
+            raise ChangeRejected(str(error)) if self._memory.is_of_class else error
 
-    def _new_attempt(self, found: RecordedEffect | None) -> RecordedEffect:
-        position, (epoch, version) = self._position, self._writer.token
-        self._replaces = None if found is None else found.token
-        number = position[0] if position else 0
-        self._note = StepCall(number, self._idempotent) if position or self._explicit else None
-        self._turn.token = epoch, version
+    def _start_effect(self, previous: RecordedEffect | None) -> RecordedEffect:
+        """Give this block a new effect, with the next token. ``previous`` had the key until now."""
+        epoch, version = self._writer.token
+        self._replaces = None if previous is None else previous.token
+        if self._position is not None:
+            round_, _step = self._position
+            self._note = StepCall(round_, self._idempotent)
+        elif self._explicit:
+            self._note = StepCall(0, self._idempotent)
+        else:
+            self._note = None  # the inputs of a generated key are not compared
+        self._mutex.token = epoch, version
         self._recorded = self._unfinished(epoch, version)
-        self._writer.local.forget(self._writer.id_of(self._recorded))  # of an intent never sent
+        # An intent that was never sent may have left an outcome with the same token.
+        self._writer.local.forget(self._writer.id_of(self._recorded))
         return self._recorded
 
     def _unfinished(self, epoch: int, version: int) -> RecordedEffect:
@@ -340,6 +429,7 @@ class EffectBlock:
         )
 
     def _raise_error(self) -> None:
+        """Raise the error that was kept until its change was sent, if any."""
         try:
             if self._error is not None:
                 raise self._error
@@ -355,8 +445,10 @@ class EffectBlock:
     # The call.
 
     def _replay_failure(self, call: partial[Any]) -> bool:
-        """Begin `run`, and raise what the call raised at this point of the interrupted attempt.
-        Returns whether the block was entered for failures that turn out to be of other calls.
+        """Begin ``run()``, and raise what the call raised at this point of the interrupted attempt.
+
+        Returns True if the block was entered for failures, but none of them can be replayed for
+        this call. The block has no intent then, and must be prepared again.
         """
         if not self._open:
             raise ChangeRejected(f"effect {self._name!r}: use it inside its `with` block")
@@ -370,46 +462,54 @@ class EffectBlock:
             failed = failure.call
             if failed.inputs is not None and failed.inputs != inputs.digest(failed.outputs):
                 continue
-            if (error := load_error(failed.error, or_any=bool(failure.reliance))) is not None:
-                failure.error, failure.is_idempotent = error, self._idempotent
-                self._failures.add(failure)
-                self._attempt.use_nested(self._key)
-                if not self._idempotent:
-                    self._failures.withdrawn.add(self._key)
-                raise error
+            is_relied_on = failure.reliance is not Reliance.NONE
+            error = load_error(failed.error, or_any=is_relied_on)
+            if error is None:
+                continue
+            failure.error, failure.is_idempotent = error, self._idempotent
+            self._failures.add(failure)
+            self._attempt.use_nested(self._key)
+            if not self._idempotent:
+                self._failures.withdrawn.add(self._key)
+            raise error
         return True
 
     def _inputs_of(self, call: partial[Any], idempotent: bool) -> CallInputs:
+        if self._position is None:  # the state is no input of an effect with a key
+            return CallInputs(call, None, idempotent)
         session = self._session
-        return CallInputs(call, (lambda: session.state) if self._position else None, idempotent)
+        return CallInputs(call, lambda: session.state, idempotent)
 
     def _must_call(self, call: partial[Any]) -> bool:
-        """Whether the call is to be made, because the ledger has no result of it."""
-        if (note := self._note) is not None:
+        """Whether the call is to be made, because the ledger has no result for its inputs."""
+        note = self._note
+        if note is not None:
             self._inputs = self._inputs_of(call, note.idempotent)
             if note.inputs is not None and note.inputs != self._inputs.digest(note.outputs):
-                if self._position is None:
-                    raise self._reused_key()
-                if not (self._idempotent and note.idempotent):
-                    raise self._refused_inputs()
-                self._new_attempt(self._effect)
-        if not self.finished:
-            check_arguments(call)
-        return not self.finished
+                self._handle_other_inputs(note)
+        if self.finished:
+            return False
+        check_arguments(call)
+        return True
+
+    def _handle_other_inputs(self, note: StepCall) -> None:
+        """Raise for other inputs, unless the call is idempotent and has no key: repeat that."""
+        if self._position is None:
+            raise self._reused_key()
+        if not (self._idempotent and note.idempotent):
+            raise self._refuse_inputs()
+        self._start_effect(self._effect)
 
     def _reused_key(self) -> CodeMismatch:
-        stack = (each for each, _ in walk_stack(None))
-        own = next(
-            (e for e in stack if not str(e.f_globals.get("__name__")).startswith(_OWN)), None
-        )
-        where = f"{own.f_code.co_filename}:{own.f_lineno}: " if own else ""
+        where = _program_location()
         return CodeMismatch(
             f"{where}effect {self._name!r}: its key {self._key!r} belongs to a call with other "
             "arguments. Give each call its own key. If it is the same call, pass the same "
             "arguments, or take agent.effect.find(key).result if effect.finished"
         )
 
-    def _refused_inputs(self) -> ChangeRejected:
+    def _refuse_inputs(self) -> ChangeRejected:
+        """The error for other inputs. If the call is open, its effect also becomes unknown."""
         if not self._attempt.refuse(self._effect):
             return self._made_already(", with other inputs")
         result = self._types.load(self._effect.result)
@@ -417,9 +517,11 @@ class EffectBlock:
         return _OtherInputs(str(unknown_effects(self._session.agent_id, [effect])), [effect])
 
     def _recorded_result(self) -> Any:
-        if (lost := self._effect.lost) is not None:
+        lost = self._effect.lost
+        if lost is not None:
             raise ChangeRejected(
-                f"effect {self.key!r} was made, but its result was not stored ({lost}); {_DECIDE}"
+                f"effect {self.key!r} was made, but its result was not stored ({lost}); "
+                f"{_HOW_TO_DECIDE}"
             )
         result = self._types.load(self._effect.result)
         if type(result) is StoredObject:
@@ -429,11 +531,12 @@ class EffectBlock:
         return result
 
     def _begin_call(self) -> None:
-        # In this order: once the process has lost the agent, another session in it may decide by
-        # the note that the call was never begun.
-        # From then on an exception leaves the effect unknown, so all else is looked up before.
-        self._begun, self._id = self._effect, self._writer.id_of(self._effect)
-        local, id_ = self._writer.local, self._id
+        """Check the lease for the last time before the call."""
+        # After `forget`, an exception leaves the effect unknown, so all else is looked up first.
+        self._begun, self._outcome_id = self._effect, self._writer.id_of(self._effect)
+        local, id_ = self._writer.local, self._outcome_id
+        # `forget` must precede the check. Once the process has lost the agent, another of its
+        # sessions may conclude from the local outcome that the call was never begun.
         local.forget(id_)
         try:
             self._session.check_ownership()  # the process may have been suspended since the intent
@@ -443,7 +546,11 @@ class EffectBlock:
 
     @contextmanager
     def _enclosing_others(self) -> Iterator[None]:
-        """Entered apart from `_calling`, in which an exception from a signal leaves it unknown."""
+        """List this effect as enclosing the effects that its call makes.
+
+        It is entered before `_calling`, inside which a signal's exception leaves the effect
+        unknown.
+        """
         outer = _enclosing.get()
         try:
             _enclosing.set((*outer, (self._session.agent_id, self._key)))
@@ -456,43 +563,48 @@ class EffectBlock:
         """Surrounds a call that continues if its step is abandoned."""
         running = self._writer.local.running
         try:
-            running.add(self._id)
+            running.add(self._outcome_id)
             yield
         finally:
-            running.discard(self._id)
+            running.discard(self._outcome_id)
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
-        """A call that raises is unknown at once, so that its own block can decide it."""
+        """Surround the call. If that raises, the effect is unknown at once, so that the program can
+        decide it inside the same block.
+        """
         try:
-            name = without_inputs(self._name) if self._mine.is_replayed else self._name
-            with span("effect", agent_id=self._id[0], effect=name):
-                self._writer.local.at_call(self._id, False)
+            name = without_inputs(self._name) if self._memory.is_replayed else self._name
+            with span("effect", agent_id=self._session.agent_id, effect=name):
+                self._writer.local.at_call(self._outcome_id, is_made=False)
                 yield
                 if not self._effect.finished:
-                    self._writer.local.at_call(self._id, True)
+                    self._writer.local.at_call(self._outcome_id, is_made=True)
         except BaseException as error:
             if not self._idempotent:
-                self._mine.call_raised_s = suspended_clock()
+                self._memory.call_raised_s = suspended_clock()
             if isinstance(error, Exception):
-                self._turn.token = None
+                self._mutex.token = None
                 self._note_failure(error)
             self._attempt.use(self._key)
             raise
 
     def _note_failure(self, error: Exception) -> None:
-        """Headwater's own errors are about the attempt, and not about the call."""
+        """Keep the call's exception for a repetition of the step."""
         self._failures.call_raised(self._key, self._failures_before, error)
-        is_own = any(isinstance(each, HeadwaterError) for each in causes_of(error))
-        if is_own or (text := dump_error(error, is_brief=self._mine.warned)) is None:
+        if any(isinstance(cause, HeadwaterError) for cause in causes_of(error)):
+            return  # Headwater's own errors are about the attempt, and not about the call
+        text = dump_error(error, is_brief=self._memory.is_filling_up)
+        if text is None:
             return
-        inputs = self._digest() if self._position else (None, ())  # a key identifies its failure
-        call = FailedCall(*self.token, *inputs, text)
+        # A key identifies its failure, whatever the inputs.
+        inputs, outputs = self._digest() if self._position else (None, ())
+        call = FailedCall(*self.token, inputs, outputs, text)
         failure = CallFailure(key=self._key, call=call, error=error, is_idempotent=self._idempotent)
-        self._failures.add(failure, is_full=self._mine.warned)
+        self._failures.add(failure, is_full=self._memory.is_filling_up)
 
     def _digest(self) -> tuple[bytes | None, tuple[str, ...]]:
-        """After the call: the digest of its inputs, and the values that it has changed."""
+        """After the call: the digest of its inputs, and the names of the changed ones."""
         if self._inputs is None:
             return None, ()
         outputs = self._inputs.changed()
@@ -508,10 +620,11 @@ class EffectBlock:
             raise
         self._failures.call_returned(self._key, self._failures_before, has_key=self._explicit)
         self._attempt.use(self._key)
-        self._mine.unsent.add(self._id)
+        self._memory.unsent.add(self._outcome_id)
         self._recorded = made
 
     def _keep_outcome(self, result: Any) -> RecordedEffect:
+        """Put the outcome into this process's memory, from which any later change records it."""
         ended = replace(self._begun, ended_at=self._writer.local.now_ms())
         made, size_bytes = self._with_result(ended, result)
         if self._note is not None:
@@ -524,12 +637,16 @@ class EffectBlock:
             idempotent=self._idempotent,
             replaces=self._replaces,
         )
-        self._writer.local.put(self._id, outcome)
+        self._writer.local.put(self._outcome_id, outcome)
         return made
 
     def _with_result(self, made: RecordedEffect, result: Any) -> tuple[RecordedEffect, int]:
-        """The second attempt saves a result whose class was not named, for when it is, and one that
-        met a signal's exception. The first one's error is raised after the record.
+        """The effect with its stored result, and the result's size. If the result cannot be stored,
+        the effect has the reason in ``lost``.
+
+        The second try accepts any class. It saves a result whose class the program has not named
+        yet, and a result whose first try met a signal's exception. The error of the first try is
+        raised once the outcome is recorded.
         """
         lost = ""
         for types in (self._types, Types.any()):
@@ -547,26 +664,27 @@ class EffectBlock:
         self._note_returned()
 
     def _note_returned(self) -> None:
+        """Remember that the program has the result, to refuse a second request in this step."""
         if self._position is not None:
-            changes = self._session.version - self._mine.writes
-            self._mine.returned[self._key] = self._position, changes
+            changes = self._session.version - self._memory.writes
+            self._memory.returned[self._key] = self._position, changes
 
     # Leaving the block.
 
     def _leave(self) -> bool:
-        """Give the key's turn back; whether this process knows an outcome that the log may lack."""
-        self._open, self._turn.is_calling, self._turn.token = False, False, None
+        """Release the key's mutex. Returns whether the log may lack a known outcome."""
+        self._open, self._mutex.is_calling, self._mutex.token = False, False, None
         id_ = None if self._recorded is None else self._writer.id_of(self._recorded)
         try:
             if id_ is None or self._writer.local.get(id_) is None:
                 return False
-            self._mine.unsent.add(id_)
+            self._memory.unsent.add(id_)
             return True
         finally:
             self._held.__exit__()
 
-    def _check_called(self, kind: type[BaseException] | None) -> None:
-        if kind is None and not (self._called or self.finished):
+    def _check_was_run(self, error_type: type[BaseException] | None) -> None:
+        if error_type is None and not (self._called or self.finished):
             raise ChangeRejected(f"effect {self.key!r}: its block has to make the call by run()")
 
 
@@ -583,12 +701,12 @@ class Effect(EffectBlock):
             raise
 
     def _prepare(self) -> Self:
-        if not self._is_recorded():
+        if not self._find_recorded():
             if not self._idempotent:
                 self._writer.local.doubt.refresh()
             for pause_s in self._pauses_for_siblings():
                 pause(pause_s)
-            self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
+            self._memory.admit_call(self, self._mutex, idempotent=self._idempotent)
             self._session.ensure_ownership()
             try:
                 self._writer.write(self._decide, self._level(), expires=not self._expires_late)
@@ -596,15 +714,17 @@ class Effect(EffectBlock):
                 raise self._not_begun() from error
         return self._enter()
 
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if self._leave() and kind is ChangesDropped:  # which was raised in place of the record
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        has_unsent_outcome = self._leave()
+        # `ChangesDropped` was raised in place of the change that records the outcome.
+        if has_unsent_outcome and error_type is ChangesDropped:
             self._writer.write()
-        self._check_called(kind)
+        self._check_was_run(error_type)
 
     def run(self, call: Callable[P, T] = _BY_KEYWORD, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function and record what it returns; or return what was recorded before.
 
-        If it raises, the effect is unknown: an error does not prove that nothing was done.
+        If it raises, the effect is unknown: an error does not show that nothing was done.
         """
         bound = _bind(call, args, kwargs)
         if inspect.iscoroutinefunction(bound):
@@ -613,7 +733,8 @@ class Effect(EffectBlock):
             self._prepare()
         if not self._must_call(bound):
             return cast("T", self._recorded_result())
-        self._writer.write()  # raises where the outcome could not be written, as inside a change
+        # This raises before the call if its outcome could not be written, as inside a change.
+        self._writer.write()
         self._session.ensure_ownership()
         with self._enclosing_others():
             self._begin_call()
@@ -639,12 +760,13 @@ class AsyncEffect(EffectBlock):
             raise
 
     async def _prepare(self) -> Self:
-        if not self._is_recorded():
-            if (doubt := self._writer.local.doubt).restored_at and not self._idempotent:
+        if not self._find_recorded():
+            doubt = self._writer.local.doubt
+            if doubt.restored_at and not self._idempotent:
                 await in_session_thread(doubt.refresh)
             for pause_s in self._pauses_for_siblings():
                 await asyncio.sleep(pause_s)
-            self._mine.admit_call(self, self._turn, idempotent=self._idempotent)
+            self._memory.admit_call(self, self._mutex, idempotent=self._idempotent)
             await self._session._ensure_ownership_async()
             try:
                 await self._writer.write_async(
@@ -654,12 +776,13 @@ class AsyncEffect(EffectBlock):
                 raise self._not_begun() from error
         return self._enter()
 
-    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        if self._leave() and kind in (asyncio.CancelledError, ChangesDropped):
+    async def __aexit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        has_unsent_outcome = self._leave()
+        if has_unsent_outcome and error_type in (asyncio.CancelledError, ChangesDropped):
             task = asyncio.create_task(self._record_later())
-            _cleanups.add(task)
-            task.add_done_callback(_cleanups.discard)
-        self._check_called(kind)
+            _recording_tasks.add(task)
+            task.add_done_callback(_recording_tasks.discard)
+        self._check_was_run(error_type)
 
     async def _record_later(self) -> None:
         with suppress(HeadwaterError):  # then the next effect records it, or the release
@@ -670,7 +793,8 @@ class AsyncEffect(EffectBlock):
     ) -> T:
         """:meth:`Effect.run` for an async function."""
         bound = _bind(call, args, kwargs)
-        if in_thread := bound.func is asyncio.to_thread:
+        in_thread = bound.func is asyncio.to_thread
+        if in_thread:
             bound = partial(bound.args[0], *bound.args[1:], **bound.keywords)
             if inspect.iscoroutinefunction(bound):
                 raise UnsupportedValue(f"effect {self._name!r}: an async function needs no thread")
@@ -680,7 +804,8 @@ class AsyncEffect(EffectBlock):
             return cast("T", self._recorded_result())
         await self._writer.write_async()
         await self._session._ensure_ownership_async()
-        # A thread outlasts a cancelled task. An idempotent call may have been repeated by then.
+        # A thread outlasts a cancelled task, so it notes the outcome itself. An idempotent call
+        # does not, since it may have been repeated by then.
         ends_itself = in_thread and not self._idempotent
         with self._enclosing_others():
             self._begin_call()
@@ -688,8 +813,10 @@ class AsyncEffect(EffectBlock):
                 if in_thread:
                     work = partial(self._call_and_end, bound) if ends_itself else bound
                     result: Any = await asyncio.to_thread(work)
-                elif inspect.isawaitable(result := bound()):  # else the call was made already
-                    result = await result
+                else:
+                    result = bound()
+                    if inspect.isawaitable(result):  # a plain function has made its call already
+                        result = await result
             if not ends_itself:
                 self._end_call(result)
         await self._writer.write_async(self._with_outcome, expires=self._expires_late)
@@ -697,53 +824,69 @@ class AsyncEffect(EffectBlock):
         return cast("T", result)
 
     def _call_and_end(self, call: partial[Any]) -> Any:
+        """Make the call and note its outcome on one thread, which outlasts a cancelled task."""
         with self.on_thread():
             result = call()
-            self._writer.local.at_call(self._id, True)
+            self._writer.local.at_call(self._outcome_id, is_made=True)
             self._end_call(result)
         return result
 
 
 def spend(entries: LedgerEntries, *keys: str) -> None:
-    """Note that the program has continued past these effects."""
-    for effect in filter(None, map(entries.get, keys)):
-        if effect.finished and not (call := entries.call_of(effect)).spent:
+    """Record that the program has continued past these effects."""
+    for key in keys:
+        effect = entries.get(key)
+        if effect is None or not effect.finished:
+            continue
+        call = entries.call_of(effect)
+        if not call.spent:
             entries.note(effect, call._replace(spent=True))
+
+
+def _program_location() -> str:
+    """``file:line: `` of the innermost frame outside of Headwater; empty if there is none."""
+    for frame, _line in walk_stack(None):
+        if not str(frame.f_globals.get("__name__")).startswith(_OWN_MODULES):
+            return f"{frame.f_code.co_filename}:{frame.f_lineno}: "
+    return ""
 
 
 def effect_text(value: IdLike, what: str) -> str:
     """A name or key as text. Raises `ConfigError`."""
     text = value if type(value) is str else as_id(value, what)
-    if text.startswith(NOTE) or not (text.isascii() or NO_TYPES.store_key(text) == text):
+    is_reserved = text.startswith(NOTE)
+    if is_reserved or not (text.isascii() or NO_TYPES.store_key(text) == text):
         raise ConfigError(f"{what} cannot be {text!r}: it is reserved, or not valid Unicode")
     return text
 
 
 def _check_rules(agent_id: str, state: StateView) -> None:
-    """Raise for a restored state that breaks a rule: it would refuse the outcome."""
+    """Raise before the call if a restored state is invalid, since it would refuse the outcome."""
     fields = {name: getattr(state, name) for name in ("status", "step", "max_steps")}
     if (broken := broken_rule({**fields, "session_id": "set by each change"})) is not None:
         raise invalid_state(agent_id, *broken)
 
 
 def _bind(call: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> partial[Any]:
-    """``call=`` is an argument of the function, unless it names the function itself."""
+    """Bind a function to its arguments. The keyword ``call`` names the function if no positional
+    argument does; otherwise it is passed on.
+    """
     function = kwargs.pop("call", None) if call is _BY_KEYWORD else call
     return partial(function, *args, **kwargs)
 
 
 def check_arguments(call: partial[Any]) -> None:
-    """Raise the TypeError of wrong arguments while it is certain that nothing was done."""
+    """Raise the TypeError for wrong arguments while it is certain that no call has begun."""
     function = call.func
     if not isinstance(function, FunctionType | MethodType) or hasattr(function, "__signature__"):
         return
     code = getattr(function, "__code__", None)
     shape = code, type(function), len(call.args), *call.keywords
-    if shape not in _fitting_calls:
+    if shape not in _valid_shapes:
         with suppress(ValueError):  # it has no signature
             inspect.signature(function, follow_wrapped=False).bind(*call.args, **call.keywords)
-        if code is not None and len(_fitting_calls) < _MOST_SHAPES:
-            _fitting_calls.add(shape)
+        if code is not None and len(_valid_shapes) < _MOST_SHAPES:
+            _valid_shapes.add(shape)
 
 
 def stored_result(types: Types, key: str, result: Any) -> tuple[Any, int]:

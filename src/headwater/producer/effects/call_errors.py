@@ -18,13 +18,20 @@ from headwater.state.values.conversion import NO_TYPES
 from headwater.state.values.objects import subclasses_of
 from headwater.state.values.stored_names import stored_module
 
-_LARGEST_VALUE, _LARGEST_ERROR = 4 << 10, 32 << 10
-_BRIEF_ERROR, _BRIEF_TEXT = 512, 200
-_DEEPEST = 3
+# Lengths are in characters of JSON.
+_LARGEST_VALUE = 4 << 10
+_LARGEST_ERROR = 32 << 10
+_LARGEST_BRIEF_ERROR = 512
+_SUMMARY_LENGTH = 200
+"""How much is kept of the text of an error that is too large."""
+_MOST_CAUSES = 3
 _SECRET = frozenset({"api-key", "authorization", "cookie", "set-cookie", "x-api-key"})
+_NOT_JSON = object()
 
 
 class _Headers(dict[str, str]):
+    """Headers whose names are looked up in any case. The stored names must be in lower case."""
+
     def __getitem__(self, name: str) -> str:
         return super().__getitem__(name.lower())
 
@@ -49,15 +56,17 @@ class RecordedResponse:
 
 
 def dump_error(error: Exception, *, is_brief: bool = False) -> str | None:
-    """Only its class and the beginning of its text if it ``is_brief``, or is too large. None if its
-    own code raises.
+    """An exception as JSON text; None if the exception's own code raises.
+
+    If the text is too long, it has only the class and the beginning of the message. ``is_brief``
+    lowers that limit.
     """
+    longest = _LARGEST_BRIEF_ERROR if is_brief else _LARGEST_ERROR
     with suppress(Exception):
-        if len(text := json.dumps(_fields(error, _DEEPEST))) <= (
-            _BRIEF_ERROR if is_brief else _LARGEST_ERROR
-        ):
+        text = json.dumps(_fields(error, _MOST_CAUSES))
+        if len(text) <= longest:
             return text
-        args = [clean_text(str(error), _BRIEF_TEXT)]
+        args = [clean_text(str(error), _SUMMARY_LENGTH)]
         return json.dumps({"classes": _lineage(type(error)), "attributes": {}, "args": args})
     return None
 
@@ -72,30 +81,39 @@ def _status_of(error: BaseException | None) -> object:
 
 
 def _fields(error: BaseException, depth: int) -> dict[str, Any]:
-    attributes = {name: _kept(value) for name, value in vars(error).items()}
+    """An exception as JSON values, with a chain of up to ``depth`` causes."""
+    attributes = {name: _as_json(value) for name, value in vars(error).items()}
     fields: dict[str, Any] = {
         "classes": _lineage(type(error)),
-        "attributes": {name: kept[0] for name, kept in attributes.items() if kept},
-        "args": [(_kept(each) or [clean_text(str(each))])[0] for each in error.args],
+        "attributes": {name: value for name, value in attributes.items() if value is not _NOT_JSON},
+        "args": [_as_argument(argument) for argument in error.args],
     }
     if isinstance(error, BaseExceptionGroup):
-        fields.update(args=[error.message], group=[_fields(e, depth) for e in error.exceptions])
+        fields["args"] = [error.message]
+        fields["group"] = [_fields(member, depth) for member in error.exceptions]
     if isinstance(error, OSError) and isinstance(error.filename, str):
         fields["attributes"]["filename"] = error.filename
-    if error.__cause__ is not None and depth:
+    if error.__cause__ is not None and depth > 0:
         fields["cause"] = _fields(error.__cause__, depth - 1)
     if type(_status_of(error)) is int:
         fields["response"] = _response_fields(getattr(error, "response", None))
     return fields
 
 
-def _kept(value: Any) -> list[Any]:
-    """The value in a list, which is empty if it is no small JSON value."""
+def _as_json(value: Any) -> Any:
+    """A copy of a small JSON value, without credentials; `_NOT_JSON` for any other value."""
     with suppress(TypeError, ValueError, RecursionError, TooLarge):
-        NO_TYPES.limited(_LARGEST_ERROR).check_size(value)
-        if len(text := json.dumps(value)) <= _LARGEST_VALUE:
-            return [json.loads(text, object_hook=_without_secrets)]
-    return []
+        NO_TYPES.limited(_LARGEST_ERROR).check_size(value)  # before a huge value is encoded
+        text = json.dumps(value)
+        if len(text) <= _LARGEST_VALUE:
+            return json.loads(text, object_hook=_without_secrets)
+    return _NOT_JSON
+
+
+def _as_argument(value: Any) -> Any:
+    """An exception's argument as a JSON value, or else as text."""
+    copy = _as_json(value)
+    return clean_text(str(value)) if copy is _NOT_JSON else copy
 
 
 def _without_secrets(mapping: Any) -> dict[str, Any]:
@@ -108,6 +126,7 @@ def is_secret(name: str) -> bool:
 
 
 def _response_fields(response: Any) -> list[Any]:
+    """The status, headers and text of an HTTP response."""
     text = ""
     with suppress(Exception):  # a streamed body that was not read
         text = response.text[:_LARGEST_VALUE]
@@ -116,8 +135,10 @@ def _response_fields(response: Any) -> list[Any]:
 
 
 def _lineage(cls: type) -> list[str]:
-    """With the bases, since an SDK may make several classes of one name."""
-    return [f"{stored_module(each)}:{each.__qualname__}" for each in (cls, *cls.__bases__)]
+    """The stored names of a class and its bases. The bases are needed because an SDK may make
+    several classes of one name.
+    """
+    return [f"{stored_module(named)}:{named.__qualname__}" for named in (cls, *cls.__bases__)]
 
 
 def load_error(
@@ -135,13 +156,16 @@ def load_error(
 
 
 def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exception:
-    # The last: a class that is defined in a function exists once for each call.
-    found = [e for e in subclasses_of(base or Exception) if _lineage(e) == fields["classes"]]
-    cls = base if base and not found else found[-1]
+    """The inverse of `_fields`. Raises if the class is not loaded, and there is no ``base``."""
+    candidates = subclasses_of(base or Exception)
+    matches = [cls for cls in candidates if _lineage(cls) == fields["classes"]]
+    # A class that is defined in a function exists once for each call, so take the last.
+    cls = base if base and not matches else matches[-1]
     args = fields["args"]
     if "group" in fields:
-        args = [*args, [_rebuilt(each) for each in fields["group"]]]
-    builtin = next(each for each in cls.__mro__ if each.__module__ == "builtins")
+        args = [*args, [_rebuilt(member) for member in fields["group"]]]
+    # Only the nearest built-in class initialises the exception, so no code of the program runs.
+    builtin = next(parent for parent in cls.__mro__ if parent.__module__ == "builtins")
     error: Exception = builtin.__new__(cls, *args)
     builtin.__init__(error, *args)  # type: ignore[misc]
     for name, value in fields["attributes"].items():
@@ -156,15 +180,22 @@ def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exc
 
 
 def causes_of(error: BaseException, *, is_strict: bool = False) -> Iterator[BaseException]:
-    """An exception, its explicit causes, and the members of its groups. Unless ``is_strict``, the
-    context of an AttributeError counts too, since a rebuilt exception may lack an attribute.
+    """An exception, its explicit causes, and the members of its groups.
+
+    Unless ``is_strict``, an AttributeError leads to its context instead of its cause. A handler may
+    have raised it because a rebuilt exception lacks an attribute.
     """
-    seen, todo = set(), [error]
-    while todo:
-        if id(each := todo.pop()) not in seen:
-            seen.add(id(each))
-            yield each
-            todo += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
-            has_misread = isinstance(each, AttributeError) and not is_strict
-            cause = each.__context__ if has_misread else each.__cause__
-            todo += [] if cause is None else [cause]
+    seen: set[int] = set()
+    stack = [error]
+    while stack:
+        current = stack.pop()
+        if id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        if isinstance(current, BaseExceptionGroup):
+            stack.extend(current.exceptions)
+        follows_context = isinstance(current, AttributeError) and not is_strict
+        cause = current.__context__ if follows_context else current.__cause__
+        if cause is not None:
+            stack.append(cause)

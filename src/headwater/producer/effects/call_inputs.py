@@ -1,4 +1,4 @@
-"""Digests of what a call is given, to tell a repeated call from another one of the same name.
+"""Digests of what a call is given, to distinguish a repetition from another call of its name.
 
 Notes:
 - Only the digest is stored. It covers arguments and captured variables, also through ``partial``
@@ -29,61 +29,78 @@ from headwater.state.drafts.views import unwrap
 from headwater.state.values.codec import canonical
 from headwater.state.values.conversion import Types
 
+NamedInput = tuple[str, Any]
+"""An argument or a captured variable. A positional argument is named by its index."""
+
 _LARGEST_BYTES = 16 << 20
 _DEEPEST = 4
+"""How many levels of nested functions, and of containers that cannot be stored, are searched."""
 _IMMUTABLE = str, bytes, int, float, bool, NoneType
-# Also from the application's classes, and from a dict that another thread changes.
+# The errors that show that a value cannot be stored. Some come from the application's classes, or
+# from a dict that another thread changes.
 _NOT_DATA = (HeadwaterError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
 
 
 class CallInputs:
     """The data that a call gets: its arguments, and the variables that its function captures.
 
-    Objects that no state can hold, such as clients, are left out, except the plain data that
-    :func:`_parts` finds. A call that is given its agent is taken to read the state, and so is an
-    ``idempotent`` one without any input. Without a ``state``, the call has a key, which later steps
-    may use too. Neither the state nor a lambda's globals count then.
+    Objects that no state can hold, such as clients, are left out, except for the plain data that
+    :func:`_parts` finds in them.
+
+    A call that is given its agent is assumed to read the state, and so is an ``idempotent`` call
+    without any input. ``state`` is None for a call with a key. Later steps may use that key too, so
+    neither the state nor a lambda's globals count then.
     """
 
     def __init__(
         self, call: partial[Any], state: Callable[[], StateView] | None, idempotent: bool
     ) -> None:
-        self._call, self._state, self._idempotent = call, state, idempotent
-        self._given = self._inputs()
-        self._before = _digests(self._given)
+        self._call = call
+        self._state = state
+        self._idempotent = idempotent
+        self._inputs_before = self._current_inputs()
+        self._digests_before = _digests(self._inputs_before)
 
-    def _inputs(self) -> list[tuple[str, Any]]:
+    def _current_inputs(self) -> list[NamedInput]:
         inputs = _all_inputs(self._call, _DEEPEST)
         if self._state is not None:
             return list(inputs)
-        known = getattr(self._call.func, "__globals__", {})
-        names = getattr(getattr(self._call.func, "__code__", None), "co_names", ())
-        left_out = {f"captured {name}" for name in names if name in known}
-        return [each for each in inputs if each[0] not in left_out]
+        function = self._call.func
+        module_globals = getattr(function, "__globals__", {})
+        used_names = getattr(getattr(function, "__code__", None), "co_names", ())
+        left_out = {f"captured {name}" for name in used_names if name in module_globals}
+        return [(name, value) for name, value in inputs if name not in left_out]
 
     def changed(self) -> tuple[str, ...]:
-        """After the call: the values that it has changed. They are its outputs, such as a log."""
-        inputs = self._inputs()
-        if all(type(v) in _IMMUTABLE for _, v in inputs) and _ids(inputs) == _ids(self._given):
-            return ()
-        after = _digests(inputs)
-        names = self._before.keys() | after.keys()
-        return tuple(sorted(name for name in names if after.get(name) != self._before.get(name)))
+        """The names of the inputs that changed during the call. They are its outputs, such as a
+        list that it logs to.
+        """
+        inputs = self._current_inputs()
+        are_immutable = all(type(value) in _IMMUTABLE for _, value in inputs)
+        if are_immutable and _identities(inputs) == _identities(self._inputs_before):
+            return ()  # this saves hashing them a second time
+        before, after = self._digests_before, _digests(inputs)
+        names = before.keys() | after.keys()
+        return tuple(sorted(name for name in names if after.get(name) != before.get(name)))
 
     def digest(self, without: Collection[str]) -> bytes:
-        """One digest of the inputs as they were before the call."""
-        inputs = {name: found for name, found in self._before.items() if name not in without}
-        has_agent = any(_is_agent(value) for _, value in _inputs(self._call))
-        if self._state and (has_agent or (self._idempotent and not inputs)):
-            inputs["the state"] = _state_digest(self._state())
-        return sha256(canonical(inputs)).digest()[:16]
+        """One digest of the inputs as they were before the call, ``without`` the named ones."""
+        digests = {
+            name: digest for name, digest in self._digests_before.items() if name not in without
+        }
+        has_agent = any(_is_agent(value) for _, value in _direct_inputs(self._call))
+        reads_state = has_agent or (self._idempotent and not digests)
+        if self._state and reads_state:
+            digests["the state"] = _state_digest(self._state())
+        return sha256(canonical(digests)).digest()[:16]
 
 
-def _digests(inputs: list[tuple[str, Any]]) -> dict[str, bytes]:
-    return {name: found for name, value in inputs if (found := _digest(value))}
+def _digests(inputs: list[NamedInput]) -> dict[str, bytes]:
+    """By name, the digest of each input that holds data."""
+    return {name: digest for name, value in inputs if (digest := _digest(value))}
 
 
-def _ids(inputs: list[tuple[str, Any]]) -> list[tuple[str, int]]:
+def _identities(inputs: list[NamedInput]) -> list[tuple[str, int]]:
     return [(name, id(value)) for name, value in inputs]
 
 
@@ -97,50 +114,64 @@ def without_inputs(name: str) -> str:
     return re.sub(r"[#~][^/]*", "", name, count=1)
 
 
-def _all_inputs(call: partial[Any], depth: int) -> Iterator[tuple[str, Any]]:
-    """The inputs of a call, and those of its own module's local functions among them. Functions
-    of a framework capture ids and times, which differ when the same call is repeated.
+def _all_inputs(call: partial[Any], depth: int) -> Iterator[NamedInput]:
+    """The inputs of a call. A ``partial``, or a local function of the call's own module, is
+    replaced by its inputs.
+
+    A framework's functions are not searched: they capture ids and times, which differ when the same
+    call is repeated.
     """
     module = getattr(call.func, "__module__", None)
-    for name, value in _inputs(call):
-        if depth and (isinstance(value, partial) or _is_local(value, module)):
-            nested = _all_inputs(partial(value), depth - 1)
-            yield from ((f"{name}.{inner}", each) for inner, each in nested)
+    for name, value in _direct_inputs(call):
+        if depth > 0 and (isinstance(value, partial) or _is_local(value, module)):
+            for inner_name, inner_value in _all_inputs(partial(value), depth - 1):
+                yield f"{name}.{inner_name}", inner_value
         else:
             yield name, value
 
 
 def _is_local(value: Any, module: str | None) -> bool:
-    """Whether this is a function that ``module`` makes anew as it runs."""
+    """Whether a value is a lambda or a nested function of ``module``."""
     return type(value) is FunctionType and value.__module__ == module and "<" in value.__qualname__
 
 
-def _inputs(call: partial[Any]) -> Iterator[tuple[str, Any]]:
-    yield from ((str(index), value) for index, value in enumerate(call.args))
+def _direct_inputs(call: partial[Any]) -> Iterator[NamedInput]:
+    """A call's arguments, and the variables that its function captures."""
+    for index, value in enumerate(call.args):
+        yield str(index), value
     yield from call.keywords.items()
-    function = call.func
-    # A decorator's variables are not the program's.
-    if type(function) is FunctionType and type(function := undecorated(function)) is FunctionType:
-        yield from ((f"captured {name}", value) for name, value in captured_by(function))
+    if type(call.func) is not FunctionType:
+        return
+    function = undecorated(call.func)  # a decorator's variables are not the program's
+    if type(function) is FunctionType:
+        for name, value in captured_by(function):
+            yield f"captured {name}", value
 
 
-def captured_by(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    """The variables that a function takes from around it, with their names."""
+def captured_by(function: FunctionType) -> Iterator[NamedInput]:
+    """The variables that a function captures, with their names.
+
+    These are its closure, the globals that a lambda uses, and the default arguments of a lambda or
+    a nested function.
+    """
     code = function.__code__
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # not assigned yet
             yield name, cell.cell_contents
     if code.co_name == "<lambda>":
-        known = function.__globals__
-        yield from ((name, known[name]) for name in code.co_names if name in known)
-    if "<" in code.co_qualname:  # a lambda or a local function
-        yield from ((str(index), value) for index, value in enumerate(function.__defaults__ or ()))
+        for name in code.co_names:
+            if name in function.__globals__:
+                yield name, function.__globals__[name]
+    if "<" in code.co_qualname:  # "<lambda>" or "<locals>"
+        for index, value in enumerate(function.__defaults__ or ()):
+            yield str(index), value
         yield from (function.__kwdefaults__ or {}).items()
 
 
 def _is_agent(value: Any) -> bool:
-    kind = type(value)
-    return kind is StateView or (hasattr(kind, "effect") and hasattr(kind, "state"))
+    """Whether a value gives access to an agent's state: a view of it, or the agent itself."""
+    cls = type(value)
+    return cls is StateView or (hasattr(cls, "effect") and hasattr(cls, "state"))
 
 
 def _state_digest(state: StateView) -> bytes:
@@ -149,7 +180,7 @@ def _state_digest(state: StateView) -> bytes:
 
 
 def _digest(value: Any, depth: int = 0) -> bytes:
-    """Empty for a value that holds no data."""
+    """The digest of the data in a value; empty if it holds none."""
     if isinstance(value, str):
         return sha256(value.encode(errors="surrogatepass")).digest()
     if isinstance(value, bytes | bytearray):
@@ -161,11 +192,12 @@ def _digest(value: Any, depth: int = 0) -> bytes:
     types = Types.any().limited(_LARGEST_BYTES)
     with suppress(*_NOT_DATA):
         return sha256(canonical(types.store(value)[0])).digest()
-    given = _parts(value) if depth < _DEEPEST else ()
-    distinct = {id(part): part for part in given}
-    digests = {identity: _digest(part, depth + 1) for identity, part in distinct.items()}
-    parts = [digests[id(part)] for part in given]
-    return sha256(canonical(parts)).digest() if any(parts) else b""
+    # The value cannot be stored as a whole. A part that occurs many times is hashed only once.
+    parts = _parts(value) if depth < _DEEPEST else ()
+    distinct = {id(part): part for part in parts}
+    by_identity = {identity: _digest(part, depth + 1) for identity, part in distinct.items()}
+    digests = [by_identity[id(part)] for part in parts]
+    return sha256(canonical(digests)).digest() if any(digests) else b""
 
 
 def _parts(value: Any) -> Sequence[Any]:
@@ -178,7 +210,8 @@ def _parts(value: Any) -> Sequence[Any]:
         return [part for item in value.copy().items() for part in item]
     if isinstance(value, PurePath):
         return [str(value)]
-    if (numpy := sys.modules.get("numpy")) is not None and isinstance(value, numpy.ndarray):
+    numpy = sys.modules.get("numpy")  # no value is an array unless the program has imported it
+    if numpy is not None and isinstance(value, numpy.ndarray):
         is_data = value.nbytes <= _LARGEST_BYTES and not value.dtype.hasobject
         return [value.shape, value.tobytes()] if is_data else ()
     return list(value) if isinstance(value, list | tuple | deque) else ()

@@ -3,9 +3,9 @@
 A failure is recorded before a later call begins, since that call may be the step's answer to it,
 such as a refund after a refusal. It is forgotten when it ends the step, or when the step returns.
 
-The exception is a failed idempotent call that only leads to a retry, to a fallback that fails in
-the same way, or to an idempotent call without a key that returns. Nothing relies on it, so a step
-that keeps failing makes that call again.
+No call *relies* on a failed idempotent call if that only leads to a retry, to a fallback that fails
+in the same way, or to an idempotent call without a key that returns. A step that keeps failing
+makes such a call again.
 
 Notes:
 - A step should store a refusal in the state before it returns a ``Wait``. After an undo, it should
@@ -33,7 +33,7 @@ import logging
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import chain, repeat
 
 from headwater.diagnostics.text import Content
 from headwater.producer.effects.call_errors import causes_of, is_alike
@@ -42,29 +42,36 @@ from headwater.state.runtime.ledger_notes import AttemptNote, FailedCall, Relian
 log = logging.getLogger("headwater.effects")
 
 _FEW_FAILURES = 100
-"""The most that are kept of one key, in a state that is filling up, or without reliance."""
-_MOST_FAILURES = 10_000
+"""Bounds the failures of one key, the unsettled failures of idempotent calls, and the keys in a
+state that is filling up.
+"""
+_MOST_KEYS = 10_000
 
 WriteNote = Callable[[str, tuple[FailedCall, ...], tuple[int, ...]], None]
+"""Takes a key, its recorded failures, and the `Reliance` on each."""
 
 
 @dataclass(eq=False, slots=True, kw_only=True)
 class CallFailure:
-    """One failure. ``error`` is None until this attempt has raised it."""
+    """One failure of a call, in this attempt or in an interrupted one."""
 
     key: str
     call: FailedCall
     error: BaseException | None = None
+    """None until this attempt has raised the failure, from the call or as a replay."""
     is_idempotent: bool = False
     number: int = 0
-    """Its place among the attempt's failures."""
-    stored: Reliance | None = None
-    """What an earlier attempt has recorded."""
-    later: set[str] = field(default_factory=set)
-    """The keys of this attempt's calls that rely on it, up to one besides its own."""
-    running: set[str] = field(default_factory=set)
-    """The keys of idempotent calls that rely on it unless their outcome shows otherwise."""
+    """Its place among the failures that this session has raised."""
+    stored_reliance: Reliance | None = None
+    """The reliance that an earlier attempt has recorded; None for a new failure."""
+    relying_keys: set[str] = field(default_factory=set)
+    """The keys of this attempt's calls that rely on the failure. It has at most one key other than
+    the failure's own.
+    """
+    running_keys: set[str] = field(default_factory=set)
+    """The keys of running idempotent calls. They rely on it until their outcome decides."""
     is_recorded: bool = False
+    """Whether the failure belongs in the attempt note of its key."""
     is_passed: bool = False
     """Whether a later call has returned."""
     is_followed: bool = False
@@ -72,113 +79,161 @@ class CallFailure:
 
     @property
     def reliance(self) -> Reliance:
-        """How much the step has built on it."""
-        keys = self.later | self.running
-        own = Reliance(bool(keys) + bool(keys - {self.key}))
-        most = Reliance.ACTED if self.is_followed else Reliance.ACTED_ELSEWHERE
-        return min(most, max(own, self.stored or Reliance.NONE))
+        """How much the step has built on the failure, in this attempt or an earlier one."""
+        keys = self.relying_keys | self.running_keys
+        if keys - {self.key}:
+            current = Reliance.ACTED_ELSEWHERE
+        elif keys:
+            current = Reliance.ACTED
+        else:
+            current = Reliance.NONE
+        highest = max(current, self.stored_reliance or Reliance.NONE)
+        return min(Reliance.ACTED, highest) if self.is_followed else highest
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether a call of another key relies on the failure, so that no later call matters."""
+        return bool(self.relying_keys - {self.key})
 
     def rely(self, key: str) -> None:
-        """A call of this key has built on it."""
-        if not self.later - {self.key}:
-            self.later.add(key)
+        """Record that a call of this key has built on the failure."""
+        if not self.is_settled:
+            self.relying_keys.add(key)
 
 
 class FailedCalls:
-    """Thread-safe. ``write`` gets the recorded failures of a key whenever they have changed."""
+    """The failures of one attempt, and the recorded ones that it has yet to replay. Thread-safe.
+
+    ``write`` gets the recorded failures of a key whenever they may have changed.
+    """
 
     def __init__(self, agent_id: str, lock: threading.RLock, write: WriteNote) -> None:
-        self._agent_id, self._lock, self._write = agent_id, lock, write
+        self._agent_id = agent_id
+        self._lock = lock
+        self._write = write
         self.count = 0
+        """The number of failures raised so far. A block reads it when it is entered, since its call
+        can rely only on these failures.
+        """
         self.clear()
 
     def clear(self) -> None:
-        """The step is over."""
+        """Drop all failures from memory, without changing any note."""
         self._raised: dict[str, list[CallFailure]] = {}
+        """By key, the failures that this attempt has raised, oldest first."""
         self._to_replay: dict[str, list[CallFailure]] = {}
+        """By key, the failures of an interrupted attempt that this one has not reached yet."""
         self._unsettled: dict[CallFailure, None] = {}
-        """The raised failures for which a further call can make a difference."""
+        """An ordered set of the raised failures whose reliance a further call can change."""
         self._unfollowed: dict[CallFailure, None] = {}
+        """An ordered set of the failures that were raised since the program's last change."""
         self.withdrawn: set[str] = set()
         """The keys whose last call was a replayed failure, and so needs no withdrawal."""
 
     def load(self, key: str, note: AttemptNote) -> None:
-        """Take the failures of an interrupted attempt."""
+        """Load the failures of an interrupted attempt, to be replayed."""
+        reliances = note.reliance or repeat(Reliance.ACTED)  # older releases stored none
         self._to_replay[key] = [
-            CallFailure(key=key, call=call, stored=Reliance(how), is_recorded=True, is_passed=True)
-            for call, how in zip(note.failures, note.reliance or repeat(1), strict=False)
+            CallFailure(
+                key=key,
+                call=call,
+                stored_reliance=Reliance(reliance),
+                is_recorded=True,
+                is_passed=True,
+            )
+            for call, reliance in zip(note.failures, reliances, strict=False)
         ]
 
-    def next(self, key: str) -> CallFailure | None:
-        """The recorded failure that this attempt comes to next under a key."""
+    def peek(self, key: str) -> CallFailure | None:
+        """The next failure to replay for a key, if any."""
         return next(iter(self._to_replay.get(key, ())), None)
 
     def take(self, key: str) -> CallFailure | None:
-        """:meth:`next`, which is then passed."""
+        """Remove and return the next failure to replay for a key, if any."""
         with self._lock:
             return self._to_replay[key].pop(0) if self._to_replay.get(key) else None
 
     def add(self, failure: CallFailure, *, is_full: bool = False) -> None:
-        """A call has raised, or its failure was replayed."""
+        """Add a raised or replayed failure. ``is_full`` says that the state is filling up."""
         with self._lock:
             failure.number, self.count = self.count, self.count + 1
-            (own := self._raised.setdefault(failure.key, [])).append(failure)
+            of_key = self._raised.setdefault(failure.key, [])
+            of_key.append(failure)
             self._unsettled[failure] = self._unfollowed[failure] = None
-            self._forget(own[:-_FEW_FAILURES])
+
+            # Beyond each bound, the oldest failures are dropped.
+            self._forget(of_key[:-_FEW_FAILURES])
             if len(self._unsettled) > _FEW_FAILURES:
-                self._forget([f for f in self._unsettled if f.is_idempotent][:-_FEW_FAILURES])
-            if len(self._raised) > (_FEW_FAILURES if is_full else _MOST_FAILURES):
+                idempotent = [other for other in self._unsettled if other.is_idempotent]
+                self._forget(idempotent[:-_FEW_FAILURES])
+            most_keys = _FEW_FAILURES if is_full else _MOST_KEYS
+            if len(self._raised) > most_keys:
                 key, oldest = next(iter(self._raised.items()))
                 self._forget(oldest)
                 text = "agent %s: too many calls failed in one step; a repetition makes %r again"
                 log.warning(text, self._agent_id, Content(key))
 
-    def has_open(self, key: str) -> bool:
-        """Whether a call of this key may be the first to rely on a failure."""
+    def may_be_first_to_rely(self, key: str) -> bool:
+        """Whether an idempotent call of this key may be the first to rely on a failure."""
         with self._lock:
-            return any(each.key != key or not each.is_idempotent for each in self._unsettled)
+            # Only the retry of an idempotent call never relies on its failure.
+            return any(
+                failure.key != key or not failure.is_idempotent for failure in self._unsettled
+            )
 
-    def _before(self, count: int) -> list[CallFailure]:
-        return [each for each in self._unsettled if each.number < count]
+    def _unsettled_before(self, count: int) -> list[CallFailure]:
+        return [failure for failure in self._unsettled if failure.number < count]
 
     def call_begins(self, key: str, count: int, *, is_idempotent: bool) -> None:
-        """A call begins, whose block was entered after the first ``count`` failures."""
+        """Record that a call begins, whose block was entered after the first ``count`` failures."""
         with self._lock:
-            for each in (earlier := self._before(count)):
-                if not (is_idempotent and each.is_idempotent):
-                    each.rely(key)
-                elif key != each.key:
-                    each.running.add(key)
-                each.is_recorded |= bool(each.reliance)
-            self._note(earlier)
+            earlier = self._unsettled_before(count)
+            for failure in earlier:
+                if not (is_idempotent and failure.is_idempotent):
+                    failure.rely(key)
+                elif key != failure.key:
+                    failure.running_keys.add(key)  # the outcome of this call decides
+                if failure.reliance is not Reliance.NONE:
+                    failure.is_recorded = True
+            self._update_notes(earlier)
 
     def call_raised(self, key: str, count: int, error: BaseException) -> None:
-        """The same call has failed."""
+        """Record that a call has raised. ``count`` is as in :meth:`call_begins`."""
         with self._lock:
-            for each in (earlier := self._before(count)):
-                if key in each.running and not is_alike(each.error, error):
-                    each.rely(key)
-                each.running.discard(key)
-            self._note(earlier)
+            earlier = self._unsettled_before(count)
+            for failure in earlier:
+                if key in failure.running_keys and not is_alike(failure.error, error):
+                    failure.rely(key)
+                failure.running_keys.discard(key)
+            self._update_notes(earlier)
 
     def call_returned(self, key: str, count: int, *, has_key: bool) -> None:
-        """The same call has returned."""
+        """Record that a call has returned. ``count`` is as in :meth:`call_begins`."""
         with self._lock:
-            for each in (earlier := self._before(count)):
-                if key in each.running and has_key:
-                    each.rely(key)
-                each.running.discard(key)
-                each.is_recorded = each.is_passed = True
-            self._note(earlier)
+            earlier = self._unsettled_before(count)
+            for failure in earlier:
+                if key in failure.running_keys and has_key:
+                    failure.rely(key)
+                failure.running_keys.discard(key)
+                failure.is_recorded = failure.is_passed = True
+            self._update_notes(earlier)
             if has_key:
-                own = self._raised.get(key, ())
-                self._forget([f for f in own if f.reliance < Reliance.ACTED_ELSEWHERE])
+                # The result supersedes the key's failures, unless another key relies on them.
+                superseded = [
+                    failure
+                    for failure in self._raised.get(key, ())
+                    if failure.reliance < Reliance.ACTED_ELSEWHERE
+                ]
+                self._forget(superseded)
 
     def confirmed(self, key: str, token: Token) -> None:
-        """The call that raised with this token was made after all."""
+        """Forget the failure with this token, because its call was made after all."""
         with self._lock:
-            own = (*self._raised.get(key, ()), *self._to_replay.get(key, ()))
-            self._forget([each for each in own if each.call[:2] == token])
+            self._forget([failure for failure in self._of_key(key) if failure.call.token == token])
+
+    def _of_key(self, key: str) -> tuple[CallFailure, ...]:
+        """All failures of a key, in the order in which a repetition gets them."""
+        return (*self._raised.get(key, ()), *self._to_replay.get(key, ()))
 
     @property
     def awaits_change(self) -> bool:
@@ -186,53 +241,65 @@ class FailedCalls:
         return bool(self._unfollowed)
 
     def follow(self) -> None:
-        """The program changes the state."""
+        """Record that a change of the program follows the failures that were raised so far."""
         with self._lock:
-            new, self._unfollowed = list(self._unfollowed), {}
-            for each in new:
-                each.is_followed = True
-            self._note(new)
+            followed, self._unfollowed = list(self._unfollowed), {}
+            for failure in followed:
+                failure.is_followed = True
+            self._update_notes(followed)
 
     def end_step(self) -> None:
-        """A hosted step has returned, or stored what follows it: it is not repeated."""
+        """Forget all failures. A hosted step has returned, or has stored its wait or outcome, so it
+        is not repeated.
+        """
         with self._lock:
             lists = (*self._raised.values(), *self._to_replay.values())
-            self._forget([each for own in lists for each in own])
+            self._forget([failure for of_key in lists for failure in of_key])
 
     def end(self, error: Exception | None, *, keeps_replayed: bool = False) -> None:
-        """The attempt has ended. What it did not ask for stays: it may have been a reader's."""
-        causes = set() if error is None else {id(each) for each in causes_of(error)}
+        """End the attempt, with or without an error, and forget what no repetition should get.
+
+        The failures of keys that the attempt did not ask for stay, since its session may only have
+        read the state.
+        """
+        causes = set() if error is None else {id(cause) for cause in causes_of(error)}
 
         def is_over(failure: CallFailure) -> bool:
             if error is None or id(failure.error) in causes:
                 return True
-            # A replay that fails again would do so for ever.
-            is_stuck = failure.stored is not None and not keeps_replayed
-            return not failure.reliance and (is_stuck or not failure.is_passed)
+            if failure.reliance is not Reliance.NONE:
+                return False
+            # A step that fails again after a replay would do so for ever.
+            is_stuck = failure.stored_reliance is not None and not keeps_replayed
+            return is_stuck or not failure.is_passed
 
         with self._lock:
             self.withdrawn.clear()
-            over = [each for own in self._raised.values() for each in own if is_over(each)]
-            for each in over:
-                self._to_replay.pop(each.key, None)
+            raised = chain.from_iterable(self._raised.values())
+            over = [failure for failure in raised if is_over(failure)]
+            for failure in over:
+                self._to_replay.pop(failure.key, None)
             self._forget(over)
 
     def _forget(self, failures: Iterable[CallFailure]) -> None:
-        for each in (gone := list(failures)):
-            self._unsettled.pop(each, None)
-            self._unfollowed.pop(each, None)
-            lists = self._to_replay if each.error is None else self._raised
-            lists[each.key].remove(each)
-            if not lists[each.key]:
-                del lists[each.key]
-        self._note(gone)
+        """Remove failures from memory and from their notes."""
+        removed = list(failures)  # the argument may be one of the lists that change here
+        for failure in removed:
+            self._unsettled.pop(failure, None)
+            self._unfollowed.pop(failure, None)
+            by_key = self._to_replay if failure.error is None else self._raised
+            by_key[failure.key].remove(failure)
+            if not by_key[failure.key]:
+                del by_key[failure.key]
+        self._update_notes(removed)
 
-    def _note(self, changed: list[CallFailure]) -> None:
-        for each in changed:
-            if each.later - {each.key}:
-                self._unsettled.pop(each, None)
-        for key in {each.key for each in changed}:
-            own = (*self._raised.get(key, ()), *self._to_replay.get(key, ()))
-            recorded = [each for each in own if each.is_recorded]
-            calls = tuple(each.call for each in recorded)
-            self._write(key, calls, tuple(int(each.reliance) for each in recorded))
+    def _update_notes(self, changed: list[CallFailure]) -> None:
+        """Write the notes of the keys of some failures that have changed."""
+        for failure in changed:
+            if failure.is_settled:
+                self._unsettled.pop(failure, None)
+        for key in {failure.key for failure in changed}:
+            recorded = [failure for failure in self._of_key(key) if failure.is_recorded]
+            calls = tuple(failure.call for failure in recorded)
+            reliances = tuple(int(failure.reliance) for failure in recorded)
+            self._write(key, calls, reliances)

@@ -2,9 +2,9 @@
 
 ``with agent.effect("send_invoice", key="invoice-17") as effect: effect.run(send, 17)`` records an
 intent, which is acknowledged before the call, and then the outcome. A recorded outcome is returned
-instead of making the call again. An intent without outcome is *unknown*, unless this process runs
-the call: it may have been made, or not, and is never repeated before that is decided. The same
-holds for a new call of a repeated step that has diverged; see
+instead of making the call again. An intent without an outcome is *unknown*, unless this process is
+running the call. An unknown call may or may not have been made, and is not repeated until that is
+decided. The same holds for a new call of a repeated step that has diverged; see
 :mod:`headwater.producer.effects.attempt`.
 
 Notes:
@@ -31,9 +31,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from headwater.errors import (
-    PointNotFound,
-)
+from headwater.errors import PointNotFound
 from headwater.log.records import IdLike
 from headwater.producer.effects.blocks import AsyncEffect, Effect, effect_text, spend, stored_result
 from headwater.producer.effects.ledger_writer import LedgerWriter
@@ -77,7 +75,6 @@ class EffectLedger:
         self.session = writer.session
         self._writer = writer
         self._types = types
-        self._context = writer, types
 
     def __call__(
         self,
@@ -93,7 +90,7 @@ class EffectLedger:
         ``key`` identifies it among all of the agent's effects, for ``Config.effects_keep``; a
         hosted agent also keeps it until the state's ``step`` changes, unless it is idempotent.
         Without a key, its name and the ``step`` identify it, until the step changes. Blocks of one
-        key take turns. An ``idempotent`` call may be repeated: only its outcome is recorded.
+        key run one at a time. An ``idempotent`` call may be repeated: only its outcome is recorded.
         ``result_type`` names the classes in the result, as in ``list[Page]``. A ``generated`` key
         is made from a framework's ids, which may differ when the step is repeated: as without a
         key, the call is then not made while any are :meth:`unused`. Raises :class:`EffectUnknown`
@@ -122,7 +119,7 @@ class EffectLedger:
         - After a restore to before the agent's first effect, lowering ``state.step`` makes effects
           new only once the agent has come to an effect again.
         """
-        return Effect(*self._context, name, key, idempotent, result_type, generated)
+        return Effect(self._writer, self._types, name, key, idempotent, result_type, generated)
 
     @property
     def token(self) -> Token:
@@ -146,10 +143,11 @@ class EffectLedger:
 
     def find(self, key: IdLike) -> RecordedEffect | None:
         """The effect of this key, as the state has it."""
-        found = self._entries().get(effect_text(key, "an effect's key"))
-        return found and self._loaded(found)
+        effect = self._entries().get(effect_text(key, "an effect's key"))
+        return None if effect is None else self._loaded(effect)
 
     def _loaded(self, effect: RecordedEffect) -> RecordedEffect:
+        """The effect with its result converted from the stored form."""
         return replace(effect, result=self._types.load(effect.result))
 
     def unused(self) -> list[RecordedEffect]:
@@ -178,7 +176,7 @@ class EffectLedger:
           unknown. The error is then both an ``EffectUnknown`` and a ``ChangeRejected``.
         """
         unused = self._writer.attempt().unused(self._entries())
-        return [self._loaded(each) for each in unused if each.finished]
+        return [self._loaded(effect) for effect in unused if effect.finished]
 
     def mark_used(self, key: IdLike) -> None:
         """Say that the program has the result of an :meth:`unused` call from elsewhere, such as a
@@ -191,12 +189,14 @@ class EffectLedger:
         call raised, or their step has diverged. :meth:`confirm` or :meth:`withdraw` each.
         """
         self._writer.attempt()
-        return [
-            self._loaded(effect)
-            for effect in self._entries().effects(with_result=False)
-            if (effect.unused or not (effect.finished or self._writer.is_local(effect)))
-            and self._entries().get(effect.key) == effect  # another thread may have finished it
-        ]
+        candidates = self._entries().effects(with_result=False)
+        return [self._loaded(effect) for effect in candidates if self._is_pending(effect)]
+
+    def _is_pending(self, effect: RecordedEffect) -> bool:
+        has_diverged = bool(effect.unused)
+        if not has_diverged and (effect.finished or self._writer.is_local(effect)):
+            return False
+        return self._entries().get(effect.key) == effect  # another thread may have finished it
 
     def confirm(self, key: IdLike, result: Any = None) -> None:
         """Decide that an unknown effect was made: it is never repeated, and returns ``result``.
@@ -206,7 +206,7 @@ class EffectLedger:
           your code decides the effect instead, close the alert with ``headwater resolve``.
         - The alert's component is ``effects:AGENT_ID``.
         """
-        self._writer.write(partial(self._confirm, key, result), None)
+        self._writer.write(partial(self._confirm, key, result), level=None)
 
     def withdraw(self, key: IdLike) -> None:
         """Decide that an unknown effect was not made: it is made when the program comes to it
@@ -216,76 +216,102 @@ class EffectLedger:
         - In a function, you can withdraw any effect of the present turn, also a finished or an
           idempotent one. The rerun then neither needs nor replays it.
         """
-        self._writer.write(partial(self._withdraw, key), None)
+        self._writer.write(partial(self._withdraw, key), level=None)
 
     def _confirm(self, key: IdLike, result: Any, entries: LedgerEntries, _: StateView) -> None:
-        effect, attempt = self._undecided(key, entries), self._writer.attempt()
+        """The edit of :meth:`confirm`."""
+        effect = self._take_for_decision(key, entries)
+        attempt = self._writer.attempt()
         if effect.key == CLEAN_UP:
             entries.decide_clean_up(has_undone=False)
             return
-        if effect.finished and effect.unused and result is None:
+        had_other_inputs = effect.finished and bool(effect.unused)
+        if had_other_inputs and result is None:
             result = self._loaded(effect).result
-        # It stands for one of the unused calls; a further new call may stand for another.
-        unused = [e for e in attempt.unused(entries) if (e.key, e.name) in effect.unused]
-        unused.sort(key=lambda each: self._loaded(each).result != result)
-        attempt.close([effect.key] if effect.finished else [each.key for each in unused[:1]])
+        # The effect stands for only one of the unused calls, so a further new call may stand for
+        # another. A call with an equal result is preferred, and then the oldest.
+        unused = [
+            call for call in attempt.unused(entries) if (call.key, call.name) in effect.unused
+        ]
+        unused.sort(key=lambda call: self._loaded(call).result != result)
+        if effect.finished:
+            attempt.close([effect.key])
+        elif unused:
+            attempt.close([unused[0].key])
         attempt.failures.confirmed(effect.key, effect.token)
         now_ms = self._writer.local.now_ms()
         self._record(replace(effect, ended_at=now_ms, result=result, lost=None), entries)
 
     def _record(self, effect: RecordedEffect, entries: LedgerEntries) -> None:
+        """Store a confirmed effect. Its note has no inputs, so it matches any repetition."""
         stored, _size = stored_result(Types.any(), effect.key, effect.result)
         made = replace(effect, result=stored)
-        position = entries.position_of(effect)
-        entries.put(made, None if position is None else StepCall(position[0]))
+        call = None
+        if (position := entries.position_of(effect)) is not None:
+            round_, _step = position
+            call = StepCall(round_)
+        entries.put(made, call)
         self._writer.schedule_expiry(entries, made)
 
     def _withdraw(self, key: IdLike, entries: LedgerEntries, state: StateView) -> None:
-        attempt, text = self._writer.attempt(), effect_text(key, "an effect's key")
-        if text in attempt.failures.withdrawn:
-            attempt.failures.withdrawn.discard(text)
+        """The edit of :meth:`withdraw`."""
+        attempt = self._writer.attempt()
+        key_text = effect_text(key, "an effect's key")
+        if key_text in attempt.failures.withdrawn:
+            # The failure was only replayed, and the interrupted attempt has withdrawn its call.
+            attempt.failures.withdrawn.discard(key_text)
             return
-        effect = self._undecided(key, entries)
+        effect = self._take_for_decision(key, entries)
         if effect.key == CLEAN_UP:
             entries.decide_clean_up(has_undone=True)
             return
         withdraw_call(state.tool_contexts, state.step, effect)
-        attempt.close([text, *(each for each, _ in effect.unused)])
+        unused_keys = [unused_key for unused_key, _name in effect.unused]
+        attempt.close([key_text, *unused_keys])
 
-    def _decidable(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:
-        text = effect_text(key, "an effect's key")
-        if (effect := entries.get(text)) is None:
+    def _find_decidable(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:
+        """The effect or the function's start with this key. Raises `PointNotFound` unless it can be
+        confirmed or withdrawn.
+        """
+        key_text = effect_text(key, "an effect's key")
+        effect = entries.get(key_text)
+        if effect is None:
             state = self.session.state
             starts = starts_of(unwrap(state.tool_contexts), state.step)
-            effect = next((each for each in starts if each.key == text), None)
-        is_local = effect and not effect.finished and self._writer.is_local(effect)
-        if not (effect and effect.decidable) or is_local:
-            agent_id = self.session.agent_id
-            problem = f"agent {agent_id!r} has no effect {key!r} whose outcome is unknown"
-            if effect and effect.finished:
-                problem += "; it was made, and stays recorded: repeat it with a new key"
-            raise PointNotFound(problem)
-        return effect
+            effect = next((start for start in starts if start.key == key_text), None)
+        if effect is not None:
+            is_local = not effect.finished and self._writer.is_local(effect)
+            if effect.decidable and not is_local:
+                return effect
+        problem = f"agent {self.session.agent_id!r} has no effect {key!r} whose outcome is unknown"
+        if effect is not None and effect.finished:
+            problem += "; it was made, and stays recorded: repeat it with a new key"
+        raise PointNotFound(problem)
 
-    def _undecided(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:
-        effect = self._decidable(key, entries)
+    def _take_for_decision(self, key: IdLike, entries: LedgerEntries) -> RecordedEffect:
+        """Find an effect that is about to be decided, and drop what memory holds about it."""
+        effect = self._find_decidable(key, entries)
         self._writer.local.forget(self._writer.id_of(effect))
-        self._writer.mine.returned.pop(effect.key, None)
+        self._writer.memory.returned.pop(effect.key, None)
         return effect
 
     def _returned_in_step(self) -> list[str]:
-        """The generated keys of the current step whose results the program has had."""
-        if self._writer.mine.is_replayed:  # a function's turn outlasts its steps
+        """The keys that were made from the current step, and whose results the program has had."""
+        memory = self._writer.memory
+        if memory.is_replayed:  # a function's turn outlasts its steps
             return []
-        self._writer.mine.attempt.report_unused(self._entries())
-        if not (returned := self._writer.mine.returned.copy()):
+        memory.attempt.report_unused(self._entries())
+        returned = memory.returned.copy()
+        if not returned:
             return []
         entries, step = self.session._peek_ledger()
-        now = entries.rounds.current, step
-        return [key for key, (position, _) in returned.items() if position == now]
+        current = entries.rounds.current, step
+        return [key for key, (position, _) in returned.items() if position == current]
 
     def _end_step(self, keys: list[str]) -> None:
-        """A hosted step has returned: no later one repeats these effects, even after a restart."""
+        """Mark the effects of a hosted step that has returned as spent, so that no later step gets
+        their results, even after a restart.
+        """
         self._writer.write(lambda entries, _: spend(entries, *keys))
 
     async def _end_step_async(self, keys: list[str]) -> None:
@@ -308,7 +334,8 @@ class AsyncEffectLedger:
         generated: bool = False,
     ) -> AsyncEffect:
         """One effect, for an ``async with`` block; see :meth:`EffectLedger.__call__`."""
-        return AsyncEffect(*self._ledger._context, name, key, idempotent, result_type, generated)
+        writer, types = self._ledger._writer, self._ledger._types
+        return AsyncEffect(writer, types, name, key, idempotent, result_type, generated)
 
     @property
     def token(self) -> Token:
@@ -333,8 +360,10 @@ class AsyncEffectLedger:
 
     async def confirm(self, key: IdLike, result: Any = None) -> None:
         """Decide that an unknown effect was made; see :meth:`EffectLedger.confirm`."""
-        await self._ledger._writer.write_async(partial(self._ledger._confirm, key, result), None)
+        await self._ledger._writer.write_async(
+            partial(self._ledger._confirm, key, result), level=None
+        )
 
     async def withdraw(self, key: IdLike) -> None:
         """Decide that an unknown effect was not made; see :meth:`EffectLedger.withdraw`."""
-        await self._ledger._writer.write_async(partial(self._ledger._withdraw, key), None)
+        await self._ledger._writer.write_async(partial(self._ledger._withdraw, key), level=None)

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from heapq import heappop, heappush
-from typing import Protocol
+from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 from headwater.concurrency.clock import suspended_clock, wall_ms
@@ -31,6 +31,7 @@ from headwater.state.drafts.draft import StateView
 from headwater.state.drafts.views import unwrap
 from headwater.state.runtime.ledger import (
     MAX_RESULT_BYTES,
+    EffectAge,
     LedgerEntries,
     RecordedEffect,
     age_of,
@@ -43,17 +44,24 @@ from headwater.state.values.codec import pack
 log = logging.getLogger("headwater.effects")
 
 _MOST_LOCAL = 10_000
-_LONGEST_DRAIN_S, _DRAIN_POLL_S = 5.0, 0.01
+"""The most outcomes that a process remembers."""
+_LONGEST_DRAIN_S = 5.0
+"""How long a release waits for running calls."""
+_DRAIN_POLL_S = 0.01
 _USUAL_RESULT_BYTES = 64 << 10
+"""The room that a call needs for its result, unless the last result of its name was larger."""
 _ENTRY_BYTES = 256
-"""What an entry and its note take, besides key, name and result."""
+"""The size of an entry and its note, without key, name and result."""
 _MAKE_ROOM = (
     "shorten effects_keep, raise max_state_bytes (80 MiB at most), or return references to large "
     "results"
 )
 
 OutcomeId = tuple[str, str, Token]
+"""The id of an agent, the key of its effect, and the effect's token."""
 LedgerEdit = Callable[[LedgerEntries, StateView], None]
+ExpiryHeap = list[tuple[EffectAge, str]]
+"""The ages and keys of finished effects. An item is stale if its effect was removed or replaced."""
 
 
 class EffectOwner(Protocol):
@@ -79,13 +87,13 @@ class EffectOwner(Protocol):
 
     @property
     def size_bytes(self) -> int:
-        """About what the state takes."""
+        """The approximate size of the state."""
 
     def _has_room(self, size_bytes: int) -> bool:
         """Within a change: whether the state may grow by so much."""
 
     def _take_room(self, size_bytes: int) -> bool:
-        """The same for what is then added to the draft."""
+        """Like :meth:`_has_room`, but it also counts the bytes, which the caller then adds."""
 
     def _peek_ledger(self) -> tuple[LedgerEntries, int]:
         """The ledger and the state's step, without a wait or a copy."""
@@ -106,34 +114,41 @@ class EffectOwner(Protocol):
         """Claim the agent again if the lease has expired."""
 
     async def _ensure_ownership_async(self) -> None:
-        """The same without blocking the event loop."""
+        """:meth:`ensure_ownership` without blocking the event loop."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallOutcome:
-    """A call that returned or, if ``effect`` is not finished, one that has not begun."""
+    """What this process knows of a call: that it returned or, if ``effect`` is not finished, that
+    it has not begun.
+    """
 
     effect: RecordedEffect
     call: StepCall | None = None
     size_bytes: int = 0
     idempotent: bool = False
     replaces: Token | None = None
-    """The entry that an idempotent call found under its key."""
+    """The token of the entry that an idempotent call found under its key, if any."""
 
     def is_missing_from(self, entries: LedgerEntries) -> bool:
-        """Whether the ledger is still as the call left it."""
-        found = entries.get(self.effect.key)
-        if self.idempotent:
-            return found is None or found.token == self.replaces
-        return found is not None and found.token == self.effect.token and not found.finished
+        """Whether the ledger lacks this outcome, and still has the entry from before the call."""
+        recorded = entries.get(self.effect.key)
+        if self.idempotent:  # it has no intent
+            return recorded is None or recorded.token == self.replaces
+        if recorded is None:
+            return False
+        return recorded.token == self.effect.token and not recorded.finished
 
 
 class RestoreDoubt:
-    """Whether the cluster was restored from a backup, so that new effects may have been made."""
+    """Whether the cluster was restored from a backup. An effect that seems new may then have been
+    made after that backup.
+    """
 
     def __init__(self, restored_at: int = 0, read: Callable[[], int] = lambda: 0) -> None:
-        self.restored_at, self._read = restored_at, read
+        self.restored_at = restored_at
         """The time of that restore; 0 once a person has allowed new effects."""
+        self._read = read
 
     def refresh(self) -> None:
         """Ask the brokers whether the doubt has ended. It never begins in a running process."""
@@ -157,24 +172,27 @@ class LocalOutcomes:
         return wall_ms()
 
     def at_call(self, id_: OutcomeId, is_made: bool) -> None:
-        """Right before and after a call. A Harness may raise an error in the call's name."""
+        """A hook right before and after each call. A Harness raises its planned errors here."""
 
     def get(self, id_: OutcomeId) -> CallOutcome | None:
         """The outcome, if it is known."""
         return self._known.get(id_)
 
     def of_agent(self, agent_id: str) -> list[OutcomeId]:
-        """Those of one agent."""
-        return [id_ for id_ in self._known.copy() if id_[0] == agent_id]
+        """The ids of the known outcomes of one agent."""
+        return [
+            (owner, key, token) for owner, key, token in self._known.copy() if owner == agent_id
+        ]
 
     def put(self, id_: OutcomeId, outcome: CallOutcome) -> None:
         """Note an outcome."""
-        if len(self._known) >= _MOST_LOCAL:  # forgotten, they are unknown
+        if len(self._known) >= _MOST_LOCAL:
+            # The oldest tenth is dropped. Their effects become unknown, which is safe.
             self.forget(*list(self._known.copy())[: _MOST_LOCAL // 10])
         self._known[id_] = outcome
 
     def forget(self, *ids: OutcomeId) -> None:
-        """The call begins, or the log has the outcome."""
+        """Forget outcomes, because their calls begin, or because the log has them."""
         for id_ in ids:
             self._known.pop(id_, None)
 
@@ -187,20 +205,30 @@ class LocalOutcomes:
         if pending is None or not ids:
             return
 
-        def reported() -> None:
+        def on_report() -> None:
             if pending.settled and session._invalidated is None:
                 self.forget(*ids)
 
-        pending.notify = reported
-        reported()  # which may have come before
+        pending.notify = on_report
+        on_report()  # the delivery report may have arrived before the callback was set
 
 
-class KeyTurn(FairMutex):
-    """Lets the blocks of one key run one at a time. ``token`` is that of the one that runs."""
+class KeyMutex(FairMutex):
+    """Lets the blocks of one key run one at a time."""
 
     token: Token | None = None
+    """The token of the holder's effect; None if it makes none, or if its call has raised."""
     is_calling = False
-    """Whether that block makes a call that is not idempotent."""
+    """Whether the holder makes a call that is not idempotent."""
+
+
+class OverdueEffect(NamedTuple):
+    """An effect that is past ``effects_keep``, and is kept only for its step."""
+
+    age: EffectAge
+    key: str
+    size_bytes: int
+    """About how much its expiry frees."""
 
 
 class SessionEffects:
@@ -208,118 +236,149 @@ class SessionEffects:
 
     def __init__(self, agent_id: str) -> None:
         self.attempt = StepAttempt(agent_id)
+        self.returned: dict[str, tuple[StepPosition, int]] = {}
+        """For each effect without a key whose result the program has had: the position of its step,
+        and the number of the program's changes until then.
+        """
+        self.unsent: set[OutcomeId] = set()
+        """The local outcomes that the ledger may lack. Each change of the ledger adds them."""
+        self.writes = 0
+        """How many of the session's changes were the ledger's, and not the program's."""
+        self.restores = 0
+        """How often :meth:`restart` was called."""
+
+        # Running calls.
         self._lock = threading.RLock()
         # Weak: an exception from a signal can come between a block's beginning and its end.
-        self._turns: WeakValueDictionary[str, KeyTurn] = WeakValueDictionary()
-        self.returned: dict[str, tuple[StepPosition, int]] = {}
-        """By generated key: the step in which it returned, and the program's changes until then."""
-        self.unsent: set[OutcomeId] = set()
-        self.writes = 0
-        """How many of the session's changes were the ledger's."""
-        self.first_epoch = self.indexed_epoch = 0
-        self.ages: dict[bool, list[tuple[tuple[int, ...], str]]] = {}
-        """Heaps of the finished effects, by whether they have a key."""
-        self.keeps_effects: bool | None = None
-        """Of a node's session: whether a step keeps its effects beyond ``effects_keep``."""
-        self.overdue: deque[tuple[tuple[int, ...], str, int]] = deque()
-        """Age, key and bytes of the effects that only their step keeps, oldest first."""
+        self._mutexes: WeakValueDictionary[str, KeyMutex] = WeakValueDictionary()
+        self.before_call: list[Callable[[], None]] = []
+        """Hooks that run before the intent of each call that is not idempotent."""
+        self.call_raised_s: float | None = None
+        """When a call that is not idempotent last raised, by `suspended_clock`."""
+
+        # Expiry.
+        self.first_epoch = 0
+        """The epoch in which this session first changed the ledger; 0 until then."""
+        self.indexed_epoch = 0
+        """The epoch for which `unsent`, the heaps and `overdue` were built from the state."""
+        self.keyless_ages: ExpiryHeap = []
+        self.keyed_ages: ExpiryHeap = []
+        self.overdue: deque[OverdueEffect] = deque()
+        """Oldest first. They return to `keyed_ages` when the state leaves `overdue_at`."""
         self.overdue_at: StepPosition = (0, 0)
+
+        # Room in the state.
+        self.large_results: dict[str, int] = {}
+        """By an effect's name, the size of its last result, if that was unusually large."""
+        self.is_filling_up = False
+        """True once the state was found three quarters full, and a warning was logged."""
+
+        # The agent's host sets these.
+        self.keeps_effects: bool | None = None
+        """Whether a step keeps its effects beyond ``effects_keep``; None outside of a node."""
         self.cleans_up = False
-        """Whether its effects are those of ``on_failure``."""
+        """Whether new effects belong to ``on_failure``."""
         self.is_replayed = False
         """Whether the agent is a function."""
         self.progress_s = 0.0
         """When that function last recorded a call, by `time.monotonic`."""
-        self.large_results: dict[str, int] = {}
-        """By name, the size of the last result if that was unusual."""
-        self.warned = False
-        self.call_raised_s: float | None = None
-        """When the last call raised that is not idempotent."""
-        self.before_call: list[Callable[[], None]] = []
-        self.restores = 0
 
     @property
     def is_of_class(self) -> bool:
-        """Whether a node runs the agent, and that is no function."""
+        """Whether a node runs the agent as a hosted class, and not as a function."""
         return self.keeps_effects is not None and not self.is_replayed
 
-    def turn(self, key: str) -> KeyTurn:
-        """The turn of a key, which exists as long as a block refers to it."""
+    def mutex_of(self, key: str) -> KeyMutex:
+        """The mutex of a key, which exists as long as a block refers to it."""
         with self._lock:
-            return self._turns.setdefault(key, KeyTurn(f"effect {key!r} is being made"))
+            return self._mutexes.setdefault(key, KeyMutex(f"effect {key!r} is being made"))
 
-    def admit_call(self, block: object, turn: KeyTurn, *, idempotent: bool) -> None:
-        """Before a call's intent. Unless it is idempotent, the host may end the session here."""
+    def admit_call(self, block: object, mutex: KeyMutex, *, idempotent: bool) -> None:
+        """Run the checks before a call's intent. Unless the call is idempotent, a hook of the host
+        may end the session here.
+        """
         stop_points.get().before_intent(block)
         if idempotent:
             return
+        # With the lock, either a new hook runs before this call, or `is_in_call` sees the call.
         with self._lock:
             for hook in self.before_call.copy():
                 hook()
-            turn.is_calling = True
+            mutex.is_calling = True
 
     def is_in_call(self, since_s: float) -> bool:
-        """Whether a call that is not idempotent runs, or has raised since then: the step has yet to
-        decide that effect, or to act on its decision.
+        """Whether a call that is not idempotent runs, or has raised since ``since_s``.
+
+        After such an exception, the step has yet to decide the effect, or to act on its decision.
         """
         with self._lock:
-            is_calling = any(turn.is_calling for turn in self._turns.values())
-            return is_calling or (self.call_raised_s is not None and self.call_raised_s >= since_s)
+            if any(mutex.is_calling for mutex in self._mutexes.values()):
+                return True
+            return self.call_raised_s is not None and self.call_raised_s >= since_s
 
     def restart(self) -> None:
-        """Forget what the program has had in this step."""
+        """Forget which results the program has had in this step, since a restore repeats it."""
         self.restores += 1
         self.returned.clear()
         self.attempt.reset()
 
     def pauses_before_release(self) -> Iterator[float]:
-        """How long to sleep each time, until the blocks that other callers have open have ended.
-        Gives up after a while: their effects are then unknown.
+        """Yield durations to sleep, until the open blocks of other callers have ended.
+
+        It gives up after `_LONGEST_DRAIN_S`, which leaves their effects unknown.
         """
         if not self.attempt.is_scoped:
-            self.attempt.end(sys.exception())  # that of a release in `finally`
+            self.attempt.end(sys.exception())  # a release in `finally` sees the step's exception
         with self._lock:
-            held = [(turn, turn.first()) for turn in self._turns.values()]
+            holders = [(mutex, mutex.first()) for mutex in self._mutexes.values()]
         deadline_s = suspended_clock() + _LONGEST_DRAIN_S
-        for turn, first in held:
-            if first is not None and first.caller is not current_caller():
-                while turn.first() is first and suspended_clock() < deadline_s:
-                    yield _DRAIN_POLL_S
+        for mutex, holder in holders:
+            if holder is None or holder.caller is current_caller():
+                continue
+            while mutex.first() is holder and suspended_clock() < deadline_s:
+                yield _DRAIN_POLL_S
 
     def running(self) -> dict[str, bool]:
         """The keys of the effects that are being made; True for the non-idempotent ones."""
         with self._lock:
-            return {k: t.is_calling for k, t in self._turns.items() if t.token or t.is_calling}
+            return {
+                key: mutex.is_calling
+                for key, mutex in self._mutexes.items()
+                if mutex.token or mutex.is_calling
+            }
 
     def is_running(self, key: str, token: Token) -> bool:
         """Whether the block that began this effect is open."""
-        turn = self._turns.get(key)
-        return turn is not None and turn.token == token
+        mutex = self._mutexes.get(key)
+        return mutex is not None and mutex.token == token
 
 
 class LedgerWriter:
     """Makes the changes of a session's ledger."""
 
     def __init__(
-        self, session: EffectOwner, mine: SessionEffects, local: LocalOutcomes, config: Config
+        self, session: EffectOwner, memory: SessionEffects, local: LocalOutcomes, config: Config
     ) -> None:
-        self.session, self.mine, self.local = session, mine, local
+        self.session = session
+        self.memory = memory
+        self.local = local
         self._config = config
         self.wait_s = config.effects_wait.total_seconds()
 
     def attempt(self) -> StepAttempt:
         """The attempt at the state's current step."""
-        self.mine.attempt.locate(*self.session._peek_ledger())
-        return self.mine.attempt
+        self.memory.attempt.locate(*self.session._peek_ledger())
+        return self.memory.attempt
 
     def lacks_notes(self) -> bool:
         """Whether the ledger lacks anything that the next attempt at this step needs to know."""
-        attempt = self.mine.attempt
+        attempt = self.memory.attempt
         return attempt.awaits_change and not attempt.is_written(self.entries())
 
     def entries(self) -> LedgerEntries:
         """The ledger, to be read."""
-        return self.session._peek_ledger()[0]
+        entries, _step = self.session._peek_ledger()
+        return entries
 
     @property
     def token(self) -> Token:
@@ -328,7 +387,7 @@ class LedgerWriter:
 
     def is_local(self, effect: RecordedEffect) -> bool:
         """Whether this process is making the call, or knows its outcome."""
-        running = self.mine.is_running(effect.key, effect.token)
+        running = self.memory.is_running(effect.key, effect.token)
         return running or self.local.get(self.id_of(effect)) is not None
 
     def id_of(self, effect: RecordedEffect) -> OutcomeId:
@@ -337,7 +396,7 @@ class LedgerWriter:
 
     @property
     def is_roomy(self) -> bool:
-        """Whether any result fits into the state, also before old ones have expired."""
+        """Whether the state has room for the largest result, even before old effects expire."""
         return self.session.size_bytes + 2 * MAX_RESULT_BYTES < self._config.max_state_bytes
 
     def write(
@@ -347,8 +406,10 @@ class LedgerWriter:
         *,
         expires: bool | None = None,
     ) -> None:
-        """One change: the outcomes that are not sent yet, and ``edit``. By default, it ``expires``
-        old effects only with an edit.
+        """Make one change, with the outcomes that are not sent yet, and with ``edit``.
+
+        ``expires`` says whether the change also removes old effects. By default, it does if there
+        is an edit.
         """
         change = self.session._internal_change(level=level)
         try:
@@ -379,29 +440,35 @@ class LedgerWriter:
     def draft(
         self, state: StateView, edit: LedgerEdit | None = None, *, expires: bool | None = None
     ) -> list[OutcomeId]:
-        """What :meth:`write` does to its draft; returns the outcomes that it has added."""
+        """Put the edits of :meth:`write` into an open draft. Returns the outcomes that it added."""
         entries = LedgerEntries(state.tool_contexts)
-        if self.mine.indexed_epoch != self.session.epoch:
+        if self.memory.indexed_epoch != self.session.epoch:
             self._index(entries)
-        unsent = sorted(self.mine.unsent.copy())
-        sent = [id_ for id_ in unsent if self.add_known(entries, id_)]
-        if expires or (expires is None and edit is not None):
+        unsent = sorted(self.memory.unsent.copy())  # other threads add to the set
+        added = [id_ for id_ in unsent if self.add_known(entries, id_)]
+        if expires is None:
+            expires = edit is not None
+        if expires:
             self._expire(entries, state)
         if edit is not None:
             edit(entries, state)
-        self.mine.attempt.write(entries)
-        return sent
+        self.memory.attempt.write(entries)
+        return added
 
     def note_sent(self, ids: list[OutcomeId], pending: PendingRecord | None) -> None:
-        """After :meth:`draft`: this is its record."""
-        self.mine.writes += pending is not None
+        """Record that a :meth:`draft` was sent. ``pending`` is None if it changed nothing."""
+        if pending is not None:
+            self.memory.writes += 1
         self.local.forget_once_settled(ids, pending, self.session)
 
     def _index(self, entries: LedgerEntries) -> None:
-        """After a claim the state is the log's: find what it lacks, and what will expire."""
-        mine, epoch = self.mine, self.session.epoch
-        mine.first_epoch = mine.first_epoch or epoch
-        mine.ages, mine.overdue = {False: [], True: []}, deque()
+        """After a claim, the state is the log's. Find the outcomes that it lacks, and the effects
+        that will expire.
+        """
+        memory = self.memory
+        epoch = self.session.epoch
+        memory.first_epoch = memory.first_epoch or epoch
+        memory.keyless_ages, memory.keyed_ages, memory.overdue = [], [], deque()
         for effect in entries.effects():
             self.schedule_expiry(entries, effect)
         for id_ in self.local.of_agent(self.session.agent_id):
@@ -409,97 +476,129 @@ class LedgerWriter:
             if outcome is None or outcome.effect.epoch > epoch:
                 continue
             # Without an intent, nothing shows whether another owner has deleted the agent since.
-            outdated = outcome.idempotent and outcome.effect.epoch < mine.first_epoch - 1
-            if outcome.is_missing_from(entries) and not outdated:
-                mine.unsent.add(id_)
+            is_outdated = outcome.idempotent and outcome.effect.epoch < memory.first_epoch - 1
+            if outcome.is_missing_from(entries) and not is_outdated:
+                memory.unsent.add(id_)
             else:
                 self.local.forget(id_)
-        mine.indexed_epoch = epoch
+        memory.indexed_epoch = epoch
 
     def schedule_expiry(self, entries: LedgerEntries, effect: RecordedEffect) -> None:
         """Let an effect expire in due course, if it is finished."""
         if effect.finished:
-            heappush(self.mine.ages[effect.step is None], (age_of(entries, effect), effect.key))
+            heap = self.memory.keyed_ages if effect.step is None else self.memory.keyless_ages
+            heappush(heap, (age_of(entries, effect), effect.key))
 
     def _expire(self, entries: LedgerEntries, state: StateView) -> None:
-        mine, step = self.mine, state.step
-        if mine.overdue and mine.overdue_at != (entries.rounds.current, step):
-            while mine.overdue:
-                heappush(mine.ages[True], mine.overdue.pop()[:2])
-        oldest_ms = self.local.now_ms() - round(self._config.effects_keep.total_seconds() * 1000)
-        for keyed, limit in expiry_limits(entries, step, oldest_ms).items():
-            heap = mine.ages[keyed]
-            while heap and heap[0][0] < limit:
-                age, key = heappop(heap)
-                effect = entries.get(key)
-                if effect is None or entries.is_kept_for_forks(effect):
-                    continue
-                if not effect.finished or age_of(entries, effect) != age:
-                    continue
-                is_reused = mine.attempt.has_reused(key, (entries.rounds.current, step))
-                if is_reused or (entries.is_kept(effect, step) and self._is_in_step(state)):
-                    mine.overdue.append((age, key, len(pack((key, key, effect.entry())))))
-                    mine.overdue_at = entries.rounds.current, step
-                else:
-                    entries.expire(effect)
-                    mine.returned.pop(key, None)
-        most = self._config.max_state_bytes
-        self._make_room(entries, most // 4, spared_bytes=most // 8)
+        """Remove the effects whose step or time is over, unless the current step keeps them."""
+        memory = self.memory
+        step = state.step
+        if memory.overdue and memory.overdue_at != (entries.rounds.current, step):
+            # The step that kept them is over, so they are checked again below.
+            while memory.overdue:
+                age, key, _size_bytes = memory.overdue.pop()
+                heappush(memory.keyed_ages, (age, key))
+        keep_ms = round(self._config.effects_keep.total_seconds() * 1000)
+        limits = expiry_limits(entries, step, self.local.now_ms() - keep_ms)
+        self._expire_below(limits.keyless, memory.keyless_ages, entries, state)
+        self._expire_below(limits.keyed, memory.keyed_ages, entries, state)
+        # Keep a quarter of the state free, but leave the overdue effects an eighth of it.
+        limit_bytes = self._config.max_state_bytes
+        self._make_room(entries, limit_bytes // 4, spared_bytes=limit_bytes // 8)
+
+    def _expire_below(
+        self, limit: EffectAge, heap: ExpiryHeap, entries: LedgerEntries, state: StateView
+    ) -> None:
+        """Take the effects below an age from a heap. Each expires, or becomes overdue."""
+        memory = self.memory
+        while heap and heap[0][0] < limit:
+            age, key = heappop(heap)
+            effect = entries.get(key)
+            if effect is None or entries.is_kept_for_forks(effect):
+                continue
+            if not effect.finished or age_of(entries, effect) != age:
+                continue  # another effect has taken the key since
+            step = state.step
+            position = entries.rounds.current, step
+            is_reused = memory.attempt.has_reused(key, position)
+            if is_reused or (entries.is_kept(effect, step) and self._is_in_step(state)):
+                size_bytes = len(pack((key, key, effect.entry())))  # its note has the key too
+                memory.overdue.append(OverdueEffect(age, key, size_bytes))
+                memory.overdue_at = position
+            else:
+                entries.expire(effect)
+                memory.returned.pop(key, None)
 
     def _is_in_step(self, state: StateView) -> bool:
-        """Another session, such as an operator's, leaves an unfinished agent its effects."""
-        if self.mine.keeps_effects is not None:
-            return self.mine.keeps_effects
+        """Whether the current step keeps its effects.
+
+        A node's session knows that. Any other session, such as an operator's, assumes it until the
+        agent has finished.
+        """
+        if self.memory.keeps_effects is not None:
+            return self.memory.keeps_effects
         return outcome_of({"tool_contexts": unwrap(state.tool_contexts)}) is None
 
     def _make_room(self, entries: LedgerEntries, size_bytes: int, spared_bytes: int = 0) -> None:
-        """Expire effects that only their step keeps, until the state may grow by ``size_bytes``."""
-        overdue, session = self.mine.overdue, self.session
+        """Expire overdue effects, oldest first, until the state may grow by ``size_bytes``, or
+        about ``spared_bytes`` of them are left.
+        """
+        overdue = self.memory.overdue
+        session = self.session
         if not overdue or session._has_room(size_bytes):
             return
-        lacking = session.size_bytes + size_bytes - self._config.max_state_bytes
-        lacking, keys = min(lacking, sum(each[2] for each in overdue) - spared_bytes), []
-        while overdue and lacking > 0:
-            age, key, freed = overdue.popleft()
-            if (effect := entries.get(key)) is not None and age_of(entries, effect) == age:
+        lacking_bytes = session.size_bytes + size_bytes - self._config.max_state_bytes
+        expendable_bytes = sum(item.size_bytes for item in overdue) - spared_bytes
+        bytes_to_free = min(lacking_bytes, expendable_bytes)
+        expired_keys = []
+        while overdue and bytes_to_free > 0:
+            oldest = overdue.popleft()
+            effect = entries.get(oldest.key)
+            if effect is not None and age_of(entries, effect) == oldest.age:
                 entries.expire(effect)
-                lacking -= freed
-                keys.append(key)
-        if keys:
+                bytes_to_free -= oldest.size_bytes
+                expired_keys.append(oldest.key)
+        if expired_keys:
             log.warning(
                 "agent %s: its state is filling up, so %d effects older than effects_keep have "
                 "expired, beginning with %r. Its step makes them again if it asks for them; raise "
                 "state.step past finished work, or raise max_state_bytes",
-                session.agent_id, len(keys), Content(keys[0]),
+                session.agent_id, len(expired_keys), Content(expired_keys[0]),
             )  # fmt: skip
 
     def add_known(self, entries: LedgerEntries, id_: OutcomeId) -> bool:
-        """Put an outcome into the draft, if this process knows it and the ledger lacks it.
+        """Put an outcome into the draft, if this process knows it and the ledger lacks it. Returns
+        whether it did.
 
-        It stays among the unsent ones until a later draft finds it: this one may be taken back.
+        The id stays unsent until a later draft finds the outcome, since this draft may be taken
+        back.
         """
-        # Before the outcome is read: a call may begin until its block has ended.
-        running = self.mine.is_running(*id_[1:])
+        _agent_id, key, token = id_
+        # This is read before the outcome: a call may begin until its block has ended.
+        is_running = self.memory.is_running(key, token)
         outcome = self.local.get(id_)
         if outcome is None or not outcome.is_missing_from(entries):
             # Every write checks all unsent outcomes, so recorded ones must leave the set early.
-            if not running or _is_recorded(entries, id_):
-                self.mine.unsent.discard(id_)
+            if not is_running or _has_result(entries, key, token):
+                self.memory.unsent.discard(id_)
             return False
         if outcome.effect.finished:
-            entries.put(self._fitted(outcome, entries), outcome.call)
+            entries.put(self._fit_into_state(outcome, entries), outcome.call)
             self.schedule_expiry(entries, outcome.effect)
-        elif not running:
-            entries.withdraw(outcome.effect)
-        return outcome.effect.finished or not running
+            return True
+        if is_running:
+            return False
+        entries.withdraw(outcome.effect)  # its block has ended without beginning the call
+        return True
 
-    def _fitted(self, outcome: CallOutcome, entries: LedgerEntries) -> RecordedEffect:
-        """The effect; without its result if the state has no room for that."""
+    def _fit_into_state(self, outcome: CallOutcome, entries: LedgerEntries) -> RecordedEffect:
+        """The effect to record: without its result, if no room can be made for that."""
         effect, size_bytes = outcome.effect, outcome.size_bytes
         if size_bytes > _USUAL_RESULT_BYTES:
-            self.mine.large_results[effect.name] = size_bytes
+            self.memory.large_results[effect.name] = size_bytes
         else:
-            self.mine.large_results.pop(effect.name, None)
+            self.memory.large_results.pop(effect.name, None)
+        # The key is stored twice: for the effect, and for its note.
         entry_bytes = _ENTRY_BYTES + len((2 * effect.key + effect.name).encode())
         self._make_room(entries, size_bytes + entry_bytes)
         if size_bytes < _ENTRY_BYTES or self.session._take_room(size_bytes + entry_bytes):
@@ -513,23 +612,24 @@ class LedgerWriter:
         """Before a call: warn of a state that is filling up, and raise :class:`TooLarge` if it has
         no room for a result like the last one.
         """
-        session, limit = self.session, self._config.max_state_bytes
-        if not (self.mine.warned or session._has_room(limit // 4)):
-            self.mine.warned = True
+        session = self.session
+        limit = self._config.max_state_bytes
+        if not self.memory.is_filling_up and not session._has_room(limit // 4):
+            self.memory.is_filling_up = True
             text = "agent %s: its state has %d of %d bytes, and effects need room for results; %s"
             log.warning(text, session.agent_id, session.size_bytes, limit, _MAKE_ROOM)
-        usual = min(_USUAL_RESULT_BYTES, limit // 8)
-        wanted = self.mine.large_results.get(name, usual) + 2 * _ENTRY_BYTES
-        self._make_room(entries, wanted)
-        if not session._has_room(wanted):
+        usual_bytes = min(_USUAL_RESULT_BYTES, limit // 8)
+        wanted_bytes = self.memory.large_results.get(name, usual_bytes) + 2 * _ENTRY_BYTES
+        self._make_room(entries, wanted_bytes)
+        if not session._has_room(wanted_bytes):
             what = (
                 f"agent {session.agent_id!r}: effect {name!r} was not made ({_MAKE_ROOM}): with "
                 "room for its result, the state"
             )
-            raise TooLarge(what, session.size_bytes + wanted, limit)
+            raise TooLarge(what, session.size_bytes + wanted_bytes, limit)
 
 
-def _is_recorded(entries: LedgerEntries, id_: OutcomeId) -> bool:
-    """Whether the ledger has this outcome, so that its call cannot begin any more."""
-    found = entries.get(id_[1])
-    return found is not None and found.finished and found.token == id_[2]
+def _has_result(entries: LedgerEntries, key: str, token: Token) -> bool:
+    """Whether the ledger has this effect as finished, so that its call cannot begin any more."""
+    effect = entries.get(key)
+    return effect is not None and effect.finished and effect.token == token

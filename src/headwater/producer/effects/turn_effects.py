@@ -22,10 +22,7 @@ _LONGEST_OBJECTION = 1000
 
 
 class TurnBlock(EffectBlock):
-    """The edit ``before`` shares the change before the call, and ``after`` the change that records
-    the outcome. ``stamp`` gives the call's start and its end. If ``objection`` returns a text for
-    the stored result, the record has that text instead.
-    """
+    """The block of a function's call, without the checks by which a class detects divergence."""
 
     def __init__(
         self,
@@ -39,11 +36,20 @@ class TurnBlock(EffectBlock):
         objection: Callable[[Any], str],
     ) -> None:
         super().__init__(session._ledger_writer(), types, name, None, idempotent)
-        self._explicit, self._stamp, self._objection = True, stamp, objection
-        self._edit, self._with_outcome = before, after
+        # It has no key, but the turn identifies it as well as a key does: it is never an open call.
+        self._explicit = True
+        self._stamp = stamp
+        """Gives the times of the call's start and end."""
+        self._objection = objection
+        """Returns the reason against storing a result, which is then recorded in its place; empty
+        if there is none.
+        """
+        self._before_call = before
+        """An edit that shares the change before the call."""
+        self._with_outcome = after
 
     def end_if_abandoned(self, result: Any) -> None:
-        """Leave the result to the agent's next session in this process."""
+        """If the session was abandoned, leave the result to this process's next session."""
         if self._session._invalidated is not None and not self._idempotent:
             self._end_call(result)
 
@@ -51,22 +57,22 @@ class TurnBlock(EffectBlock):
         return name
 
     def _level(self) -> Level:
-        return super()._level() if self._edit is None else EVENTUAL
+        return super()._level() if self._before_call is None else EVENTUAL
 
     def _decide(self, entries: LedgerEntries, state: StateView) -> None:
-        if self._edit is not None:
-            self._edit(entries, state)
+        if self._before_call is not None:
+            self._before_call(entries, state)
         super()._decide(entries, state)
 
     def _unfinished(self, epoch: int, version: int) -> RecordedEffect:
         return replace(super()._unfinished(epoch, version), began_at=self._stamp())
 
     def _with_result(self, made: RecordedEffect, result: Any) -> tuple[RecordedEffect, int]:
-        found = super()._with_result(replace(made, ended_at=self._stamp()), result)
+        effect, size_bytes = super()._with_result(replace(made, ended_at=self._stamp()), result)
         self._error = None  # the turn reports it when it reads the result, as a replay does
-        if reason := self._objection(found[0].result):
-            return replace(found[0], result=None, lost=clean_text(reason, _LONGEST_OBJECTION)), 0
-        return found
+        if reason := self._objection(effect.result):
+            return replace(effect, result=None, lost=clean_text(reason, _LONGEST_OBJECTION)), 0
+        return effect, size_bytes
 
     def _must_call(self, call: partial[Any]) -> bool:
         return not self.finished
@@ -82,8 +88,8 @@ class TurnBlock(EffectBlock):
 
 
 class TurnEffect(TurnBlock, Effect):
-    """For a plain function."""
+    """The block of a call in a plain function."""
 
 
 class AsyncTurnEffect(TurnBlock, AsyncEffect):
-    """For an async function."""
+    """The block of a call in an async function."""
