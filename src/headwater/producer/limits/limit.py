@@ -1,4 +1,4 @@
-"""``headwater.Limit``: a block that only so many callers in the fleet may be in, or enter."""
+"""``headwater.Limit``: a limit on the concurrency or the rate of a block, across the fleet."""
 
 from __future__ import annotations
 
@@ -24,35 +24,40 @@ from headwater.producer.sessions.session import Session
 from headwater.producer.steps.waits import AgentWait, stop_points
 from headwater.state.ids import IdLike, as_id
 
-_MOST = 2**31
-_CHECK_S = 0.05
+_MOST_PERMITS = 2**31 - 1
+_SHORTEST_RECHECK_S = 0.05
 
 
 class BlockOfTurn(Protocol):
     """A block in a function's turn, which decides itself when to take its permit."""
 
     def enter(self) -> None:
-        """For ``with``."""
+        """Enter the block for a ``with`` statement."""
 
     async def enter_async(self) -> None:
-        """For ``async with``."""
+        """Enter the block for an ``async with`` statement."""
 
     def leave(self, error: BaseException | None) -> None:
-        """For the end of both."""
+        """Leave the block, after either way of entering it."""
 
 
 block_of_turn: ContextVar[Callable[[Limit, Ticket], BlockOfTurn | None]] = ContextVar(
     "headwater_limits", default=lambda *_: None
 )
-"""Each run of a function sets this."""
+"""Makes the block that a function's turn manages; outside of a function, it returns None. Each run
+of a function sets it.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _OpenBlock:
+    """One use of a limit, from entering its block until leaving it."""
+
     caller: Caller
     store: PermitStore
     ticket: Ticket
     of_turn: BlockOfTurn | None
+    """In a function, this takes and releases the permit."""
 
 
 class Limit:
@@ -115,38 +120,39 @@ class Limit:
         self._allowance = Allowance(most) if rate is None else Allowance(most, *_as_rate(rate))
         self._address = limit_address(self.name)
         self._client: Any = None
+        """The connection from :meth:`using`; None means the current agent's connection."""
         self._is_direct = False
         self._open: list[_OpenBlock] = []
+        """The blocks of all callers, in the order in which they were entered."""
 
     def key(self, key: IdLike | int) -> Self:
         """The limit of one key, such as a customer: with the same settings, and its own permits."""
         if self._address.key:
             raise ConfigError(f"limit {self.name!r} has a key already; join the two into one text")
-        made = self._copy()
-        made._address = limit_address(
-            self.name, as_id(str(key) if type(key) is int else key, "key")
-        )
-        return made
+        limit = self._copy()
+        key_text = as_id(str(key) if type(key) is int else key, "key")
+        limit._address = limit_address(self.name, key_text)
+        return limit
 
     def using(self, hw: Any) -> Self:
         """This limit through a ``Client`` or an ``AsyncClient``, for code outside of agents."""
         client = getattr(hw, "client", hw)
         if not hasattr(client, "_check"):
             raise ConfigError(f"using() takes an open connection, not {describe(hw)}")
-        made = self._copy()
-        made._client = client
-        return made
+        limit = self._copy()
+        limit._client = client
+        return limit
 
     def _direct(self) -> Self:
         """A copy that takes its permit at once, also in a function."""
-        made = self._copy()
-        made._is_direct = True
-        return made
+        limit = self._copy()
+        limit._is_direct = True
+        return limit
 
     def _copy(self) -> Self:
-        made = copy.copy(self)
-        made._open = []
-        return made
+        limit = copy.copy(self)
+        limit._open = []
+        return limit
 
     def __enter__(self) -> None:
         granted = AgentWait(f"a permit of limit {self.name!r}")
@@ -171,31 +177,38 @@ class Limit:
             for _ in stop_points.get().waits_for_permit(block.ticket):
                 await granted.wait_async()
 
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+    def __exit__(self, error_type: object, error: BaseException | None, traceback: object) -> None:
         block = self._take_block()
         if block.of_turn is not None:
             block.of_turn.leave(error)
             return
         try:
             now_ms = block.store.now_ms()
-            if error is not None and (pause_s := retry_after_s(error, now_ms, replayed=False)):
+            pause_s = None if error is None else retry_after_s(error, now_ms, replayed=False)
+            if pause_s:
                 pause_ms = math.ceil(1000 * min(pause_s, LONGEST_RETRY_AFTER_S))
                 block.ticket.pause_until = now_ms + pause_ms
         finally:
-            is_cancelled = isinstance(error, asyncio.CancelledError)
-            (block.store.interrupt if is_cancelled else block.store.end)(block.ticket)
+            if isinstance(error, asyncio.CancelledError):
+                block.store.interrupt(block.ticket)
+            else:
+                block.store.end(block.ticket)
 
-    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.__exit__(kind, error, traceback)
+    async def __aexit__(
+        self, error_type: object, error: BaseException | None, traceback: object
+    ) -> None:
+        self.__exit__(error_type, error, traceback)
 
     def _new_block(self, notify: Callable[[], object]) -> _OpenBlock:
+        """Make a ticket on the right connection, without asking for its permit yet."""
         session = current_agent()
         if self._client is not None:
             self._client._check()
             context = self._client._context
-            if session is not None and (
-                session.ended or session._context.lease is not context.lease
-            ):
+            # Only a running session of the same connection owns the ticket.
+            if session is not None and session.ended:
+                session = None
+            if session is not None and session._context.lease is not context.lease:
                 session = None
         elif session is None:
             raise ConfigError(
@@ -212,13 +225,15 @@ class Limit:
 
     @contextmanager
     def _entering(self, block: _OpenBlock) -> Iterator[None]:
-        """Ask for a permit, for which the body waits."""
+        """Ask for a permit, let the ``with`` statement's body wait for it, and open the block."""
         store, ticket = block.store, block.ticket
         try:
             with store.waiting(ticket):
                 store.ask(ticket)
                 yield
-            error = ticket.error or (None if ticket.owner is None else ticket.owner._blocked)
+            error = ticket.error
+            if error is None and ticket.owner is not None:
+                error = ticket.owner._blocked
             if error is not None:
                 raise copy.copy(error)  # many waiters may get it
             store.begin(ticket)
@@ -230,32 +245,38 @@ class Limit:
             raise
 
     def _take_block(self) -> _OpenBlock:
-        """The caller's innermost block. A generator may be closed by another task or thread than
-        the one that entered it: then one of the same agent, if possible one whose caller has ended.
-        """
-        caller, session = current_caller(), current_agent()
+        """Remove and return the caller's innermost open block.
 
-        def fit(block: _OpenBlock) -> tuple[bool, bool]:
+        The caller may have none, if it closes a generator that another task or thread has entered.
+        It then takes a block of the same agent, preferably one whose caller has ended.
+        """
+        caller = current_caller()
+        session = current_agent()
+
+        def preference(block: _OpenBlock) -> tuple[bool, bool]:
             other = block.caller
             has_ended = other.done() if isinstance(other, asyncio.Task) else not other.is_alive()
             return block.ticket.owner is session, has_ended
 
         while True:
-            blocks = self._open[::-1]
-            block = next((b for b in blocks if b.caller is caller), None) or max(blocks, key=fit)
+            newest_first = self._open[::-1]
+            own = next((block for block in newest_first if block.caller is caller), None)
+            chosen = own or max(newest_first, key=preference)
             with suppress(ValueError):  # another thread took it
-                self._open.remove(block)
-                return block
+                self._open.remove(chosen)
+                return chosen
 
 
 @asynccontextmanager
 async def timeout_besides_waits(
     ends_s: float | None, session: Session | None = None
 ) -> AsyncIterator[asyncio.Timeout]:
-    """``asyncio.timeout_at`` in a step, later by the time that the step waits for permits. In a
-    function, it counts from the last recorded call.
+    """Like ``asyncio.timeout_at``, but the time that the step waits for permits does not count.
+
+    In a function, the timeout also begins anew with each recorded call.
     """
-    session, loop = session or current_agent(), asyncio.get_running_loop()
+    session = session or current_agent()
+    loop = asyncio.get_running_loop()
     if ends_s is None or session is None:
         async with asyncio.timeout_at(ends_s) as timeout:
             yield timeout
@@ -266,10 +287,11 @@ async def timeout_besides_waits(
 
     def check() -> None:
         nonlocal timer
-        left_s = ends_s + session._context.permits.waited_s(session) - loop.time()
-        left_s += max(0.0, session._effects.progress_s - began_s)
+        waited_s = session._context.permits.waited_s(session)
+        progressed_s = max(0.0, session._effects.progress_s - began_s)
+        left_s = ends_s + waited_s - loop.time() + progressed_s
         if left_s > 0:
-            timer = loop.call_later(max(left_s, _CHECK_S), check)
+            timer = loop.call_later(max(left_s, _SHORTEST_RECHECK_S), check)
         else:
             timeout.reschedule(loop.time())
 
@@ -285,18 +307,22 @@ def as_most(value: object, name: str) -> int:
     """A number of permits; 0 for None, which means any number."""
     if value is None:
         return 0
-    if not 1 <= (most := as_count(value, name)) < _MOST:
-        raise ConfigError(f"{name} must be from 1 to {_MOST - 1:,}, or None for no limit")
+    most = as_count(value, name)
+    if not 1 <= most <= _MOST_PERMITS:
+        raise ConfigError(f"{name} must be from 1 to {_MOST_PERMITS:,}, or None for no limit")
     return most
 
 
 def _as_rate(rate: object) -> tuple[int, int]:
-    """The number of starts, and their period in ms."""
+    """Parse a rate into the number of starts, and their period in ms."""
     with suppress(ValueError, ConfigError):
         text = rate if isinstance(rate, str) else ""
         count, _, period = (part.strip() for part in text.partition("/"))
-        if period[-1:].isalpha():
-            span = parse_duration(f"1{period}" if period[0].isalpha() else period)
-            if (period_ms := round(span.total_seconds() * 1000)) > 0:
+        has_unit = period[-1:].isalpha()
+        if has_unit:
+            if period[0].isalpha():  # "min" means "1min"
+                period = f"1{period}"
+            period_ms = round(parse_duration(period).total_seconds() * 1000)
+            if period_ms > 0:
                 return as_most(int(count), "rate"), period_ms
     raise ConfigError(f"rate must be like '300/min', '5/s' or '10/30s', not {describe(rate)}")

@@ -1,7 +1,8 @@
 """A connection's permits: for each state of a limit, a thread makes the log agree with the tickets.
 
-It writes by compare-and-set whatever differs, until nothing does. So a release, a withdrawal and a
-record in doubt need no handling of their own. One more thread watches the leases of other holders.
+The thread writes any difference by compare-and-set, until none is left. So a release, a withdrawal
+and a record in doubt need no handling of their own. One more thread watches the leases of other
+holders.
 """
 
 from __future__ import annotations
@@ -42,16 +43,22 @@ log = logging.getLogger("headwater.limits")
 
 _MOST_LISTED = 32
 """The log lists only a process's first waiters for a key: one for each permit, up to this many."""
-_WATCH_S, _SWEEP_S, _LINGER_S = 0.1, 2.0, 10.0
+_WATCH_S = 0.1
+"""The interval at which the leases of other holders are checked."""
+_SWEEP_S = 2.0
+"""The interval at which the queues of further keys are visited."""
+_LINGER_S = 10.0
+"""How long a writer's thread continues after the last use of its limit."""
 _SWEPT_KEYS = 100
 """How many keys without a ticket in this process one sweep visits."""
 _FIRST_RETRY_S, _LONGEST_RETRY_S = 0.05, 1.0
 _LONGEST_TIMER_S = 60.0
-"""Due times are of the wall clock, which may be set; timers are not."""
+"""Bounds a wait, since due times are by the wall clock, which may be set meanwhile."""
 _WARN_EVERY_S = 30.0
 _MOST_REPORTED = 50
+"""How many recently used limits `Permits.usage` reports."""
 _SLOW_PROBE = 0.25
-"""A probe that takes more than this share of the holder's lease proves nothing."""
+"""A probe that takes more than this share of the holder's lease is inconclusive."""
 _RESTART = Restart(longest_s=_LONGEST_RETRY_S)
 
 
@@ -66,22 +73,27 @@ class Permits(PermitStore):
         self._get_context = context
         self.heartbeats: HeartbeatTracker | None = None
         self.lock = threading.RLock()
-        """For all tickets and writers. Reentrant: a generator's block may end in a destructor."""
+        """Guards all tickets and writers. Reentrant, since a destructor may end a block."""
         self.writers: dict[str, LimitWriter] = {}
+        """By the id of a limit's state."""
         self.expired: frozenset[PermitHolder] = frozenset()
+        """The other holders whose leases have expired. The writers evict their entries."""
         self.is_closing = False
-        self._writing, self._watching = LoopThreads(), LoopThreads()
+        self._writing = LoopThreads()
+        self._watching = LoopThreads()
         self.closed = self._writing.stopping
         self._asked_us = 0
+        """The time of the last request. It rises strictly, so it gives an order and unique ids."""
         self._used: dict[tuple[str, bool], Allowance] = {}
+        """The named limits, by name and by whether they have keys. The last used one comes last."""
 
     @cached_property
     def context(self) -> Context:
-        """The connection's resources, of which this is one."""
+        """The connection's resources. They include this object, so they are looked up lazily."""
         return self._get_context()
 
     def now_ms(self) -> int:
-        """Rounded up, so that no pause or period of a rate ends early."""
+        """The wall clock, rounded up so that no pause or period of a rate ends early."""
         return wall_ms() + 1
 
     def check_may_block(self) -> None:
@@ -93,7 +105,7 @@ class Permits(PermitStore):
         """See :class:`PermitStore`."""
         with self.lock:
             if self.is_closing:
-                ticket.error, ticket.is_ended = _closed(), True
+                ticket.error, ticket.is_ended = _closed_error(), True
                 return
             writer = self._writer(ticket.address.state_id)
             self._asked_us = max(self._asked_us + 1, 1000 * wall_ms())
@@ -101,32 +113,41 @@ class Permits(PermitStore):
             ticket.arrival = writer.version, self._asked_us
             writer.tickets.setdefault(ticket.address.key, {})[ticket] = None
             writer.wake.set()
-            if (name := limit_name(ticket.address.state_id)) is not None:
-                self._used.pop(name, None)
-                self._used[name] = ticket.allowance
-                if len(self._used) > _MOST_REPORTED:
-                    del self._used[next(iter(self._used))]
+            self._note_use(ticket)
+
+    def _note_use(self, ticket: Ticket) -> None:
+        """Make a ticket's limit the last used one, for :meth:`usage`."""
+        limit = limit_name(ticket.address.state_id)
+        if limit is None:  # a kind's `max_running`
+            return
+        self._used.pop(limit, None)
+        self._used[limit] = ticket.allowance
+        if len(self._used) > _MOST_REPORTED:
+            del self._used[next(iter(self._used))]
 
     def usage(self) -> list[LimitReport]:
         """See :class:`PermitStore`."""
         with self.lock:
             used, writers = dict(self._used), dict(self.writers)
-        counts = Counter(
-            (name, ticket.is_granted)
-            for state_id, writer in writers.items()
-            if (name := limit_name(state_id)) in used
-            for ticket in writer.all_tickets()
-            if not ticket.is_ended
-        )
+        held: Counter[tuple[str, bool]] = Counter()
+        waiting: Counter[tuple[str, bool]] = Counter()
+        for state_id, writer in writers.items():  # a limit with keys has several states
+            limit = limit_name(state_id)
+            if limit is None or limit not in used:
+                continue
+            for ticket in writer.all_tickets():
+                if not ticket.is_ended:
+                    counter = held if ticket.is_granted else waiting
+                    counter[limit] += 1
         return [
             LimitReport(
-                name=name[0],
-                has_keys=name[1],
-                held=counts[name, True],
-                waiting=counts[name, False],
+                name=name,
+                has_keys=has_keys,
+                held=held[name, has_keys],
+                waiting=waiting[name, has_keys],
                 **allowance._asdict(),
             )
-            for name, allowance in used.items()
+            for (name, has_keys), allowance in used.items()
         ]
 
     def follow(
@@ -137,6 +158,9 @@ class Permits(PermitStore):
             return None if self.is_closing else self._writer(address.state_id).follow(notify)
 
     def _writer(self, state_id: str) -> LimitWriter:
+        """The writer of a state. This starts its thread and the watch, unless they run. The caller
+        must hold the lock.
+        """
         writer = self.writers.get(state_id)
         if writer is None:
             writer = LimitWriter(self, state_id)
@@ -149,16 +173,23 @@ class Permits(PermitStore):
         """See :class:`PermitStore`."""
         with self.lock:
             ticket.is_ended = True
-            if (writer := self.writers.get(ticket.address.state_id)) is not None:
-                writer.wake.set() if ticket.is_listed else writer.forget(ticket)
+            writer = self.writers.get(ticket.address.state_id)
+            if writer is None:
+                return
+            if ticket.is_listed:
+                writer.wake.set()
+            else:
+                writer.forget(ticket)
 
     def interrupt(self, ticket: Ticket) -> None:
-        """End a ticket, unless its step was abandoned: that call may still run, for a lease."""
+        """End a ticket, unless its step was abandoned. The call of such a step may still be
+        running, so `_end_abandoned` ends its ticket a lease later.
+        """
         if ticket.owner is None or ticket.owner._blocked is None:
             self.end(ticket)
 
     def fail(self, tickets: Iterable[Ticket], error: HeadwaterError) -> None:
-        """End the tickets with an error, except for those that were granted or have ended."""
+        """End the tickets with an error, unless they were granted or have ended."""
         for ticket in tickets:
             with self.lock:
                 if not ticket.is_waiting:
@@ -177,7 +208,7 @@ class Permits(PermitStore):
         until_s = time.monotonic() + timeout_s
         try:
             for writer in writers:
-                self.fail(writer.all_tickets(), _closed())
+                self.fail(writer.all_tickets(), _closed_error())
                 writer.wake.set()
             for writer in writers:
                 writer.thread.join(max(0.0, until_s - time.monotonic()))
@@ -186,19 +217,29 @@ class Permits(PermitStore):
             self._watching.stop(max(0.0, until_s - time.monotonic()))
 
     def _watch(self, stop: threading.Event) -> None:
+        """Look for abandoned tickets and expired holders, as long as any writer runs."""
         generation = 0
-        with closing(HolderWatch(self.context, self.heartbeats)) as holders:
-            while not stop.wait(_WATCH_S) and (writers := list(self.writers.values())):
-                self._end_abandoned(t for writer in writers for t in writer.all_tickets())
+        with closing(HolderWatch(self.context, self.heartbeats)) as watch:
+            while not stop.wait(_WATCH_S):
+                writers = list(self.writers.values())
+                if not writers:
+                    return
+                self._end_abandoned(ticket for writer in writers for ticket in writer.all_tickets())
                 before = generation, self.expired
-                self.expired = holders.expired({h for writer in writers for h in writer.others})
+                others = {holder for writer in writers for holder in writer.others}
+                self.expired = watch.expired(others)
                 generation = self.context.lease.clock.term.generation
+                # Expired entries must be evicted, and own entries must name a new generation.
                 if (generation, self.expired) != before:
                     for writer in writers:
                         writer.sweep_soon()
 
     def _end_abandoned(self, tickets: Iterable[Ticket]) -> None:
-        """A block whose session has ended may still be in its call, and gets a lease to end it."""
+        """End the tickets of sessions that have ended.
+
+        A waiting ticket fails at once. A granted one may still be in its call, so it gets one more
+        lease.
+        """
         now_s = time.monotonic()
         for ticket in tickets:
             if ticket.is_ended or ticket.owner is None or ticket.owner._blocked is None:
@@ -209,7 +250,7 @@ class Permits(PermitStore):
                 self.end(ticket)
 
 
-def _closed() -> SessionClosed:
+def _closed_error() -> SessionClosed:
     return SessionClosed("this connection was closed")
 
 
@@ -217,36 +258,42 @@ class HolderWatch:
     """Finds the holders whose leases have expired. For one thread.
 
     Silence counts only while the brokers answer this process promptly: after a stall, the holder
-    has a whole lease to show that it lives.
+    has a whole lease to send a heartbeat.
     """
 
     def __init__(self, context: Context, tracker: HeartbeatTracker | None) -> None:
-        self._context, self._lease = context, context.lease
+        self._context = context
+        self._lease = context.lease
         self._tracker = tracker
         self._reader: HeartbeatReader | None = None
         self._probes = ExpiryProbes(context.lease)
         self._seen_s: dict[PermitHolder, float] = {}
+        """When each holder was first seen in a queue."""
         self._expired: frozenset[PermitHolder] = frozenset()
         self._prompt_since_s = self._lease.clock.now()
+        """Since when the brokers have answered this process promptly."""
         self._generation = self._lease.clock.term.generation
         self._warnings = Throttle(_WARN_EVERY_S)
 
     def expired(self, holders: set[PermitHolder]) -> frozenset[PermitHolder]:
-        """The holders whose leases are known to have expired. An expired generation stays so."""
+        """The holders whose leases are known to have expired. That is final for a generation."""
         now_s = self._lease.clock.now()
-        self._seen_s = {each: self._seen_s.get(each, now_s) for each in sorted(holders)}
+        self._seen_s = {holder: self._seen_s.get(holder, now_s) for holder in sorted(holders)}
         self._expired &= holders
         try:
             if holders or self._reader is not None:
-                tracker = self._read()
-                self._expired |= {each for each in self._seen_s if self._has_expired(each, tracker)}
+                tracker = self._current_tracker()
+                self._expired |= {
+                    holder for holder in self._seen_s if self._has_expired(holder, tracker)
+                }
         except Exception as error:  # noqa: BLE001 - no permit would return without this thread
             self.close()
             if self._warnings.allow() is not None:
                 log.warning("the holders of permits are not checked now: %s", error_text(error))
         return self._expired
 
-    def _read(self) -> HeartbeatTracker:
+    def _current_tracker(self) -> HeartbeatTracker:
+        """The node's tracker, or else an own one that has read the heartbeats that have arrived."""
         if self._tracker is not None:
             return self._tracker
         self._reader = self._reader or HeartbeatReader(
@@ -256,7 +303,8 @@ class HolderWatch:
         return self._reader.tracker
 
     def _has_expired(self, holder: PermitHolder, tracker: HeartbeatTracker) -> bool:
-        lease, began_s = self._lease, self._lease.clock.now()
+        lease = self._lease
+        began_s = lease.clock.now()
         if lease.strained or not lease.holds(self._generation):
             self._prompt_since_s, self._generation = began_s, lease.clock.term.generation
         # Only a probe that follows the entry also follows the first heartbeat of its generation.
@@ -285,17 +333,20 @@ class LimitWriter:
         who = Claimant(agent_id=state_id, session_id="limit", request_id=None)
         self._state = Appender(permits.context, who, self._timeout_s, self.wake.set)
         self.tickets: dict[str, dict[Ticket, None]] = {}
-        """By key, in the order of arrival."""
+        """By key, an ordered set of the tickets, in the order of their arrival."""
         self.version = -1
-        """The last version of the state that was read."""
+        """The last version of the state that was read; -1 before the first read."""
         self.others: frozenset[PermitHolder] = frozenset()
         """The other processes that have entries."""
         self._holders: dict[str, set[PermitHolder]] = {}
-        """The same by key, as of the last visit of each."""
+        """The other processes by key, as of the last visit of that key's queue."""
         self._unswept: list[str] = []
+        """The keys that the sweeps have yet to visit. The next one is last."""
         self._entries: Mapping[str, QueueEntry] | None = None
+        """For :meth:`follow`: the entries as they were last read."""
         self._on_change: Callable[[], object] | None = None
-        self._sweep_s = -math.inf
+        """The follower's callback; None if the queue is not followed."""
+        self._next_sweep_s = -math.inf
         self._used_s = time.monotonic()
         self._warnings = Throttle(_WARN_EVERY_S)
 
@@ -306,17 +357,19 @@ class LimitWriter:
     def all_tickets(self) -> list[Ticket]:
         """The tickets of all keys."""
         with self._permits.lock:
-            return [each for tickets in list(self.tickets.values()) for each in list(tickets)]
+            return [ticket for of_key in list(self.tickets.values()) for ticket in list(of_key)]
 
     def follow(self, notify: Callable[[], object]) -> Mapping[str, QueueEntry] | None:
         """See :meth:`PermitStore.follow`."""
-        before, self._on_change, self._used_s = self._on_change, notify, time.monotonic()
-        if before is None:
+        was_followed = self._on_change is not None
+        self._on_change = notify
+        self._used_s = time.monotonic()
+        if not was_followed:
             self.wake.set()
         return self._entries
 
     def forget(self, ticket: Ticket) -> None:
-        """Drop a ticket of which the log has nothing."""
+        """Drop a ticket that has no entry in the log."""
         with self._permits.lock:
             tickets = self.tickets.get(ticket.address.key, {})
             tickets.pop(ticket, None)
@@ -325,61 +378,78 @@ class LimitWriter:
             self._used_s = time.monotonic()
 
     def sweep_soon(self) -> None:
-        """Visit the queues with tickets, and the next ones of the others."""
-        self._sweep_s = -math.inf
+        """Have the thread visit the queues with tickets at once, and the next keys of the sweep."""
+        self._next_sweep_s = -math.inf
         self.wake.set()
 
     def _run(self, stop: threading.Event) -> None:
-        failures, failing_since_s = 0, math.inf
-        while not (stop.is_set() or self._retire()):
+        failures = 0
+        failing_since_s = math.inf
+        while not stop.is_set() and not self._retire():
             began_s = time.monotonic()
             try:
-                self.wake.clear()
-                pause_s = self._attempt()
+                self.wake.clear()  # before the tickets are read, so that no change is missed
+                pause_s = self._write_once()
             except Exception as error:  # noqa: BLE001 - waiters get it after the send timeout
-                failures, failing_since_s = failures + 1, min(failing_since_s, began_s)
+                failures += 1
+                failing_since_s = min(failing_since_s, began_s)
                 self._report(error, time.monotonic() - failing_since_s)
                 stop.wait(back_off(failures, _FIRST_RETRY_S, _LONGEST_RETRY_S))
             else:
-                failures, failing_since_s = 0, math.inf
+                failures = 0
+                failing_since_s = math.inf
                 if not self._is_finished():
-                    self.wake.wait(min(pause_s, _LONGEST_TIMER_S if self.tickets else _SWEEP_S))
+                    longest_s = _LONGEST_TIMER_S if self.tickets else _SWEEP_S
+                    self.wake.wait(min(pause_s, longest_s))
 
     def _is_finished(self) -> bool:
+        """Whether the thread has nothing left to do."""
         if self._permits.is_closing:
-            return all(each.is_granted and not each.is_ended for each in self.all_tickets())
+            # Permits that are in use are not awaited. They return when the lease expires.
+            return all(ticket.is_granted and not ticket.is_ended for ticket in self.all_tickets())
         return not self.tickets and time.monotonic() - self._used_s > _LINGER_S
 
     def _retire(self) -> bool:
-        with self._permits.lock:
-            if is_finished := self._is_finished():
-                self._permits.writers.pop(self._state_id, None)
-            return is_finished
+        """Unregister this writer if it is finished. Returns whether it was."""
+        with self._permits.lock:  # so that no new ticket is given to a writer that ends
+            if not self._is_finished():
+                return False
+            self._permits.writers.pop(self._state_id, None)
+            return True
 
     def _report(self, error: Exception, failing_s: float) -> None:
+        """Log a failed write. The waiters fail too, after a terminal error or the send timeout."""
         if self._warnings.allow() is not None and not self._permits.is_closing:
             log.warning("%s is not written, trying again: %s", self._state_id, error_text(error))
-        causes = (each for each in (error, error.__cause__) if isinstance(each, TerminalError))
-        failure: HeadwaterError | None = next(causes, None)
-        if failure is None and failing_s >= self._timeout_s:
+        failure: HeadwaterError
+        if isinstance(error, TerminalError):
+            failure = error
+        elif isinstance(error.__cause__, TerminalError):
+            failure = error.__cause__
+        elif failing_s >= self._timeout_s:
             failure = Unavailable(
                 f"{self._state_id} could not be written for {failing_s:.0f} s, so no permit was "
                 f"granted; try again: {error_text(error)}"
             )
-        if failure is not None:
-            self._permits.fail((t for t in self.all_tickets() if not t.is_patient), failure)
+        else:
+            return
+        impatient = (ticket for ticket in self.all_tickets() if not ticket.is_patient)
+        self._permits.fail(impatient, failure)
 
-    def _attempt(self) -> float:
+    def _write_once(self) -> float:
         """Write one record, if there is anything to write. Returns the seconds until the next."""
         state = self._state
         if state.sent is not None:
-            state.resolve()  # else it could still arrive, with an entry whose ticket is gone
+            # The last record is in doubt. It could still arrive, with an entry whose ticket is
+            # gone.
+            state.resolve()
             state.sent = None
         ops, again_ms = self._plan()
-        if ops and (wait_s := state.rivals.wait_s()):
-            return max(wait_s, _FIRST_RETRY_S)  # each record wakes the thread
         if not ops:
             return max(0.0, again_ms - wall_ms()) / 1000
+        if wait_s := state.rivals.wait_s():
+            # Other writers go first. Each of their records wakes this thread early.
+            return max(wait_s, _FIRST_RETRY_S)
         if state.head.owned:
             raise owned_by(state.head, "it is a limit; open and release this id")
         if not state.agent.document["session_id"]:  # only a valid state gets a full snapshot
@@ -390,18 +460,22 @@ class LimitWriter:
         return 0.0
 
     def _plan(self) -> tuple[list[Op], float]:
-        """Read the log, and hand out what it grants. Returns what the log lacks, and when to look
-        again.
+        """Read the log, and hand out the permits that it grants.
+
+        Returns the operations that the log lacks, and the time in ms at which to look again.
         """
-        lease, state = self._permits.context.lease, self._state
+        lease = self._permits.context.lease
+        state = self._state
         me = PermitHolder(lease.incarnation, lease.start(), lease.node_id, lease.lease_ms)
         state.glance()
         state.read_arrived(block=True)
-        keys, data, now_ms = self._take_version(), state.agent.document["data"], wall_ms()
-        swept = self._next_swept(data)
+        active_keys = self._update_version()
+        data = state.agent.document["data"]
+        now_ms = wall_ms()
+        swept_keys = self._keys_to_sweep(data)
         ops: list[Op] = []
         again_ms = math.inf
-        for key in dict.fromkeys([*keys, *swept]):
+        for key in dict.fromkeys([*active_keys, *swept_keys]):
             queue = PermitQueue(data.get(key), now_ms)
             if self._on_change is not None and queue.entries != self._entries:
                 self._entries = dict(queue.entries)
@@ -411,65 +485,86 @@ class LimitWriter:
             if others := self._evict_expired(queue, me):
                 self._holders[key] = others
             with self._permits.lock:  # or a waiter could leave without the next one being listed
-                must_write, due_ms = reconcile(queue, me, _first(list(self.tickets.get(key, ()))))
-            ops += queue.ops(key) if must_write else ()
-            again_ms = min(again_ms, due_ms)
+                listed = _list_front(list(self.tickets.get(key, ())))
+                update = reconcile(queue, me, listed)
+            if update.must_write:
+                ops.extend(queue.ops(key))
+            again_ms = min(again_ms, update.again_ms)
         self.others = frozenset().union(*self._holders.values())
-        if swept and ops:
-            self._sweep_s = -math.inf  # this record may be refused, or more keys may be unused
+        if swept_keys and ops:
+            # Sweep again at once: this record may be refused, or more keys may be unused.
+            self._next_sweep_s = -math.inf
         return ops, again_ms
 
-    def _next_swept(self, data: Iterable[str]) -> list[str]:
-        """The keys to visit in turn, so that unused ones and dead holders are removed."""
-        if time.monotonic() < self._sweep_s:
+    def _keys_to_sweep(self, data: Iterable[str]) -> list[str]:
+        """The next keys to visit, if a sweep is due. Sweeps cycle through all keys, so that unused
+        queues and dead holders are removed.
+        """
+        if time.monotonic() < self._next_sweep_s:
             return []
-        self._sweep_s = time.monotonic() + _SWEEP_S
-        self._unswept = self._unswept or list(dict.fromkeys([*data, *self._holders]))[::-1]
-        return [self._unswept.pop() for _ in range(min(_SWEPT_KEYS, len(self._unswept)))]
+        self._next_sweep_s = time.monotonic() + _SWEEP_S
+        if not self._unswept:
+            all_keys = dict.fromkeys([*data, *self._holders])
+            self._unswept = list(reversed(all_keys))
+        count = min(_SWEPT_KEYS, len(self._unswept))
+        return [self._unswept.pop() for _ in range(count)]
 
-    def _take_version(self) -> list[str]:
-        """Note how far the state was read. Returns the keys that have tickets or are followed."""
+    def _update_version(self) -> list[str]:
+        """Record how far the state was read. Returns the keys that have tickets or are followed."""
         with self._permits.lock:
             if self.version < 0:
+                # These tickets arrived before the first read, and would precede all other waiters.
                 for ticket in self.all_tickets():
-                    ticket.arrival = self._state.head.version, ticket.arrival[1]
+                    _version, asked_us = ticket.arrival
+                    ticket.arrival = self._state.head.version, asked_us
             self.version = self._state.head.version
             keys = list(self.tickets)
             if self._on_change is not None:
-                keys.append("")
+                keys.append("")  # only a queue without a key can be followed
             return keys
 
     def _hand_out(self, queue: PermitQueue, me: PermitHolder, key: str) -> None:
         """Notify the tickets that a queue grants, and forget the settled ones."""
         permits = self._permits
         with permits.lock:
-            listed = list(takewhile(attrgetter("is_listed"), list(self.tickets.get(key, ()))))
+            tickets = list(self.tickets.get(key, ()))
+            listed = list(takewhile(attrgetter("is_listed"), tickets))  # they come first
         for ticket in listed:
             if is_settled(queue, ticket):
                 self.forget(ticket)
             elif ticket.is_waiting and is_granted(queue, me, ticket):
                 with permits.lock:
-                    holds = permits.context.lease.holds(me.generation)
-                    ticket.is_granted = holds and not ticket.is_ended
+                    # Once the lease has expired, another process may evict the entry.
+                    holds_lease = permits.context.lease.holds(me.generation)
+                    ticket.is_granted = holds_lease and not ticket.is_ended
                 if ticket.is_granted:
                     ticket.notify()
 
     def _evict_expired(self, queue: PermitQueue, me: PermitHolder) -> set[PermitHolder]:
-        """Returns the other holders that the stored queue has."""
-        others = {e.holder for e in queue.entries.values() if e.holder[0] != me.incarnation}
+        """Evict the entries of expired holders. Returns all other processes that the queue had
+        before, including the expired ones.
+        """
+        holders = {entry.holder for entry in queue.entries.values()}
+        others = {holder for holder in holders if holder.incarnation != me.incarnation}
         if expired := others & self._permits.expired:
-            for name in [name for name, each in queue.entries.items() if each.holder in expired]:
-                queue.evict(name)
+            for entry_id, entry in list(queue.entries.items()):
+                if entry.holder in expired:
+                    queue.evict(entry_id)
         return others
 
 
-def _first(tickets: list[Ticket]) -> list[Ticket]:
-    """Mark and return the tickets up to the last waiter that the log needs to keep the order."""
-    waiting = 0
-    for number, ticket in enumerate(tickets):
-        most = min(ticket.allowance.concurrency or _MOST_LISTED, _MOST_LISTED)
-        if waiting >= most and not ticket.is_listed:
-            return tickets[:number]
+def _list_front(tickets: list[Ticket]) -> list[Ticket]:
+    """Mark the front of a key's tickets as listed, and return it; see `_MOST_LISTED`.
+
+    The front ends with the last waiter that the log needs to keep the order.
+    """
+    waiters = 0
+    for index, ticket in enumerate(tickets):
+        most_waiters = min(ticket.allowance.concurrency or _MOST_LISTED, _MOST_LISTED)
+        if waiters >= most_waiters and not ticket.is_listed:
+            return tickets[:index]
         ticket.is_listed = True
-        waiting += ticket.is_waiting and ticket.due_ms is None  # a node asks only for its front
+        # Tickets with a due time are not counted: a node asks only for the front of its queue.
+        if ticket.is_waiting and ticket.due_ms is None:
+            waiters += 1
     return tickets

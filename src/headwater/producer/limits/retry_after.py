@@ -11,11 +11,11 @@ from headwater.diagnostics.text import header_wait_s
 from headwater.producer.effects.call_errors import RecordedResponse, causes_of
 
 LONGEST_RETRY_AFTER_S = 3600.0
-"""Neither a header nor any error holds up a limit for longer."""
+"""Neither a header nor any error pauses a limit for longer."""
 
 _SDKS = frozenset({"openai", "anthropic"})
-_RETRYABLE = frozenset({408, 409, 429, *range(500, 600)})
-# A provider that keeps refusing with a time below _SHORT_S gets a back-off, as long as the SDKs'.
+_RETRYABLE_STATUSES = frozenset({408, 409, 429, *range(500, 600)})
+# If a provider keeps asking for less than _SHORT_S, the step backs off, as far as the SDKs do.
 _SHORT_S = 1.0
 _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S = 0.2, 8.0
 
@@ -59,28 +59,37 @@ class RetryAfter(Exception):
 def retry_after_s(
     error: BaseException, now_ms: int, *, replayed: bool = True, repeats: int = 0
 ) -> float | None:
-    """The longest time that an error, its causes or the members of its groups ask to wait; None if
-    none does. Without ``replayed``, responses from the ledger of effects are ignored. ``repeats``
-    is how many such errors came before this one in a row.
+    """The longest wait that an error, its causes or the members of its groups ask for; None if none
+    does.
+
+    Without ``replayed``, responses from the ledger of effects are ignored. ``repeats`` is how many
+    such errors came before this one in a row.
     """
-    found: list[float] = []
-    for each in causes_of(error):
-        if isinstance(each, RetryAfter):
-            found.append(each.seconds if each.at is None else each.at - now_ms / 1000)
-        elif any(cls.__module__.partition(".")[0] in _SDKS for cls in type(each).__mro__):
-            response = getattr(each, "response", None)
+    waits_s: list[float] = []
+    for cause in causes_of(error):
+        if isinstance(cause, RetryAfter):
+            waits_s.append(cause.seconds if cause.at is None else cause.at - now_ms / 1000)
+        elif _is_of_sdk(cause):
+            response = getattr(cause, "response", None)
             if not replayed and isinstance(response, RecordedResponse):
                 continue
-            if (seconds := _of_response(response, now_ms)) is not None:
-                if repeats and seconds < _SHORT_S:
-                    least_s = back_off(repeats, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S)
-                    seconds = max(seconds, least_s)
-                found.append(min(seconds, LONGEST_RETRY_AFTER_S))
-    return max(0.0, *found) if found else None
+            wait_s = _requested_wait_s(response, now_ms)
+            if wait_s is None:
+                continue
+            if repeats and wait_s < _SHORT_S:
+                wait_s = max(wait_s, back_off(repeats, _FIRST_BACK_OFF_S, _LONGEST_BACK_OFF_S))
+            waits_s.append(min(wait_s, LONGEST_RETRY_AFTER_S))
+    return max(0.0, *waits_s) if waits_s else None
 
 
-def _of_response(response: Any, now_ms: int) -> float | None:
-    if getattr(response, "status_code", None) not in _RETRYABLE:
+def _is_of_sdk(error: BaseException) -> bool:
+    """Whether an error's class, or a base of it, belongs to one of `_SDKS`."""
+    return any(cls.__module__.partition(".")[0] in _SDKS for cls in type(error).__mro__)
+
+
+def _requested_wait_s(response: Any, now_ms: int) -> float | None:
+    """The wait that the headers of a retryable response ask for, if any."""
+    if getattr(response, "status_code", None) not in _RETRYABLE_STATUSES:
         return None
     if response.headers.get("x-should-retry") == "false":
         return None

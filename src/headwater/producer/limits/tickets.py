@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from headwater.errors import HeadwaterError
 from headwater.fleet.usage import LimitReport
@@ -23,13 +23,16 @@ from headwater.log.messages.limits import (
 )
 
 _LATEST_START_MS = 1000
-"""A start is written with its release, or so long after it; at least within half of its period."""
+"""A start within a rate is written with its release, but at the latest after this time, or after
+half of the rate's period.
+"""
 
 
 class TicketOwner(Protocol):
     """The session for which a permit is used."""
 
     _blocked: HeadwaterError | None
+    """The error that has ended the session, if any."""
 
     @property
     def agent_id(self) -> str:
@@ -38,26 +41,30 @@ class TicketOwner(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """A request for one permit. ``notify`` is called, on any thread, once it is granted or has an
-    ``error``; it must not block. A ticket that ``is_patient`` outlasts errors.
-    """
+    """A request for one permit."""
 
     address: QueueAddress
     allowance: Allowance
     notify: Callable[[], object]
+    """Runs on any thread once the ticket is granted or has an ``error``. It must not block."""
     owner: TicketOwner | None = None
     is_patient: bool = False
+    """Whether the ticket keeps waiting while the limit cannot be written."""
     shares: Shares = ()
     due_ms: int | None = None
-    """Orders the ticket for a place of a kind, instead of its arrival."""
+    """For a kind's ``max_running``: the time that orders the ticket, instead of its arrival."""
     entry_id: str = ""
+    """The id of its `QueueEntry`. `PermitStore.ask` sets this and ``arrival``."""
     arrival: tuple[int, int] = (0, 0)
     is_listed: bool = False
     """Whether the log may have its entry."""
     is_granted: bool = False
     is_ended: bool = False
+    """Whether the ticket was withdrawn, or its permit released."""
     started_at: int | None = None
+    """When the caller began to use the permit, in ms since 1970."""
     pause_until: int = 0
+    """The release pauses the limit until this time, in ms since 1970."""
     error: HeadwaterError | None = None
     abandoned_s: float = math.inf
     """When its owner was first seen to have ended."""
@@ -94,7 +101,7 @@ class PermitStore(ABC):
         return []
 
     def begin(self, ticket: Ticket) -> None:
-        """The caller starts to use its permit."""
+        """Record that the caller starts to use its permit."""
         ticket.started_at = self.now_ms()
 
     @abstractmethod
@@ -115,54 +122,84 @@ class PermitStore(ABC):
 
 
 def is_granted(queue: PermitQueue, me: PermitHolder, ticket: Ticket) -> bool:
-    """Whether a queue has a ticket's permit, under the present generation of the lease. One of an
-    earlier generation may be evicted at any moment.
+    """Whether a queue has granted a ticket's permit, under the present generation of the lease. A
+    permit of an earlier generation may be evicted at any moment.
     """
     entry = queue.entries.get(ticket.entry_id)
     return entry is not None and entry.stage is not PermitStage.WAITING and entry.holder == me
 
 
 def is_settled(queue: PermitQueue, ticket: Ticket) -> bool:
-    """Whether a ticket has ended, and a queue has all that follows from that."""
+    """Whether a ticket has ended, and the queue has both its removal and its pause."""
     is_gone = ticket.is_ended and ticket.entry_id not in queue.entries
     return is_gone and ticket.pause_until <= max(queue.paused_until, queue.now_ms)
 
 
-def reconcile(
-    queue: PermitQueue, me: PermitHolder, tickets: Sequence[Ticket]
-) -> tuple[bool, float]:
-    """Make this process's entries agree with its tickets, and grant what is free. Returns whether
-    it is for this process to write the result, and when to do this again at the latest.
+class QueueUpdate(NamedTuple):
+    """The result of :func:`reconcile`."""
+
+    must_write: bool
+    """Whether this process has to write the queue. If only other processes' waiters were granted,
+    it leaves that to them.
     """
-    known = {each.entry_id for each in tickets}
-    for name, entry in list(queue.entries.items()):
-        if entry.holder.incarnation == me.incarnation and name not in known:
-            queue.evict(name)  # the state was repaired from an earlier version
-    again_ms = min((_reconcile_entry(queue, me, each) for each in tickets), default=math.inf)
-    is_changed = queue.is_changed
+    again_ms: float
+    """The latest time at which to reconcile again; infinite if nothing is due."""
+
+
+def reconcile(queue: PermitQueue, me: PermitHolder, tickets: Sequence[Ticket]) -> QueueUpdate:
+    """Make this process's entries agree with its tickets, and grant the free permits."""
     entries = queue.entries
-    waiting = [n for n in known if n in entries and entries[n].stage is PermitStage.WAITING]
-    due_ms = queue.grant()
-    is_served = any(entries[name].stage is not PermitStage.WAITING for name in waiting)
-    return is_changed or is_served, min(again_ms, due_ms if waiting else math.inf)
+    own_ids = {ticket.entry_id for ticket in tickets}
+    for entry_id, entry in list(entries.items()):
+        if entry.holder.incarnation == me.incarnation and entry_id not in own_ids:
+            queue.evict(entry_id)  # the state was repaired from an earlier version
+    again_ms = math.inf
+    for ticket in tickets:
+        again_ms = min(again_ms, _reconcile_entry(queue, me, ticket))
+
+    # Both are read before the grant, which may also change the entries of other processes.
+    has_own_changes = queue.is_changed
+    waiting_ids = [
+        entry_id
+        for entry_id in own_ids
+        if entry_id in entries and entries[entry_id].stage is PermitStage.WAITING
+    ]
+    next_grant_ms = queue.grant()
+    has_own_grant = any(entries[name].stage is not PermitStage.WAITING for name in waiting_ids)
+    if waiting_ids:
+        again_ms = min(again_ms, next_grant_ms)
+    return QueueUpdate(has_own_changes or has_own_grant, again_ms)
 
 
 def _reconcile_entry(queue: PermitQueue, me: PermitHolder, ticket: Ticket) -> float:
-    """Returns when the ticket's start has to be written."""
-    is_ended, started_at, allowance = ticket.is_ended, ticket.started_at, ticket.allowance
+    """Make one entry agree with its ticket. Returns when its start has to be written."""
+    # Each is read once, since the caller's thread may change the ticket.
+    is_ended, started_at = ticket.is_ended, ticket.started_at
+    allowance = ticket.allowance
     entry = queue.entries.pop(ticket.entry_id, None)
-    # A permit that was evicted while it is in use counts again.
-    stage = PermitStage.STARTED if ticket.is_granted else PermitStage.WAITING
-    stage, again_ms = stage if entry is None else entry.stage, math.inf
+    if entry is not None:
+        stage = entry.stage
+    elif ticket.is_granted:
+        stage = PermitStage.STARTED  # a permit that was evicted while it is in use counts again
+    else:
+        stage = PermitStage.WAITING
+
+    again_ms = math.inf
     if stage is PermitStage.GRANTED:
         delay_ms = min(_LATEST_START_MS, allowance.period_ms // 2 + 1)
-        again_ms = (queue.now_ms if started_at is None else started_at) + delay_ms
-        if started_at is not None and (is_ended or again_ms <= queue.now_ms):
+        if started_at is None:
+            again_ms = queue.now_ms + delay_ms
+        elif is_ended or started_at + delay_ms <= queue.now_ms:
             queue.count_start(allowance, started_at)
-            stage, again_ms = PermitStage.STARTED, math.inf
+            stage = PermitStage.STARTED
+        else:
+            again_ms = started_at + delay_ms
+
+    # Under a rate alone, an entry is not needed once its start is counted.
+    needs_entry = allowance.concurrency or stage is not PermitStage.STARTED
     if is_ended:
         queue.paused_until = max(queue.paused_until, ticket.pause_until)
-    elif allowance.concurrency or stage is not PermitStage.STARTED:
+    elif needs_entry:
         arrival = ticket.arrival if ticket.due_ms is None else (BY_TIME, 1000 * ticket.due_ms)
         queue.entries[ticket.entry_id] = QueueEntry(arrival, stage, allowance, me, ticket.shares)
     return again_ms
