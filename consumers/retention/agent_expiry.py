@@ -60,7 +60,7 @@ from headwater.errors import (
 from headwater.lifecycle.expire import FamilyMember, expired_family, is_shared
 from headwater.lifecycle.lifecycle import Lifecycle
 from headwater.log.messages.inboxes import inbox_id
-from headwater.producer.publish.staged_calls import looking
+from headwater.producer.publish.staged_calls import reading_agent
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import look_many
 from headwater.state.runtime.belongings import attached_to
@@ -295,7 +295,7 @@ class Expirer:
             return at_ms > now_ms - keep // _MS
 
         try:
-            root = yield from looking(life.recovery, agent_id)
+            root = yield from reading_agent(life.recovery, agent_id)
             if not root.head.exists or (not is_hosted and is_shared(root)):
                 return ExpiryOutcome.EXEMPT
             family = yield from expired_family(life.context, root, is_recent, is_hosted=is_hosted)

@@ -127,7 +127,7 @@ def test_a_send_is_refused_if_the_claim_that_revived_its_agent_is_undone(
     found = hw.recover(name)
 
     def send_after_deletion(*arguments):
-        owner._in_turn(lambda: alone(lifetime.writing_deletion(owner, erase=False)))
+        owner._call_locked(lambda: alone(lifetime.writing_deletion(owner, erase=False)))
         return send(*arguments)
 
     async def send_in_wave():

@@ -47,7 +47,7 @@ def test_no_update_is_lost_or_made_twice(hw: Client, config: Config, tmp_path: P
 def test_equal_writes_of_one_connection_each_count(hw, monkeypatch):
     """Under one session id, and in one millisecond."""
     now_ms = wall_ms()
-    monkeypatch.setattr("headwater.producer.publish.appender.wall_ms", lambda: now_ms)
+    monkeypatch.setattr("headwater.producer.sessions.context.wall_ms", lambda: now_ms)
 
     def count(state):
         state.data["n"] = state.data.get("n", 0) + 1

@@ -7,7 +7,7 @@ OF_CLASSES = (
         name="refusal-forgotten",
         # Nothing relies on a failure, so a step that fails twice asks for the refused call again.
         module="headwater.producer.effects.failed_calls",
-        replace={"return not failure.reliance and (is_stuck": "return (is_stuck"},
+        replace={"NONE:\n                return False": "NONE:\n                pass"},
         seeds=1000,
         found_by=1,
     ),
@@ -38,9 +38,8 @@ OF_CLASSES = (
         # A refusal is recorded only when an idempotent refund has returned.
         module="headwater.producer.effects.failed_calls",
         replace={
-            "            for each in (earlier := self._before(count)):\n"
-            "                if not (is_idempotent and": (
-                "            for each in (earlier := self._before(count * (not is_idempotent))):\n"
+            "            for failure in earlier:\n                if not (is_idempotent and": (
+                "            for failure in (earlier := [] if is_idempotent else earlier):\n"
                 "                if not (is_idempotent and"
             )
         },
@@ -58,7 +57,7 @@ OF_CLASSES = (
     Mutation(
         name="restore-hides-clean-up",
         module="headwater.state.runtime.ledger",
-        replace={'entries._rewind_clean_up(own, document["step"])': "pass"},
+        replace={'entries._rewind_clean_up(past, document["step"])': "pass"},
         seeds=1000,
         found_by=151,
     ),

@@ -26,9 +26,7 @@ OF_BACKLOGS = (
     Mutation(
         name="source-locks-out-the-approval",
         module="headwater.log.messages.inboxes",
-        replace={
-            "held, group = self._unread + self._added, self._group_of(message)": "return False"
-        },
+        replace={"all_unread = self._unread + self._added": "return False"},
         seeds=3,
         only=("backlog",),
     ),
@@ -36,7 +34,7 @@ OF_BACKLOGS = (
     Mutation(
         name="reused-offsets-are-repeats",
         module="headwater.log.messages.source_progress",
-        replace={"return self.topic_id + seen": "return self.topic_id"},
+        replace={'return f"{self.topic_id}:{reuse_ms}"': "return self.topic_id"},
         seeds=20,
         found_by=1,
         only=("backlog", "tails"),

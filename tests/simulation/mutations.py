@@ -107,7 +107,7 @@ _ALL = (
         name="intent-not-awaited",
         # A call with effects outside begins before the log has its intent.
         module="headwater.producer.effects.blocks",
-        replace={"WEAK if self._idempotent and not is_first else EVENTUAL": "WEAK"},
+        replace={"WEAK if self._idempotent and not needs_note else EVENTUAL": "WEAK"},
         seeds=90,
         found_by=8,
         only=("effects", "kills", "crashes"),
@@ -162,7 +162,7 @@ _ALL = (
         name="half-committed",
         # A transaction commits though another change of one of its agents came first.
         module="headwater.producer.transactions.transaction",
-        replace={"return all(member is None or member._comes_first(p)": "return all(True"},
+        replace={"member is None or member._comes_first(pending)": "True"},
         seeds=30,
         only=("transactions", "unclaimed"),
     ),
@@ -238,7 +238,7 @@ _ALL = (
         module="headwater.producer.transactions.inputs",
         replace={
             "if refused := sorted(self._refused(positions)):": "if refused := []:",
-            "self._by_place(found)\n": "dict.fromkeys(self.offsets, 0)\n",
+            "self._offsets_by_partition(committed)\n": "dict.fromkeys(self.offsets, 0)\n",
         },
         seeds=5,
         found_by=2,
@@ -261,7 +261,7 @@ _ALL = (
         name="drop-unreported",
         # A change or a flush returns though a change was found to be dropped.
         module="headwater.producer.sessions.session",
-        replace={"report.settled) if lost else None": "report.settled) if False else None"},
+        replace={"if report.settled.dropped or report.settled.dropped_checkpoints:": "if False:"},
         seeds=60,
         found_by=6,
         only=("crowds", "cuts", "failovers", "outages"),
@@ -297,7 +297,7 @@ _ALL = (
         name="key-runs-twice",
         # Callers of one key do not wait for each other.
         module="headwater.producer.effects.blocks",
-        replace={"self._held = self._turn()": "self._held = type(self._turn)('')()"},
+        replace={"self._held = self._mutex()": "self._held = type(self._mutex)('')()"},
         seeds=10,
         only=("effects",),
         machine="effects",
@@ -306,7 +306,7 @@ _ALL = (
         name="anothers-result",
         # An effect returns the result that another one has recorded under its key.
         module="headwater.producer.effects.blocks",
-        replace={"found.name != self._name or ": ""},
+        replace={"recorded.name != self._name or ": ""},
         seeds=10,
         found_by=2,
         only=("effects",),
@@ -371,7 +371,7 @@ _ALL = (
         name="key-forgotten",
         # A key is forgotten once its message was taken.
         module="headwater.log.messages.inboxes",
-        replace={"known[0] if known else ": ""},
+        replace={"remembered[ID_FIELD] if remembered else ": ""},
         seeds=10,
         found_by=2,
         only=("messages",),
@@ -380,7 +380,7 @@ _ALL = (
         name="other-topics-skipped",
         # Taking a message also takes earlier ones of other topics.
         module="headwater.state.runtime.inbox",
-        replace={"if self.last < each.id < last": "if False"},
+        replace={"if self.last < message.id < last": "if False"},
         seeds=10,
         only=("messages",),
     ),

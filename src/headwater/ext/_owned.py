@@ -43,8 +43,8 @@ def _attach(owner: Session, conversation_id: str, waiting: threading.Thread) -> 
     # If the program has attached it, its choice of `keep` stays.
     if conversation_id in runtime_of(owner._document).get(ATTACHED, ()):
         return
-    holder = owner._turn.first()
-    if owner._open and holder is not None and holder.caller is waiting:
+    holder = owner._mutex.first()
+    if owner._is_draft_open and holder is not None and holder.caller is waiting:
         attach(owner._recorder, conversation_id, keep=False)
         return
     try:
@@ -53,6 +53,6 @@ def _attach(owner: Session, conversation_id: str, waiting: threading.Thread) -> 
     except InDoubt:
         owner.flush()  # raises if the change does not count
     except ChangeRejected:  # the open change waits through other threads or tasks
-        if not owner._open:
+        if not owner._is_draft_open:
             raise
         attach(owner._recorder, conversation_id, keep=False)

@@ -163,7 +163,7 @@ class Replay:
 
     def note_progress(self) -> None:
         """A call is recorded. One that replaces an unused call may do so in every attempt."""
-        self.writer.mine.progress_s = time.monotonic()
+        self.writer.memory.progress_s = time.monotonic()
         if self._slot is not None:
             self._slot.note_progress(self.session, ends_streak=not self.unused.spare)
 

@@ -83,7 +83,7 @@ from headwater.log.lifecycle.entry import NO_LIFE, CancelNote, LifeEntry, LifeNo
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, Situation, situation_in
 from headwater.log.messages.inboxes import inbox_id, run_requests
 from headwater.producer.ownership.claim import Taken, release_command, same_session
-from headwater.producer.publish.staged_calls import looking, reading_life
+from headwater.producer.publish.staged_calls import reading_agent, reading_life
 from headwater.producer.sessions.current import current_agent
 from headwater.producer.sessions.lifetime import releasing, releasing_in_wave, undo_claim
 from headwater.producer.sessions.session import Session
@@ -475,7 +475,7 @@ class Cancellation:
             recovery = self._context.recovery
             name = inbox_id(found.agent_id, recovery.partitions)
             with suppress(Unprovable):  # logged below
-                inbox = (yield from looking(recovery, name)).agent.document
+                inbox = (yield from reading_agent(recovery, name)).agent.document
                 if not reopening_message(document, run_requests(inbox)):
                     return False
             yield from apart()

@@ -60,8 +60,8 @@ from headwater.producer.publish.appender import Appender
 from headwater.producer.publish.in_doubt import attempts_within_lease
 from headwater.producer.publish.staged_calls import (
     auditing,
-    looking,
-    looking_after_barrier,
+    reading_agent,
+    reading_agent_after_barrier,
     reading_deletion,
     reading_life,
 )
@@ -280,7 +280,9 @@ class _FamilyDeletion(ExitStack):
         if spawn is None and belonging.relation is not Relation.ATTACHED:
             return
         with suppress(Unprovable):  # it exists
-            while not (found := (yield from looking(self._context.recovery, name))).head.exists:
+            while not (
+                found := (yield from reading_agent(self._context.recovery, name))
+            ).head.exists:
                 yield from apart()
                 if spawn is not None:
                     start = StartRecord(**spawn.start)._replace(parent=owner.agent_id)
@@ -340,9 +342,9 @@ class _FamilyDeletion(ExitStack):
     ) -> Staged[_Stopped]:
         """Own an agent. Raises :class:`AgentNotFound` if there is none to delete."""
         try:
-            found = yield from looking(self._context.recovery, agent_id)
+            found = yield from reading_agent(self._context.recovery, agent_id)
             if not found.head.exists and (belonging is None or not found.head.deleted):
-                found = yield from looking_after_barrier(self._context, agent_id)
+                found = yield from reading_agent_after_barrier(self._context, agent_id)
         except Unprovable:
             if belonging is not None and belonging.relation is not Relation.ATTACHED:
                 raise  # it may be another agent's
@@ -372,7 +374,7 @@ class _FamilyDeletion(ExitStack):
         recovery, seal = self._context.recovery, self._seal
         if seal is None or (yield from is_covered(recovery, found, seal)):
             return True
-        found = yield from looking_after_barrier(self._context, found.agent_id)
+        found = yield from reading_agent_after_barrier(self._context, found.agent_id)
         return (yield from is_covered(recovery, found, seal))
 
     def resume(self, found: Recovered, seal: ExpirySeal | None, *, stops: bool) -> Staged[_Stopped]:
@@ -474,7 +476,7 @@ class _FamilyDeletion(ExitStack):
             component = agent_component(session.agent_id)
             record = audit_record(self._actor, "agent.erased", component, message=self._why)
             yield from auditing(self._context, record)
-        with nullcontext() if has_turn else session._turn():
+        with nullcontext() if has_turn else session._mutex():
             began_ms = self._context.now_ms()
             if not self._erase:
                 yield from apart()

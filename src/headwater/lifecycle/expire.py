@@ -34,7 +34,7 @@ from headwater.log.messages.inboxes import InboxChange, inbox_id, messages_of, r
 from headwater.producer.messages.inbox_writer import call_off_expiry
 from headwater.producer.ownership.claim import Claimant
 from headwater.producer.publish.appender import Appender
-from headwater.producer.publish.staged_calls import looking, reading_life, seeing_admitted
+from headwater.producer.publish.staged_calls import reading_agent, reading_life, seeing_admitted
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered, Recovery
 from headwater.shared import VERSIONS
@@ -127,7 +127,7 @@ def _surveying(
     recovery, gathering = context.recovery, context.waves.gathering
 
     def reading(belonging: Belonging, owner: FamilyMember) -> Staged[FamilyMember | None]:
-        found = yield from looking(recovery, belonging.agent_id)
+        found = yield from reading_agent(recovery, belonging.agent_id)
         if not (found.head.exists and belonging.includes(found.agent.document)):
             return None
         is_attached = owner.is_attached or belonging.relation is not Relation.CHILD
@@ -168,7 +168,7 @@ def _has_host(recovery: Recovery, thread: Recovered) -> Staged[bool]:
     """A hosted graph of format 3 has not attached its thread."""
     data = thread.agent.document["data"]
     host = data.get("host") if LAYOUT_KEY in data else None
-    return isinstance(host, str) and (yield from looking(recovery, host)).head.exists
+    return isinstance(host, str) and (yield from reading_agent(recovery, host)).head.exists
 
 
 def is_shared(found: Recovered) -> bool:
@@ -202,7 +202,7 @@ def is_covered(recovery: Recovery, found: Recovered, seal: ExpirySeal) -> Staged
 
 
 def _inbox_of(recovery: Recovery, found: Recovered) -> Staged[Recovered]:
-    return looking(recovery, inbox_id(found.agent_id, recovery.partitions), found.next_offset)
+    return reading_agent(recovery, inbox_id(found.agent_id, recovery.partitions), found.next_offset)
 
 
 def _seal_inbox(context: Context, member: FamilyMember, seal: ExpirySeal) -> Staged[bool]:

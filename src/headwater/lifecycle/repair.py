@@ -234,7 +234,7 @@ class Repairer:
                 FoldedAgent(deletion.head, new_document()),
             )
             agent, _ = replay_to(empty, 0, events, newest.head, recovery.read_events)
-        elif search.proved:  # the indexed head; the tail follows
+        elif search.is_verified:  # the indexed head; the tail follows
             agent, _ = replay_to(agent, 0, events, newest.head, recovery.read_events)
         left = [
             event

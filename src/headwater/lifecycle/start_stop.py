@@ -69,7 +69,7 @@ from headwater.log.messages.inboxes import InboxRequest
 from headwater.producer.consistency.causality import Headers
 from headwater.producer.messages.inboxes import delete_inherited_inbox
 from headwater.producer.ownership.claim import CLAIM_TRIPS, Claimant, owned_by, same_session
-from headwater.producer.publish.staged_calls import glancing, looking
+from headwater.producer.publish.staged_calls import reading_agent, reading_recent_agent
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import own, releasing
 from headwater.producer.sessions.session import Session
@@ -142,7 +142,7 @@ class AgentLives:
         longer uses.
         """
         recovery, start = self._context().recovery, request.start
-        found = found or (yield from glancing(recovery, agent_id))
+        found = found or (yield from reading_recent_agent(recovery, agent_id))
         route, written = None, None
         if not found.head.sequence:  # an id without any record needs no read of its route
             written = yield from self._create(request, found, None)
@@ -400,11 +400,11 @@ class AgentLives:
             directory.unmark_set_aside(agent_id)
         if route is None and not labels:
             return
-        if self.is_routed((yield from looking(context.recovery, agent_id)), route):
+        if self.is_routed((yield from reading_agent(context.recovery, agent_id)), route):
             return
         yield from shared(_derive_all, directory, item=labels)
         yield from shared(_forget_all, directory, item=agent_id)
-        yield from self._deriving_successor((yield from looking(context.recovery, agent_id)))
+        yield from self._deriving_successor((yield from reading_agent(context.recovery, agent_id)))
 
     def _deriving_successor(self, found: Recovered) -> Staged[None]:
         """Tombstones may have removed the route and labels of one that has just been started."""

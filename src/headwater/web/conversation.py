@@ -16,7 +16,7 @@ from headwater.functions.journal import STREAM
 from headwater.state.json_patch import json_value
 from headwater.state.model import Document
 from headwater.state.runtime import chat_messages as sdk
-from headwater.state.runtime.chat_messages import call_id, field_of, kind_of, listed, turn_messages
+from headwater.state.runtime.chat_messages import call_id, field_of, listed, turn_messages, type_of
 from headwater.state.runtime.inbox import StoredMessage
 from headwater.state.runtime.journal import (
     COVERED,
@@ -181,10 +181,10 @@ def _messages_in(message: Any) -> Iterator[ChatMessage]:
             yield {"id": None, "role": "", "content": message}
         case [str(role), content] | {"$tuple": [str(role), content]}:
             message = {"role": role, "content": content}
-    kind, id_ = kind_of(message), str(field_of(message, "id") or "")
+    kind, id_ = type_of(message), str(field_of(message, "id") or "")
     for block in sdk.blocks_in(message, sdk.RESULTS):
         result = field_of(block, "content", "output")
-        text = _text(result) if any(kind_of(e) in _TEXTS for e in listed(result)) else result
+        text = _text(result) if any(type_of(e) in _TEXTS for e in listed(result)) else result
         yield {"id": "", "role": "tool", "content": _as_text(text), "toolCallId": call_id(block)}
     shown = {"id": id_, "role": _ROLES.get(kind), "content": _text(sdk.blocks_in(message))}
     if (calls := sdk.calls_in(message)) and (shown["role"] == "assistant" or kind in sdk.CALLS):
@@ -201,7 +201,7 @@ def _tool_call(block: Any) -> dict[str, Any]:
 
 def _text(content: Any) -> str:
     blocks = listed(content)
-    texts = (_text(field_of(e, "text", "content")) if kind_of(e) in _TEXTS else e for e in blocks)
+    texts = (_text(field_of(e, "text", "content")) if type_of(e) in _TEXTS else e for e in blocks)
     return "".join(each for each in texts if isinstance(each, str))
 
 

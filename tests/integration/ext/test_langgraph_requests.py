@@ -25,14 +25,14 @@ def begin_thread(hw):
 def test_the_policy_goes_with_the_first_change_and_again_if_it_is_lost(
     hw, monkeypatch, caplog, lost, waits, enabled
 ):
-    def queue(context, sent, original=markers._queue, **options):
+    def queue(context, sent, original=markers._try_to_queue, **options):
         if next(losses, None) is not None:
             sent.fail(headwater.Unavailable("lost"))
         return original(context, sent, **options)
 
     publisher, losses, waited = hw._context.publisher, iter(range(lost)), []
     wait = publisher.wait
-    monkeypatch.setattr(markers, "_queue", queue)
+    monkeypatch.setattr(markers, "_try_to_queue", queue)
     monkeypatch.setattr(publisher, "wait", lambda *args: waited.append(1) or wait(*args))
     name = begin_thread(hw)
     assert len(waited) == waits

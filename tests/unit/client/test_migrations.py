@@ -19,7 +19,7 @@ from headwater.errors import (
 from headwater.log.fold import FoldedAgent, new_agent
 from headwater.producer.consistency.causality import Causality
 from headwater.producer.ownership.claim import Claimant
-from headwater.producer.sessions.base import SessionBase
+from headwater.producer.sessions.working_copy import WorkingCopy
 from headwater.recovery import Failed, Recovered
 from headwater.state.model import Document, new_document
 from headwater.state.values.conversion import NO_TYPES
@@ -159,7 +159,7 @@ def test_steps_are_registered_once_and_without_gaps() -> None:
         migrations.check()
 
 
-def _session(code_version: int | None, **fields: Any) -> SessionBase:
+def _session(code_version: int | None, **fields: Any) -> WorkingCopy:
     """A session without a log, of code that knows a version of states."""
     context: Any = SimpleNamespace(
         config=Config(bootstrap_servers="none:1"),
@@ -176,10 +176,10 @@ def _session(code_version: int | None, **fields: Any) -> SessionBase:
         agent=SimpleNamespace(document={**new_document(), **fields}),
     )
     who = Claimant(agent_id="a", session_id="s", request_id=None)
-    return SessionBase(context, who, recovered)
+    return WorkingCopy(context, who, recovered)
 
 
-def _change(session: SessionBase, **metadata: Any) -> dict[str, Any]:
+def _change(session: WorkingCopy, **metadata: Any) -> dict[str, Any]:
     """The metadata after one change that replaces it."""
     view = session._open_draft()
     view.metadata = metadata

@@ -161,6 +161,6 @@ class CallMaker:
             raise Unavailable(f"{call.name} is still running on the thread of an earlier step")
         if writer.local.get(id_) is None:
             return False
-        writer.mine.unsent.add(id_)
+        writer.memory.unsent.add(id_)
         await self._replay.write(lambda *_: None)
         return True

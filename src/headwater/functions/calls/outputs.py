@@ -70,7 +70,7 @@ class OutputWriter:
             sent = await self._transact(call)
         except (AuthenticationFailed, TopicMismatch) as error:  # an administrator can mend these
             raise Unavailable(f"producing to {call.bound.args[0]}: {error}") from None
-        self._writer.mine.writes += 1
+        self._writer.memory.writes += 1
         self._writer.local.forget(*sent)
         replay.note_progress()
 
@@ -98,7 +98,7 @@ class OutputWriter:
     def _record(self, name: str, entries: LedgerEntries, _: StateView) -> None:
         begun = self._replay.intent_of(name)
         made = replace(begun, ended_at=begun.began_at)
-        if self._writer.mine.cleans_up:
+        if self._writer.memory.cleans_up:
             entries.note_clean_up(made)
         entries.put(made, StepCall(entries.rounds.current, False))
         self._writer.attempt().count_rounds()

@@ -147,13 +147,13 @@ def _add_missing_results(messages: list[Any], finished: _Finished) -> None:
         names = ", ".join(call.name for call, _ in finished if id(call.follows) in map(id, later))
         summary = f" Calls that have finished since the request: {names}." if names else ""
         texts = {id_: f"{_STOPPED} {_outcome(id_, finished)}{summary}" for id_ in missing}
-        _insert(messages, last + 1, sdk.kind_of(requests[missing[0]]), texts)
+        _insert(messages, last + 1, sdk.type_of(requests[missing[0]]), texts)
 
 
 def _requests(message: Any) -> list[Any]:
     """Except for Pydantic AI's, whose results must be instances of its classes."""
     calls = sdk.calls_in(message) + sdk.listed(sdk.field_of(message, "invalid_tool_calls"))
-    return [e for e in calls if sdk.call_id(e) and sdk.kind_of(e) != "tool-call"]
+    return [e for e in calls if sdk.call_id(e) and sdk.type_of(e) != "tool-call"]
 
 
 def _outcome(request_id: str, finished: _Finished) -> str:
@@ -164,7 +164,7 @@ def _outcome(request_id: str, finished: _Finished) -> str:
         return _UNKNOWN
     [(call, record)] = found
     result = call.plan.types.load(record.result)
-    if sdk.kind_of(result) == "tool" and sdk.field_of(result, "tool_call_id"):
+    if sdk.type_of(result) == "tool" and sdk.field_of(result, "tool_call_id"):
         result = sdk.field_of(result, "content")  # LangChain's artifact is not for the model
     text = f"{call.name} had returned: {str(result)[:_LONGEST_RESULT]}."
     if call.saga and call.saga.is_aborted() and any(each.plan.is_undo for each, _ in finished):

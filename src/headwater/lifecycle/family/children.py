@@ -43,7 +43,7 @@ from headwater.diagnostics.tracing import continuing
 from headwater.errors import AgentExists, AgentNotFound, TooLarge
 from headwater.lifecycle.family.child_reports import Report, outcome_for, send_owed_reports
 from headwater.lifecycle.start_request import StartRequest
-from headwater.producer.publish.staged_calls import glancing
+from headwater.producer.publish.staged_calls import reading_recent_agent
 from headwater.producer.sessions.context import Context
 from headwater.recovery import Recovered
 from headwater.state.model import Document, new_document
@@ -123,7 +123,7 @@ class Children:
             yield from apart()
             self._run_again(parent, version, agent_id, spawn)
             return
-        found = yield from glancing(self._context().recovery, agent_id)
+        found = yield from reading_recent_agent(self._context().recovery, agent_id)
         spawned = runtime_of(found.agent.document).get(SPAWNED)
         is_own = parent_of(found.agent.document) == parent and spawned and is_alive(spawned)
         if is_own and REPORTED in runtime_of(found.agent.document):

@@ -55,7 +55,7 @@ from headwater.producer.messages.inboxes import (
 )
 from headwater.producer.ownership.claim import same_session
 from headwater.producer.publish.group_commit import TryAgain, repeat
-from headwater.producer.publish.staged_calls import glancing
+from headwater.producer.publish.staged_calls import reading_recent_agent
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import own, releasing
 from headwater.producer.steps.cycle import complete_step, is_asked_again, reopen_if_asked
@@ -215,7 +215,7 @@ class Deliveries:
     ) -> Staged[InboxReceipt]:
         recovery, kind = self._context().recovery, kind_name(first.kind)
         as_labels(first.labels)
-        found = yield from glancing(recovery, agent_id)
+        found = yield from reading_recent_agent(recovery, agent_id)
         self._context().inboxes.note_agent(agent_id, found.agent.document)
         unused = None if found.head.sequence else found
         if _is_of_kind(found, (kind, *former_names(first.kind))) and (
@@ -249,7 +249,7 @@ class Deliveries:
     def _reopen_after(self, agent_id: str, kind: str, receipt: InboxReceipt) -> Staged[None]:
         recovery = self._context().recovery
         with _leaving_to_compactor(agent_id):
-            found = yield from glancing(recovery, agent_id, receipt.until)
+            found = yield from reading_recent_agent(recovery, agent_id, receipt.until)
             if outcome_of(found.agent.document):
                 yield from apart()
                 with closing(_AgentWatch(recovery, found)) as watch:

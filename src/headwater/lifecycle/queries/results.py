@@ -49,7 +49,7 @@ from headwater.log.lifecycle.rules import Situation
 from headwater.log.lifecycle.waits import shown_topics
 from headwater.log.messages.inboxes import inbox_id
 from headwater.log.records import StateChange
-from headwater.producer.publish.staged_calls import asking_end, glancing
+from headwater.producer.publish.staged_calls import asking_end, reading_recent_agent
 from headwater.producer.steps.waits import AgentWait, AwaitedAgent
 from headwater.recovery import Recovered
 from headwater.recovery.bulk import noted_agent
@@ -154,7 +154,7 @@ class ResultWatch(FollowedAgent):
         if (end := (yield from asking_end(recovery, self._agent_id))) is not None:
             self.next_offset = end
             with suppress(Unavailable):
-                found = yield from glancing(recovery, self._agent_id, end)
+                found = yield from reading_recent_agent(recovery, self._agent_id, end)
         if found and start_of(document := found.agent.document) and not outcome_of(document):
             self._begin()
             self._continue_from(found)

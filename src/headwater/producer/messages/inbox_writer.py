@@ -65,9 +65,9 @@ from headwater.producer.publish.group_commit import (
 )
 from headwater.producer.publish.staged_calls import (
     awaiting_report,
-    glancing,
-    looking_after_barrier,
+    reading_agent_after_barrier,
     reading_life,
+    reading_recent_agent,
     reading_version,
     seeing_admitted,
 )
@@ -355,10 +355,12 @@ class InboxWriter(GroupCommit[_Parcel]):
         # Reports of children have no limits, and come many at once. Only their leader reads the
         # inbox.
         if (yield from in_wave()) and parcel.limits is not None and not inbox.is_loaded:
-            glanced = yield from glancing(recovery, inbox.head.agent_id, inbox.next_offset)
+            glanced = yield from reading_recent_agent(
+                recovery, inbox.head.agent_id, inbox.next_offset
+            )
             if self._needs_agent:
                 with suppress(Unprovable):
-                    agent = yield from glancing(recovery, self._agent_id)
+                    agent = yield from reading_recent_agent(recovery, self._agent_id)
                     self.note_agent(agent.agent.document)
         newest = glanced or inbox
         if (yield from in_wave()) and parcel.needs_reader:
@@ -813,7 +815,7 @@ class InboxWriter(GroupCommit[_Parcel]):
         deadline_s = time.monotonic() + self._timeout_s
         context, name = self._context, self._inbox.head.agent_id
         if (yield from in_wave()):
-            recovered = yield from looking_after_barrier(context, name)
+            recovered = yield from reading_agent_after_barrier(context, name)
             self._inbox.load(recovered)
         else:
             self._sync()

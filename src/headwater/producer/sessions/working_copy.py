@@ -30,7 +30,7 @@ from headwater.log.checkpoint_markers import Note
 from headwater.log.checkpoints import Checkpoint, noted
 from headwater.log.lifecycle.step_marks import StepMarks
 from headwater.producer.consistency.operation_samples import BegunOperation
-from headwater.producer.effects.attempt import is_programs
+from headwater.producer.effects.attempt import has_program_changes
 from headwater.producer.effects.ledger_writer import SessionEffects
 from headwater.producer.messages.session_inbox import SessionInbox
 from headwater.producer.ownership.claim import Claimant
@@ -174,7 +174,7 @@ class WorkingCopy:
         self._origin: StepOrigin | None = None
         self._step_marks = StepMarks()
         self._provisional: tuple[str, ...] = ()
-        """The path of a field's entry that no later attempt begins from; see `is_programs`."""
+        """The path of a field's entry that no later attempt begins from; see `has_program_changes`."""
         self._has_follow_up = False
         """Whether the last change left children to be started, or a mark to be removed."""
         self._has_set_aside_mark = has_set_aside(recovered.agent.document)
@@ -283,7 +283,7 @@ class WorkingCopy:
         if (may_hide_edits or not recorder.undo) and not self._record_edits():
             return None
         # Decided before Headwater's own operations are added below.
-        follows_calls = self._ledger is not None and is_programs(
+        follows_calls = self._ledger is not None and has_program_changes(
             recorder.ops, bool(recorder.taken), self._provisional
         )
 

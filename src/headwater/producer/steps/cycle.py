@@ -25,9 +25,9 @@ from headwater.log.lifecycle.entry import SleepNote
 from headwater.log.lifecycle.rules import RULES, LifeEvent, Reaction, situation_in
 from headwater.producer.effects.interrupted_calls import late_outcomes
 from headwater.producer.effects.ledger_writer import OutcomeId
+from headwater.producer.sessions.abstract_session import AbstractSession
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.session import Session
-from headwater.producer.sessions.writable import WritingSession
 from headwater.state.ids import SCHEDULE_KIND
 from headwater.state.model import Document
 from headwater.state.runtime.entries import NEXT, runtime_of, set_runtime
@@ -427,7 +427,9 @@ class StepCycle:
         has_family_work = parent_of(document) or runtime_of(document).get(OUTBOX)
         if has_family_work:
             return False
-        needs_flush = session._turn.first() or session._needs_settling or not session._flight.calm()
+        needs_flush = (
+            session._mutex.first() or session._needs_settling or not session._in_flight.calm()
+        )
         if needs_flush:
             return False
         requests = session._inbox.feed.run_requests(_last_offset(session))
@@ -552,7 +554,7 @@ class StepCycle:
         elif self.calls_on_failure and not is_failing(session._document):
             session._effects.attempt.reset()  # the ledger has the notes of the failed step again
         # A wait from state.then() in a WEAK change may be lost, and no later change would show it.
-        is_wait_unconfirmed = self._wait is not None and not session._flight.calm()
+        is_wait_unconfirmed = self._wait is not None and not session._in_flight.calm()
         has_work = is_wait_unconfirmed or self._has_pending_work() or self._needs_upgrade()
         self._is_caught_up = not has_work
         return has_work and not session.ended
@@ -603,7 +605,7 @@ class StepCycle:
             entries.stop_for_clean_up(writer.token, writer.local.now_ms())
 
 
-def complete_step(session: WritingSession) -> None:
+def complete_step(session: AbstractSession) -> None:
     """Start the children that the agent spawned, and send its outcome to its parent."""
     session.flush()
     session._start_children()
@@ -642,4 +644,4 @@ def reopen_if_asked(session: Session) -> bool:
 def _last_offset(session: Session) -> int:
     """The offset of the session's last record, or a later one."""
     seen = session._context.causality.past.offsets.get(session._partition, 0)
-    return max(1, seen, session._flight.next_offset) - 1
+    return max(1, seen, session._in_flight.next_offset) - 1

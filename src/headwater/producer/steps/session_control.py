@@ -87,7 +87,7 @@ class SessionControl:
         document = session._copy_document()
         digest = state_hash(session.agent_id, document)
         note = new_note(CheckpointType.EMERGENCY.value, label, None, session.version, digest)
-        checkpoint = session._made(
+        checkpoint = session._checkpoint_at(
             note, session.version, session._sequence, session._hash, wall_ms()
         )
         return checkpoint, document
@@ -200,12 +200,12 @@ class SessionControl:
 
     def settle(self) -> None:
         """Wait for the changes in flight, if there are any."""
-        if not self._session._flight.calm():
+        if not self._session._in_flight.calm():
             self._session.flush()
 
     async def settle_async(self) -> None:
         """:meth:`settle` without blocking the event loop."""
-        if not self._session._flight.calm():
+        if not self._session._in_flight.calm():
             await self._session._flush_async()
 
     # Calls that are not idempotent.

@@ -61,15 +61,15 @@ from headwater.log.fold import Admission, Head, admit
 from headwater.log.records import IdLike, RecordKind, as_id, check_agent_id, parse
 from headwater.producer.consistency.barriers import Barriers
 from headwater.producer.ownership.claim import Claimant, owned_by, same_session
-from headwater.producer.publish.appender import AttemptEncoder, event_time_ms
+from headwater.producer.publish.appender import AttemptEncoder
 from headwater.producer.publish.markers import outside_record
 from headwater.producer.publish.pending import InFlightRecords, PendingRecord
-from headwater.producer.sessions.base import SessionBase
 from headwater.producer.sessions.context import Context
 from headwater.producer.sessions.lifetime import releasing
 from headwater.producer.sessions.mutex import FairMutex
 from headwater.producer.sessions.session import Session
 from headwater.producer.sessions.unclaimed import UnclaimedSession
+from headwater.producer.sessions.working_copy import WorkingCopy
 from headwater.producer.transactions.inputs import InputGaps, TransactionInput
 from headwater.recovery import Recovered
 from headwater.state.drafts.draft import StateView
@@ -94,7 +94,7 @@ as many threads for their commits.
 _attempt_numbers = itertools.count(1)
 
 
-class FreeAgent(SessionBase):
+class FreeAgent(WorkingCopy):
     """An agent without an owner, changed by compare-and-set."""
 
     def __init__(self, context: Context, who: Claimant, recovered: Recovered) -> None:
@@ -131,7 +131,7 @@ class FreeAgent(SessionBase):
         if self._is_blank:
             self._context.inboxes.renew(self._head)
         encoder = AttemptEncoder(self._context.lease, self._who)
-        return encoder.extend(self._head, "CHANGE", patch, event_time_ms(self._context))
+        return encoder.extend(self._head, "CHANGE", patch, self._context.event_time_ms())
 
     def _comes_first(self, pending: PendingRecord) -> bool:
         """Whether no other record extends the head before this one."""
@@ -437,7 +437,7 @@ class Transaction:
         Raises :class:`AgentOwned` for an id whose agent has an owner.
         """
         self._check_open()
-        agent_id = check_agent_id(agent.agent_id if isinstance(agent, SessionBase) else agent)
+        agent_id = check_agent_id(agent.agent_id if isinstance(agent, WorkingCopy) else agent)
         if isinstance(agent, Session):
             with self._join_lock:
                 if agent_id not in self._members:

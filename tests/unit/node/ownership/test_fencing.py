@@ -53,12 +53,12 @@ class FakeSession:
     def _invalidate(self, error: HeadwaterError) -> None:
         self.invalidated.append(error)
 
-    def _made(self, *args: Any) -> Any:
-        from headwater.producer.sessions.base import SessionBase
+    def _checkpoint_at(self, *args: Any) -> Any:
+        from headwater.producer.sessions.working_copy import WorkingCopy
 
         self._who = SimpleNamespace(request_id=None)
         self._context = SimpleNamespace(lease=SimpleNamespace(node_id="n1"))
-        return SessionBase._made(self, *args)  # type: ignore[arg-type]
+        return WorkingCopy._checkpoint_at(self, *args)  # type: ignore[arg-type]
 
 
 class FakeHost:
