@@ -16,14 +16,14 @@ from headwater.process.program import serve
 
 from ..strategies.alerts.local_alarm import LocalAlarm
 from ..strategies.alerts.notifiers import make_notifiers
-from .audit.auditor import FIRST
+from .audit.auditor import AUDIT_AFTER
 from .service import DetectionService
 
 
 def run(
     config: Config,
     *,
-    audit_after: timedelta = FIRST,
+    audit_after: timedelta = AUDIT_AFTER,
     webhooks: Sequence[str] = (),
     slack_webhooks: Sequence[str] = (),
     commands: Sequence[str] = (),
@@ -32,23 +32,23 @@ def run(
     """Detect failures until SIGTERM or SIGINT; the first audit of the agents' states starts after
     ``audit_after``. Raises terminal errors.
 
-    Webhooks and ``commands`` get one alert: that the strategies, which send all others, are down.
+    The webhooks and ``commands`` receive only the alert that the strategies are down. The
+    strategies send all other alerts.
     """
     monitor = Monitor(config, ProcessRole.DETECTOR)
-    notifiers = make_notifiers(
-        webhooks, [shlex.split(each) for each in commands], slack_webhooks, config
-    )
-    running: list[DetectionService] = []
+    command_lines = [shlex.split(command) for command in commands]
+    notifiers = make_notifiers(webhooks, command_lines, slack_webhooks, config)
+    service: DetectionService | None = None  # the latest one: each call of `work` creates its own
 
     def work(stop: threading.Event) -> None:
+        nonlocal service
         service = DetectionService(config, audit_after=audit_after)
-        running[:] = [service]
         monitor.watch(service)
         monitor.conditions = service.conditions
         service.run(stop)
 
     def observe() -> Condition | None:
-        return strategies_down(running[0].open_failures) if running else None
+        return None if service is None else strategies_down(service.open_failures)
 
     with LocalAlarm(config, notifiers, observe).running():
         serve(config, ProcessRole.DETECTOR, work, monitor, stop)

@@ -1,4 +1,4 @@
-"""The round trip to Kafka that the whole fleet has, which is the fault of no node. Pure."""
+"""The fleet-wide round trip to Kafka, which tells slow brokers from a slow node. Pure."""
 
 from __future__ import annotations
 
@@ -9,24 +9,30 @@ from statistics import median_low
 from headwater.fleet.nodes import NodeProcess
 
 SAMPLE_S = 1.0
-_KEPT = 30
+"""The time between two samples."""
+_KEPT_SAMPLES = 30
 _OUTLIERS = 2
+"""This many of the highest samples do not count for the recent peak."""
 
 
 class BrokerDelay:
-    """``latest_ms`` is the last sample. ``ms`` rises with it, but stays up for half a minute after
-    a slow period, because metrics, backlogs and retried steps trail that.
-    """
+    """The latest round trip to Kafka, and its recent peak."""
 
     def __init__(self) -> None:
-        self.ms = self.latest_ms = 0.0
-        self._samples_ms = deque([0.0] * _KEPT, maxlen=_KEPT)
+        self.latest_ms = 0.0
+        self.ms = 0.0
+        """Rises with ``latest_ms``, but stays high for half a minute after a slow period, because
+        metrics, backlogs and retried steps lag behind that period.
+        """
+        self._samples_ms = deque([0.0] * _KEPT_SAMPLES, maxlen=_KEPT_SAMPLES)
 
     def sample(self, living: Iterable[NodeProcess], own_s: float) -> None:
-        """Add the round trip that most of the nodes and this detector have. The detector's own
-        counts so that a single node cannot be the majority.
+        """Add the median round trip of the live nodes and of this detector. The detector's own is
+        included so that a single slow node cannot be the majority.
         """
-        reported = (each.resources.broker_rtt_ms for each in living if each.resources)
-        self.latest_ms = median_low([own_s * 1000, *(ms for ms in reported if ms >= 0)])
+        reported_ms = [node.resources.broker_rtt_ms for node in living if node.resources]
+        measured_ms = [ms for ms in reported_ms if ms >= 0]
+        self.latest_ms = median_low([own_s * 1000, *measured_ms])
         self._samples_ms.append(self.latest_ms)
-        self.ms = max(self.latest_ms, sorted(self._samples_ms)[-1 - _OUTLIERS])
+        peak_ms = sorted(self._samples_ms, reverse=True)[_OUTLIERS]
+        self.ms = max(self.latest_ms, peak_ms)

@@ -7,7 +7,7 @@ independent replay.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from headwater.fleet.commands import CommandClient, CommandResult
@@ -26,8 +26,19 @@ from headwater.recovery import Recovery
 from .audit.replay import replay
 from .detector import Finding
 
-_OWNER, _REPLICA = "owner", "replica:"
+# The subjects of these failures: the copy of the state that differs.
+_OWNER = "owner"
+_REPLICA = "replica:"  # followed by the node's id
 SNAPSHOTS = "snapshots"
+
+# Each check delays the agent's next step, so a token bucket limits them.
+_BURST_AGENTS = 20
+_AGENTS_A_SECOND = 1.0
+_REPLY_TIMEOUT_S = 3.0
+_HOSTED = frozenset({RouteStatus.RUNNING, RouteStatus.PAUSED})
+
+Hashes = dict[int, frozenset[str]]
+"""By version, the hashes that an agent's state had at that version in a replay."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,8 +57,8 @@ class ReportedHash:
         return f"{_REPLICA}{self.node_id}" if self.replica else _OWNER
 
 
-def answers(results: Sequence[CommandResult]) -> Iterator[ReportedHash]:
-    """The hashes in the results of VERIFY."""
+def reported_hashes(results: Sequence[CommandResult]) -> Iterator[ReportedHash]:
+    """The hashes in the results of VERIFY commands."""
     for result in results:
         digest = result.detail.get("hash") or result.detail.get("state_hash")
         if result.ok and result.agent_id and digest:
@@ -60,34 +71,31 @@ def answers(results: Sequence[CommandResult]) -> Iterator[ReportedHash]:
             )
 
 
-def agrees(answer: ReportedHash, replayed: Mapping[int, frozenset[str]]) -> bool | None:
-    """Whether a copy agrees with the log. ``replayed`` has the hashes from the replay, by version;
-    None if it lacks the copy's version.
-    """
-    hashes = replayed.get(answer.version)
-    return None if hashes is None else answer.state_hash in hashes
+def agrees(reported: ReportedHash, replayed: Hashes) -> bool | None:
+    """Whether a copy agrees with the log; None if the replay lacks the copy's version."""
+    hashes = replayed.get(reported.version)
+    return None if hashes is None else reported.state_hash in hashes
 
 
-def copy_differs(
-    answer: ReportedHash, replayed: Mapping[int, frozenset[str]], at_ms: int
-) -> Finding:
+def copy_differs(reported: ReportedHash, replayed: Hashes, at_ms: int) -> Finding:
     """The finding for a copy that differs from the log."""
-    who = f"the replica on {answer.node_id}" if answer.replica else f"the owner {answer.node_id}"
+    node_id = reported.node_id
+    holder = f"the replica on {node_id}" if reported.replica else f"the owner {node_id}"
     return Finding(
         type=FailureType.DATA_INCONSISTENCY,
-        component=agent_component(answer.agent_id),
-        subject=answer.subject,
-        mark=(answer.node_id, str(answer.version)),
-        description=f"{who} has a state of agent {answer.agent_id} that differs from the log "
-        f"at version {answer.version}",
+        component=agent_component(reported.agent_id),
+        subject=reported.subject,
+        mark=(node_id, str(reported.version)),
+        description=f"{holder} has a state of agent {reported.agent_id} that differs from the log "
+        f"at version {reported.version}",
         first_symptom_at=at_ms,
         context={
-            "agent_id": answer.agent_id,
-            "node_id": answer.node_id,
-            "replica": answer.replica,
-            "version": answer.version,
-            "found": answer.state_hash,
-            "expected": sorted(replayed[answer.version]),
+            "agent_id": reported.agent_id,
+            "node_id": node_id,
+            "replica": reported.replica,
+            "version": reported.version,
+            "found": reported.state_hash,
+            "expected": sorted(replayed[reported.version]),
         },
     )
 
@@ -113,151 +121,160 @@ def is_comparison(event: FailureEvent) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditScope:
-    """What the audit needs to know of the fleet: the partitions to audit, the live nodes, those
-    with replicas, the open failures of states, and those of clients that left agents. Replaced as a
-    whole, since another thread reads it.
+    """What the audit needs to know of the fleet. The service replaces it as a whole, since the
+    audit's thread reads it.
     """
 
     partitions: frozenset[int] = frozenset()
-    living: frozenset[str] = frozenset()
-    with_replicas: frozenset[str] = frozenset()
+    """The partitions of agents that this instance audits."""
+    live_nodes: frozenset[str] = frozenset()
+    nodes_with_replicas: frozenset[str] = frozenset()
     standbys: Assignment = field(default_factory=lambda: Assignment((), 1))
-    open: tuple[FailureEvent, ...] = ()
-    left: tuple[FailureEvent, ...] = ()
+    open_failures: tuple[FailureEvent, ...] = ()
+    """The open failures that the audit of any instance has reported for these partitions."""
+    client_failures: tuple[FailureEvent, ...] = ()
+    """The open failures of clients that owned agents."""
     has_compactor: bool = False
 
-    def agents_with(self, of: FailureType | None = None, *, snapshots: bool) -> set[str]:
-        """The agents of open failures, optionally of one type: those about snapshots, or all
-        others.
+    def agents_with_failures(
+        self, failure_type: FailureType | None = None, *, about_snapshots: bool
+    ) -> set[str]:
+        """The agents that have an open failure, optionally of one type. ``about_snapshots`` selects
+        either the failures about snapshots, or all the others.
         """
+        agent_ids = set()
+        for event in self.open_failures:
+            has_type = failure_type is None or event.type == failure_type
+            has_subject = (event.subject == SNAPSHOTS) == about_snapshots
+            if has_type and has_subject and "agent_id" in event.context:
+                agent_ids.add(str(event.context["agent_id"]))
+        return agent_ids
+
+    def nodes_with_failed_replica(self, agent_id: str) -> set[str]:
+        """The nodes whose replica of an agent was reported to differ."""
         return {
-            str(event.context["agent_id"])
-            for event in self.open
-            if of in (None, event.type)
-            and "agent_id" in event.context
-            and (event.subject == SNAPSHOTS) == snapshots
+            event.subject.removeprefix(_REPLICA)
+            for event in self.open_failures
+            if event.type is FailureType.DATA_INCONSISTENCY
+            and event.component == f"agent:{agent_id}"
+            and event.subject.startswith(_REPLICA)
         }
-
-
-_AT_ONCE = 20
-_A_SECOND = 1.0
-_ANSWER_S = 3.0
-_HELD = frozenset({RouteStatus.RUNNING, RouteStatus.PAUSED})
-
-Hashes = dict[int, frozenset[str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopyVerdict:
-    """The result for one copy: what a node reported, the hashes from the replay, and whether they
-    agree. ``answer`` is None if the copy no longer exists.
-    """
+    """Whether one copy of an agent's state agrees with the replay of its events."""
 
     agent_id: str
     subject: str
     agrees: bool
-    answer: ReportedHash | None = None
-    hashes: Hashes
+    reported: ReportedHash | None = None
+    """None if the copy no longer exists. It then counts as agreeing, so that its failure ends."""
+    replayed: Hashes
 
 
 class CopyVerifier:
-    """Verifies copies of states on nodes. For one thread. Each check delays the agent's next step,
-    so it checks at most one agent a second.
-    """
+    """Verifies the copies of states that nodes hold as owners or as replicas. For one thread."""
 
     def __init__(
-        self, recovery: Recovery, control: CommandClient, route: Callable[[str], Route | None]
+        self, recovery: Recovery, commands: CommandClient, route: Callable[[str], Route | None]
     ) -> None:
         self._recovery = recovery
-        self._control = control
+        self._commands = commands
         self._route = route
-        self._turns: dict[int, int] = {}
-        self._credit = float(_AT_ONCE)
-        self._credited_s = time.monotonic()
+        self._next_index: dict[int, int] = {}
+        """By partition: where in its list of agents :meth:`verify_next` continues."""
+        self._tokens = float(_BURST_AGENTS)
+        self._refilled_s = time.monotonic()
 
     def verify_next(
-        self, number: int, ids: Sequence[str], scope: AuditScope
+        self, partition: int, ids: Sequence[str], scope: AuditScope
     ) -> Iterator[CopyVerdict]:
-        """Verify the next agents of a partition."""
+        """Verify as many of these agents as the rate limit allows, round-robin across calls."""
         now_s = time.monotonic()
-        self._credit = min(_AT_ONCE, self._credit + (now_s - self._credited_s) * _A_SECOND)
-        self._credited_s = now_s
-        at = self._turns.get(number, 0) % max(1, len(ids))
-        asked = [*ids[at:], *ids[:at]][: int(self._credit)]
-        self._turns[number] = at + len(asked)
-        self._credit -= len(asked)
-        return self.verify(number, asked, scope)
+        refill = (now_s - self._refilled_s) * _AGENTS_A_SECOND
+        self._tokens = min(_BURST_AGENTS, self._tokens + refill)
+        self._refilled_s = now_s
+        start = self._next_index.get(partition, 0) % max(1, len(ids))
+        rotated = [*ids[start:], *ids[:start]]
+        chosen = rotated[: int(self._tokens)]
+        self._next_index[partition] = start + len(chosen)
+        self._tokens -= len(chosen)
+        return self.verify(partition, chosen, scope)
 
-    def verify(self, number: int, ids: Sequence[str], scope: AuditScope) -> Iterator[CopyVerdict]:
-        """Verify these agents of a partition now."""
+    def verify(
+        self, partition: int, ids: Sequence[str], scope: AuditScope
+    ) -> Iterator[CopyVerdict]:
+        """Verify these agents of a partition, regardless of the rate limit."""
         commands = [
-            self._command(node_id, agents)
-            for node_id, agents in self._nodes_to_ask(ids, scope).items()
+            self._verify_command(node_id, agents)
+            for node_id, agents in self._agents_by_node(ids, scope).items()
         ]
         if not commands:
             return
-        self._control.read(0)
-        results = self._control.ask(commands, _ANSWER_S).outcomes
-        reported = list(answers(results))
-        wanted: dict[str, set[int]] = {}
-        for answer in reported:
-            wanted.setdefault(answer.agent_id, set()).add(answer.version)
-        replayed = replay(self._recovery, number, wanted) if wanted else {}
-        for answer in reported:
-            hashes = replayed[answer.agent_id].hashes
-            verdict = agrees(answer, hashes)
-            if verdict is not None:
-                yield CopyVerdict(
-                    agent_id=answer.agent_id,
-                    subject=answer.subject,
-                    agrees=verdict,
-                    answer=answer,
-                    hashes=hashes,
-                )
-        yield from self._absent(results, scope)
+        self._commands.read(0)
+        results = self._commands.ask(commands, _REPLY_TIMEOUT_S).outcomes
+        yield from self._compare_with_replay(partition, list(reported_hashes(results)))
+        yield from _absent_replicas(results, scope)
 
-    def _nodes_to_ask(
+    def _compare_with_replay(
+        self, partition: int, copies: Sequence[ReportedHash]
+    ) -> Iterator[CopyVerdict]:
+        """Yields no verdict for a copy whose version the replay lacks."""
+        if not copies:
+            return
+        versions: dict[str, set[int]] = {}
+        for copy in copies:
+            versions.setdefault(copy.agent_id, set()).add(copy.version)
+        replays = replay(self._recovery, partition, versions)
+        for copy in copies:
+            replayed = replays[copy.agent_id].hashes
+            is_equal = agrees(copy, replayed)
+            if is_equal is not None:
+                yield CopyVerdict(
+                    agent_id=copy.agent_id,
+                    subject=copy.subject,
+                    agrees=is_equal,
+                    reported=copy,
+                    replayed=replayed,
+                )
+
+    def _agents_by_node(
         self, ids: Sequence[str], scope: AuditScope
     ) -> dict[str, list[tuple[str, str]]]:
-        """The agents to verify on each node: on their owner, on the node that should keep their
-        replica, and on those whose replica was reported to differ.
+        """For each live node, the id and kind of the agents to verify there. An agent is verified
+        on its owner, on its standby, and on the nodes whose replica of it was reported to differ.
         """
         by_node: dict[str, list[tuple[str, str]]] = {}
         for agent_id in ids:
             route = self._route(agent_id)
-            if route is None or route.status not in _HELD:
+            if route is None or route.status not in _HOSTED:
                 continue
-            likely = scope.standbys.standby(agent_id, route.kind, route.node_id)
-            keepers = ({likely} & scope.with_replicas) | _reported(agent_id, scope)
-            for node_id in ({route.node_id} | keepers) & scope.living:
-                if node_id is not None:
-                    by_node.setdefault(node_id, []).append((agent_id, route.kind))
+            standby = scope.standbys.standby(agent_id, route.kind, route.node_id)
+            holders = {route.node_id} | scope.nodes_with_failed_replica(agent_id)
+            if standby is not None and standby in scope.nodes_with_replicas:
+                holders.add(standby)
+            for node_id in holders & scope.live_nodes:
+                by_node.setdefault(node_id, []).append((agent_id, route.kind))
         return by_node
 
-    def _command(self, node_id: str, agents: list[tuple[str, str]]) -> Command:
-        return self._control.command(
+    def _verify_command(self, node_id: str, agents: list[tuple[str, str]]) -> Command:
+        return self._commands.command(
             node_id,
             CommandKind.VERIFY,
             agents,
-            {"timeout_s": _ANSWER_S / 2, "spares_turns": True},
+            # A running function is skipped: it would have to end its step and rerun its turn.
+            {"timeout_s": _REPLY_TIMEOUT_S / 2, "spares_turns": True},
             reason="audit",
-            expires_in_s=2 * _ANSWER_S,
+            expires_in_s=2 * _REPLY_TIMEOUT_S,
         )
 
-    def _absent(self, results: Sequence[CommandResult], scope: AuditScope) -> Iterator[CopyVerdict]:
-        """The replicas that were reported to differ and no longer exist."""
-        for each in results:
-            agent_id, subject = each.agent_id or "", f"{_REPLICA}{each.node_id}"
-            if each.reported and not each.ok and each.node_id in _reported(agent_id, scope):
-                yield CopyVerdict(agent_id=agent_id, subject=subject, agrees=True, hashes={})
 
-
-def _reported(agent_id: str, scope: AuditScope) -> set[str | None]:
-    """The nodes whose replica of an agent was reported to differ."""
-    return {
-        event.subject.removeprefix(_REPLICA)
-        for event in scope.open
-        if event.type is FailureType.DATA_INCONSISTENCY
-        and event.component == f"agent:{agent_id}"
-        and event.subject.startswith(_REPLICA)
-    }
+def _absent_replicas(results: Sequence[CommandResult], scope: AuditScope) -> Iterator[CopyVerdict]:
+    """Verdicts for the replicas that were reported to differ and no longer exist."""
+    for result in results:
+        agent_id = result.agent_id or ""
+        has_no_copy = result.reported and not result.ok
+        if has_no_copy and result.node_id in scope.nodes_with_failed_replica(agent_id):
+            subject = f"{_REPLICA}{result.node_id}"
+            yield CopyVerdict(agent_id=agent_id, subject=subject, agrees=True, replayed={})

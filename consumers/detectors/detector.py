@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from headwater.fleet.nodes import NodeProcess
 from headwater.fleet.records import (
@@ -18,28 +18,43 @@ from headwater.fleet.records import (
 from headwater.kafka.topics.setup import HEARTBEATS
 from headwater.log.chain import partition_of
 
-Topic = tuple[FailureType, str, str]
-"""Type, component and subject of a failure. At most one failure of each topic is open."""
-
+_GONE_LEASES = 5
 
 Silence = Callable[[NodeProcess, float], float]
-"""For how many seconds a process had certainly sent no heartbeat at a time."""
+"""Given a process and a time: for how many seconds it has certainly sent no heartbeat."""
 
 
 def since_read(process: NodeProcess, now_s: float) -> float:
-    """The time since its last heartbeat was read, for heartbeats that are never delayed."""
+    """The `Silence` that assumes undelayed heartbeats: the time since the last one was read."""
     return now_s - process.read_s
+
+
+def is_gone(process: NodeProcess | None, silent_s: Silence, now_s: float) -> bool:
+    """Whether a node is unknown, or has been silent for so long that its last report is stale."""
+    return process is None or silent_s(process, now_s) > _GONE_LEASES * process.lease_s
+
+
+class DedupKey(NamedTuple):
+    """What a failure is about. Successive failures share a key, but at most one of them is open."""
+
+    type: FailureType
+    component: str
+    subject: str
+
+
+def dedup_key(failure: Finding | FailureEvent) -> DedupKey:
+    """The key of a finding, or of a reported failure."""
+    return DedupKey(failure.type, failure.component, failure.subject)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
     """A failure that a detector sees now.
 
-    ``mark`` distinguishes this failure from earlier ones of the same topic. It comes from the log,
-    without clocks or names of detectors, so every instance gives the failure the same id. The id is
-    readable under encryption, so the mark has neither content nor a hash of content.
-    ``subject`` is the affected part of the component. ``first_symptom_at`` is in milliseconds since
-    1970.
+    ``mark`` distinguishes this failure from earlier ones of the same type, component and subject.
+    Take it from the log, without clocks or names of detectors, so that every instance gives the
+    failure the same id. The id is readable under encryption, so the mark must contain neither
+    content nor a hash of content.
     """
 
     type: FailureType
@@ -47,39 +62,40 @@ class Finding:
     mark: tuple[str, ...]
     description: str
     first_symptom_at: int
+    """In milliseconds since 1970."""
     context: dict[str, Any] = field(default_factory=dict)
     severity: Severity | None = None
+    """None for the default severity of the type."""
     subject: str = ""
+    """The affected part of the component."""
 
     @property
     def failure_id(self) -> str:
-        """32 hexadecimal digits."""
+        """The id that every instance computes for this failure: 32 hexadecimal digits."""
         parts = (self.type.value, self.component, self.subject, *self.mark)
         return sha256("\0".join(parts).encode()).hexdigest()[:32]
 
     @property
-    def topic(self) -> Topic:
-        """The topic, which later failures share."""
-        return self.type, self.component, self.subject
+    def topic(self) -> DedupKey:
+        """The type, component and subject, which later failures share. It is no Kafka topic."""
+        return dedup_key(self)
 
     def event(self, now_ms: int, detected_by: str) -> FailureEvent:
         """The record for the recovery topic."""
+        context = dict(self.context)
+        if self.subject:
+            context[SUBJECT] = self.subject
         return FailureEvent(
             failure_id=self.failure_id,
             type=self.type,
             severity=self.severity or DEFAULT_SEVERITY[self.type],
             component=self.component,
             description=self.description,
-            context=self.context | ({SUBJECT: self.subject} if self.subject else {}),
+            context=context,
             first_symptom_at=self.first_symptom_at,
             detected_at=now_ms,
             detected_by=detected_by,
         )
-
-
-def topic_of(event: FailureEvent) -> Topic:
-    """The topic of a failure record."""
-    return event.type, event.component, event.subject
 
 
 def reporting_partition(component: str, agents_partitions: int) -> int:
@@ -88,18 +104,19 @@ def reporting_partition(component: str, agents_partitions: int) -> int:
     For a node it is the partition of its heartbeats. For an agent it follows from the partition of
     its events, so that the instance that audits the agent reports it.
     """
-    kind, _, name = component.partition(":")
-    places = HEARTBEATS.partitions or 1
-    if kind == "events":
-        return int(name) % places
-    if kind == "agent":
-        return partition_of(name.encode(), agents_partitions) % places
-    return partition_of((name if kind == "node" else component).encode(), places)
+    component_type, _, name = component.partition(":")
+    heartbeats_partitions = HEARTBEATS.partitions or 1
+    if component_type == "events":
+        return int(name) % heartbeats_partitions
+    if component_type == "agent":
+        return partition_of(name.encode(), agents_partitions) % heartbeats_partitions
+    key = name if component_type == "node" else component
+    return partition_of(key.encode(), heartbeats_partitions)
 
 
 class Detector(Protocol):
-    """Finds one type of failure. The service passes it heartbeats and metrics before; times are in
-    seconds of a monotonic clock.
+    """Finds one type of failure. The service passes it heartbeats and metrics, and then asks for
+    its findings. Times are in seconds of a monotonic clock.
     """
 
     @property
@@ -112,8 +129,8 @@ class Detector(Protocol):
         ...
 
     def is_own(self, event: FailureEvent) -> bool:
-        """Whether a failure of its type is one that it finds, in any instance or release. Only such
-        a failure is passed to :meth:`cleared`.
+        """Whether this detector, in any instance or release, reported a failure of its type. Only
+        such a failure is passed to :meth:`cleared`.
         """
         ...
 

@@ -6,6 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
@@ -21,76 +22,95 @@ from headwater.fleet.tables import TableUpdate, TopicTables
 from headwater.kafka.consume.shared_consumer import SharedConsumer
 from headwater.kafka.produce.delivery import DeliveryReport
 
-from .detector import Finding, Topic, topic_of
+from .detector import DedupKey, Finding, dedup_key
 
 log = logging.getLogger("headwater.detectors")
 
 _RANK = {severity: number for number, severity in enumerate(Severity)}
-_AUDIT_S = 0.5
+_AUDIT_WAIT_S = 0.5
 """The longest wait for an audit record: a recovery must not depend on that topic's leader."""
 
 
 class FailureTable:
-    """The last failure of each topic. Pure.
+    """The last failure with each `DedupKey`. Pure.
 
-    A failure that is not ``is_own`` has no topic here, so it never hides or replaces one that is.
+    A *foreign* failure is one that ``is_own`` rejects, such as one that a user has reported. It is
+    kept apart, so that it never hides or replaces a detector's failure with the same key.
     """
 
     def __init__(self, is_own: Callable[[FailureEvent], bool] = lambda _: True) -> None:
         self._is_own = is_own
         self._foreign: dict[str, FailureEvent] = {}
-        self._last: dict[Topic, FailureEvent] = {}
-        self._topics: dict[str, Topic] = {}
+        """The open foreign failures, by id."""
+        self._last: dict[DedupKey, FailureEvent] = {}
+        self._key_by_id: dict[str, DedupKey] = {}
+        """Has exactly the failures in ``_last``. A tombstone names only the id."""
 
     def take(self, event: FailureEvent) -> None:
         """Apply a record; records of a component arrive in order."""
         self._foreign.pop(event.failure_id, None)
-        if event.failure_id not in self._topics and not self._is_own(event):
+        if event.failure_id not in self._key_by_id and not self._is_own(event):
             if not event.resolved:
                 self._foreign[event.failure_id] = event
             return
-        topic = topic_of(event)
-        last = self._last.get(topic)
-        if last is not None and last.failure_id != event.failure_id and event.resolved:
-            return  # it ends an earlier failure
+        key = dedup_key(event)
+        last = self._last.get(key)
         if last is not None:
-            self._topics.pop(last.failure_id, None)
-        self._last[topic], self._topics[event.failure_id] = event, topic
+            if event.resolved and event.failure_id != last.failure_id:
+                return  # the end of an earlier failure must not replace the later one
+            self._key_by_id.pop(last.failure_id, None)
+        self._last[key] = event
+        self._key_by_id[event.failure_id] = key
 
     def forget(self, failure_id: str) -> None:
         """Apply a tombstone."""
         self._foreign.pop(failure_id, None)
-        if (topic := self._topics.pop(failure_id, None)) is not None:
-            del self._last[topic]
+        if (key := self._key_by_id.pop(failure_id, None)) is not None:
+            del self._last[key]
 
-    def last(self, topic: Topic) -> FailureEvent | None:
-        """The last failure of a topic, which may have ended."""
-        return self._last.get(topic)
+    def last(self, key: DedupKey) -> FailureEvent | None:
+        """The last failure with this key, which may have ended."""
+        return self._last.get(key)
 
-    def open(self, of: FailureType) -> list[FailureEvent]:
-        """The open failures of a type."""
-        known = *self._last.values(), *self._foreign.values()
-        return [e for e in known if e.type is of and not e.resolved]
+    def open(self, failure_type: FailureType) -> list[FailureEvent]:
+        """The open failures of a type, including foreign ones."""
+        events = *self._last.values(), *self._foreign.values()
+        return [event for event in events if event.type is failure_type and not event.resolved]
 
     def includes(self, finding: Finding) -> bool:
-        """Whether a finding is already reported: its failure is known, or another one of its topic
-        is open, and it is not more severe.
+        """Whether a finding needs no report: the same failure has already ended, or a failure with
+        its key is open and at least as severe.
         """
-        last = self._last.get(finding.topic)
+        last = self._last.get(dedup_key(finding))
         if last is None:
             return False
         if last.resolved:
             return last.failure_id == finding.failure_id
-        worse = finding.severity is not None and _RANK[finding.severity] > _RANK[last.severity]
-        return not worse
+        is_worse = finding.severity is not None and _RANK[finding.severity] > _RANK[last.severity]
+        return not is_worse
+
+
+class _HeldReport(NamedTuple):
+    """A report that waits for the delivery of its audit record, at most until ``until_s``."""
+
+    event: FailureEvent
+    audit_delivery: DeliveryReport
+    until_s: float
+
+
+class _SentReport(NamedTuple):
+    """A report that was sent to the recovery topic, and has not been read back yet."""
+
+    event: FailureEvent
+    delivery: DeliveryReport
 
 
 class FailureLog:
-    """Follows the recovery topic, and writes to it and to the audit. For one thread.
+    """Follows the recovery topic, and writes to it and to the audit log. For one thread.
 
-    Nothing may be reported before everything was read that the topic held at the start. A report is
-    held until the audit has it, since no successor repeats a report that it finds in the topic.
-    ``is_own`` is as in :class:`FailureTable`.
+    The caller must not report anything before the log is :attr:`ready`. Each report is held until
+    its audit record is delivered, because a successor does not repeat a report that it finds in the
+    recovery topic. ``is_own`` is as in :class:`FailureTable`.
     """
 
     def __init__(
@@ -104,21 +124,22 @@ class FailureLog:
         self._tables = TopicTables({"recovery": self._take}, keep_records=False)
         self._tables.follow(config, {"recovery": "beginning"}, via)
         self.sender = FleetProducer(config)
-        with suppress(HeadwaterError):  # then the first report looks them up
+        with suppress(HeadwaterError):  # then the first report looks the topics up
             self.sender.warm("recovery", "audit")
         self._table = FailureTable(is_own)
-        self._sent: dict[Topic, tuple[FailureEvent, DeliveryReport]] = {}
-        self._held: dict[Topic, tuple[FailureEvent, DeliveryReport, float]] = {}
-        """Each report with its audit record's delivery, and the end of its wait."""
+        # A report moves from `_held` to `_sent`, and reaches `_table` when it is read back. Until
+        # then, the table is out of date for its key.
+        self._held: dict[DedupKey, _HeldReport] = {}
+        self._sent: dict[DedupKey, _SentReport] = {}
 
     @property
     def has_held(self) -> bool:
-        """Whether :meth:`send_audited` should be called soon."""
+        """Whether a report waits for its audit record. If so, call :meth:`send_audited` soon."""
         return bool(self._held)
 
     @property
     def ready(self) -> bool:
-        """Whether everything was read that the topic held at the start."""
+        """Whether all records that the topic held at the start have been read."""
         return self._tables.caught_up
 
     def wait(self) -> None:
@@ -132,57 +153,62 @@ class FailureLog:
             self._table.take(update.record)
 
     def read(self) -> None:
-        """Apply new records."""
+        """Send the reports that are due, apply new records, and check the reports in flight."""
         self.send_audited()
         self._tables.read(0)
-        for topic, (event, sent) in tuple(self._sent.items()):
-            if sent.done and sent.error is None:
+        for key, (event, delivery) in tuple(self._sent.items()):
+            if delivery.done and delivery.error is None:
                 crash_point("detector.after_emit")
-            if sent.error is not None:
+            if delivery.error is not None:
+                # The table is unchanged, so the detector's next check reports it again.
                 log.warning(
-                    "report failed, will be retried: %s: %s", Content(event.description), sent.error
+                    "report failed, will be retried: %s: %s",
+                    Content(event.description),
+                    delivery.error,
                 )
-            if sent.error is not None or (sent.done and self._has_read(event, sent.offset)):
-                del self._sent[topic]
+                del self._sent[key]
+            elif delivery.done and self._has_read(event, delivery.offset):
+                del self._sent[key]
 
     def _has_read(self, event: FailureEvent, offset: int) -> bool:
-        return (
-            self._tables.position("recovery", partition_for("recovery", event.component)) > offset
-        )
+        partition = partition_for("recovery", event.component)
+        return self._tables.position("recovery", partition) > offset
 
-    def open(self, of: FailureType) -> Iterator[FailureEvent]:
-        """The open failures of a type, without those that are being updated."""
-        return (e for e in self._table.open(of) if not self._is_under_way(topic_of(e)))
+    def open(self, failure_type: FailureType) -> Iterator[FailureEvent]:
+        """The open failures of a type, except those that have an update in flight."""
+        events = self._table.open(failure_type)
+        return (event for event in events if not self._is_in_flight(dedup_key(event)))
 
-    def _is_under_way(self, topic: Topic) -> bool:
-        return topic in self._held or topic in self._sent
+    def _is_in_flight(self, key: DedupKey) -> bool:
+        return key in self._held or key in self._sent
 
-    def last(self, topic: Topic) -> FailureEvent | None:
-        """The last failure of a topic, which may have ended."""
-        return self._table.last(topic)
+    def last(self, key: DedupKey) -> FailureEvent | None:
+        """The last failure with this key, which may have ended."""
+        return self._table.last(key)
 
     def report(self, finding: Finding) -> bool:
         """Report a finding, unless it is reported already; returns whether it is new."""
-        if self._is_under_way(finding.topic) or self._table.includes(finding):
+        key = dedup_key(finding)
+        if self._is_in_flight(key) or self._table.includes(finding):
             return False
         event = finding.event(wall_ms(), self._node_id)
-        last = self._table.last(finding.topic)
+        last = self._table.last(key)
         if last is not None and not last.resolved:  # the same failure, but more severe
             event = msgspec.structs.replace(
                 event, failure_id=last.failure_id, first_symptom_at=last.first_symptom_at
             )
-        self._write("failure.detected", event, event.description)
+        self._audit_and_hold("failure.detected", event, event.description)
         return True
 
     def resolve(self, event: FailureEvent, why: str) -> None:
         """Report the end of a failure."""
-        over = msgspec.structs.replace(event, resolved=True, resolved_at=wall_ms())
-        self._write("failure.resolved", over, why)
+        resolved = msgspec.structs.replace(event, resolved=True, resolved_at=wall_ms())
+        self._audit_and_hold("failure.resolved", resolved, why)
 
-    def _write(self, action: str, event: FailureEvent, message: str) -> None:
+    def _audit_and_hold(self, action: str, event: FailureEvent, message: str) -> None:
         crash_point("detector.before_emit")
         detail = event.context | {"type": event.type.value, "severity": event.severity.value}
-        audited = audit(
+        audit_delivery = audit(
             self.sender,
             self._actor,
             action,
@@ -191,31 +217,34 @@ class FailureLog:
             message=message,
             detail=detail,
         )
-        self._held[topic_of(event)] = event, audited, suspended_clock() + _AUDIT_S
+        until_s = suspended_clock() + _AUDIT_WAIT_S
+        self._held[dedup_key(event)] = _HeldReport(event, audit_delivery, until_s)
         log.warning("%s %s %s: %s", action, event.type.value, event.failure_id, Content(message))
 
     def send_audited(self) -> None:
-        """Send the reports that the audit has, or that have waited long enough."""
+        """Send the reports whose audit records are delivered, or that have waited long enough."""
         self.sender.poll()
         self._send_held(suspended_clock())
 
     def _send_held(self, now_s: float) -> None:
-        for topic, (event, audited, until_s) in tuple(self._held.items()):
-            if audited.done or now_s >= until_s:
+        for key, (event, audit_delivery, until_s) in tuple(self._held.items()):
+            if audit_delivery.done or now_s >= until_s:
                 crash_point("detector.audited")
-                del self._held[topic]
-                sent = self.sender.send("recovery", event.failure_id, event, by=event.component)
-                self._sent[topic] = event, sent
+                del self._held[key]
+                delivery = self.sender.send("recovery", event.failure_id, event, by=event.component)
+                self._sent[key] = _SentReport(event, delivery)
 
     def _send_all(self) -> None:
+        """Wait briefly for the audit records, and then send all held reports in any case."""
+        audit_deliveries = [report.audit_delivery for report in self._held.values()]
         with suppress(HeadwaterError):
-            self.sender.settle(*(each for _, each, _ in self._held.values()), timeout_s=_AUDIT_S)
-        self._send_held(math.inf)
+            self.sender.settle(*audit_deliveries, timeout_s=_AUDIT_WAIT_S)
+        self._send_held(now_s=math.inf)
 
     def settle(self) -> None:
         """Wait until everything that was reported is acknowledged. Raises Headwater's errors."""
         self._send_all()
-        self.sender.settle(*(sent for _, sent in self._sent.values()))
+        self.sender.settle(*(report.delivery for report in self._sent.values()))
 
     def close(self) -> None:
         """Flush for a few seconds at most, and close the connections."""

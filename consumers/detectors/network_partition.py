@@ -1,20 +1,20 @@
 """NETWORK_PARTITION: live nodes that cannot connect to each other.
 
 Every node probes the others and reports the results in its heartbeats. Two nodes are linked unless
-one of them cannot reach the other. The largest connected component of this graph is the majority
-(of equal ones, that with the smallest node id), and each other component is a minority. A silent
-node is a node failure, not a partition.
+one of them cannot reach the other. The largest connected component of this graph is the majority,
+and each other component is a minority. In a tie, the component with the smallest node id wins. A
+silent node is a node failure, not a partition.
 
-Links that never worked separate no minority: a firewall may forbid them, or a node may advertise an
-address that is useless elsewhere, as 127.0.0.1. Isolating all nodes but one would then stop a fleet
-that works. Nodes that only such links would connect have majorities of their own.
+A link that has never worked does not cut off a minority: a firewall may forbid it, or a node may
+advertise an address that is useless elsewhere, such as 127.0.0.1. Isolating all nodes but one would
+then stop a fleet that works. So each group of nodes that was once connected has its own majority.
 
 Pure; times are in seconds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 
 from headwater.fleet.components import partition_component
@@ -23,6 +23,15 @@ from headwater.fleet.records import FailureEvent, FailureType, NodeMode, PeerRep
 from headwater.fleet.sizes import fitting
 
 from .detector import Finding, Silence, since_read
+
+# Only complete heartbeats report links. The longest time between two is the larger of these.
+_COMPLETE_BEAT_S = 1.5
+_COMPLETE_BEAT_LEASES = 0.5
+
+LinkReports = Mapping[str, Mapping[str, bool | None]]
+"""By node and peer: True if the node reaches the peer, False if it has lost the link, and None if
+the link has never worked.
+"""
 
 
 class UnionFind:
@@ -55,25 +64,28 @@ class UnionFind:
         self._size[one] += self._size[other]
 
     def sets(self) -> list[frozenset[str]]:
-        """The sets, the largest first; of equal ones, that with the smallest name first."""
-        found: dict[str, set[str]] = {}
+        """The sets, the largest first. Sets of equal size are ordered by their smallest names."""
+        members: dict[str, set[str]] = {}
         for name in self._parent:
-            found.setdefault(self.find(name), set()).add(name)
-        return sorted(map(frozenset, found.values()), key=lambda s: (-len(s), min(s)))
+            members.setdefault(self.find(name), set()).add(name)
+        return sorted(map(frozenset, members.values()), key=lambda names: (-len(names), min(names)))
 
 
-_COMPLETE_S, _COMPLETE_LEASES = 1.5, 0.5
-"""The longest time between two heartbeats that report links: the larger of the two."""
-
-
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BrokenLink:
-    """A node cannot reach another one; ``mark`` is the first heartbeat that says so."""
+    """A node cannot reach a peer that it has reached before."""
 
-    by: str
-    other: str
+    node_id: str
+    peer_id: str
     mark: str
+    """Identifies the first heartbeat that reported the link as broken."""
     since_ms: int
+
+    def connects(self, side: Set[str], other_side: Set[str]) -> bool:
+        """Whether the link leads from one of the sides to the other, in either direction."""
+        leads_out = self.node_id in side and self.peer_id in other_side
+        leads_in = self.node_id in other_side and self.peer_id in side
+        return leads_out or leads_in
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,57 +96,63 @@ class PartitionSides:
     minorities: tuple[frozenset[str], ...]
 
 
-def split(nodes: Mapping[str, Mapping[str, bool | None]]) -> PartitionSides:
-    """The sides of a network, from each node's reports of the nodes that it can (True) and cannot
-    (False) reach, or never could (None). Links without a report count as working.
-    """
-    broken, never = _pairs(nodes, False), _pairs(nodes, None)
-    sides = _components({name: broken[name] | never[name] for name in nodes})
+def split(nodes: LinkReports) -> PartitionSides:
+    """The sides of a network. Links without a report count as working."""
+    broken = _peers_with_report(nodes, report=False)
+    never_worked = _peers_with_report(nodes, report=None)
+    sides = _components({name: broken[name] | never_worked[name] for name in nodes})
     if len(sides) < 2:
-        return PartitionSides(sides[0] if sides else frozenset(), ())
-    # One of two nodes may have been restarted, and does not know that the link has worked.
-    once = _components({name: never[name] - broken[name] for name in nodes})
-    group_of = {name: number for number, group in enumerate(once) for name in group}
-    majorities = {group_of[min(side)]: side for side in reversed(sides)}  # the largest comes last
+        return PartitionSides(majority=sides[0] if sides else frozenset(), minorities=())
+
+    # The groups that were once connected. A link has worked if either of its nodes says so: the
+    # other one may have been restarted since.
+    groups = _components({name: never_worked[name] - broken[name] for name in nodes})
+    group_of = {name: number for number, group in enumerate(groups) for name in group}
+    majority_of: dict[int, frozenset[str]] = {}
+    minorities = []
+    for side in sides:  # the largest first
+        group = group_of[min(side)]
+        if group in majority_of:
+            minorities.append(side)
+        else:
+            majority_of[group] = side
     return PartitionSides(
-        frozenset[str]().union(*majorities.values()),
-        tuple(side for side in sides if majorities[group_of[min(side)]] is not side),
+        majority=frozenset[str]().union(*majority_of.values()), minorities=tuple(minorities)
     )
 
 
-def _pairs(
-    nodes: Mapping[str, Mapping[str, bool | None]], report: bool | None
-) -> dict[str, set[str]]:
-    """For each node the others with this report in one direction."""
-    found: dict[str, set[str]] = {name: set() for name in nodes}
-    for one, peers in nodes.items():
-        for other, reachable in peers.items():
-            if reachable is report and other in found:
-                found[one].add(other)
-                found[other].add(one)
-    return found
+def _peers_with_report(nodes: LinkReports, *, report: bool | None) -> dict[str, set[str]]:
+    """For each node, the peers whose link to it has this report in at least one direction."""
+    peers_of: dict[str, set[str]] = {name: set() for name in nodes}
+    for name, peers in nodes.items():
+        for peer, reachable in peers.items():
+            if reachable is report and peer in peers_of:
+                peers_of[name].add(peer)
+                peers_of[peer].add(name)
+    return peers_of
 
 
-def _components(cut: Mapping[str, set[str]]) -> list[frozenset[str]]:
-    """The connected components of nodes, from those to which each has no link."""
-    sets, apart = UnionFind(cut), set(cut)
-    while apart:
-        # Most nodes reach each other, so the first one usually removes all others from `apart`.
-        reached = [apart.pop()]
-        while reached and apart:
-            one = reached.pop()
-            linked = apart - cut[one]
-            for other in linked:
-                sets.union(one, other)
-            apart -= linked
-            reached += linked
+def _components(unlinked: Mapping[str, set[str]]) -> list[frozenset[str]]:
+    """The connected components, the largest first. Each node is linked to all nodes except those
+    that ``unlinked`` lists for it.
+    """
+    sets = UnionFind(unlinked)
+    unvisited = set(unlinked)
+    while unvisited:
+        # Most nodes reach each other, so the first one usually empties `unvisited`.
+        frontier = [unvisited.pop()]
+        while frontier and unvisited:
+            name = frontier.pop()
+            linked = unvisited - unlinked[name]
+            for peer in linked:
+                sets.union(name, peer)
+            unvisited -= linked
+            frontier += linked
     return sets.sets()
 
 
 class NetworkPartitionDetector:
-    """Finds partitions among the live nodes. Where their leases differ, the longest one decides how
-    long to wait: a node with a long lease probes the others rarely.
-    """
+    """Finds partitions among the live nodes."""
 
     type = FailureType.NETWORK_PARTITION
 
@@ -144,98 +162,121 @@ class NetworkPartitionDetector:
         self._processes = processes
         self._silent_s = silent_s
         self._confirm_s = 0.0
-        self._cuts: dict[tuple[str, str], BrokenLink] = {}
-        self._since: dict[frozenset[str], float] = {}
-        self._sides = PartitionSides(frozenset(), ())
-        self._new: frozenset[str] = frozenset()
-        self._settled_s = float("inf")
+        """How long the sides must stay the same to count. It is the longest lease of the live
+        nodes, since a node with a long lease probes the others rarely.
+        """
+        self._broken_links: dict[tuple[str, str], BrokenLink] = {}
+        """By the ids of the node and its peer."""
+        self._isolated_since_s: dict[frozenset[str], float] = {}
+        """For each present minority."""
+        self._sides = PartitionSides(majority=frozenset(), minorities=())
+        self._sides_changed_s = float("inf")
+        self._new_nodes: frozenset[str] = frozenset()
+        """Nodes that started so recently that the others may not have probed them again."""
 
     def take(self, process: NodeProcess) -> None:
         """Handle a complete heartbeat."""
-        name = process.node_id
-        for other, peer in process.peers.items():
-            if peer.reachable or not peer.answered_at:
-                self._cuts.pop((name, other), None)
-            elif (name, other) not in self._cuts:
-                mark = f"{process.incarnation.hex()}:{process.beat.sequence}"
-                self._cuts[name, other] = BrokenLink(name, other, mark, process.beat.sent_at)
+        node_id = process.node_id
+        for peer_id, peer in process.peers.items():
+            if peer.reachable or not peer.answered_at:  # the link works, or never has
+                self._broken_links.pop((node_id, peer_id), None)
+            elif (node_id, peer_id) not in self._broken_links:
+                self._broken_links[node_id, peer_id] = BrokenLink(
+                    node_id=node_id,
+                    peer_id=peer_id,
+                    mark=f"{process.incarnation.hex()}:{process.beat.sequence}",
+                    since_ms=process.beat.sent_at,
+                )
 
-    def _living(self, now_s: float) -> dict[str, dict[str, bool | None]]:
-        living = {
-            name: process
-            for name, process in self._processes.items()
-            if process.mode is not NodeMode.STOPPED
-            and self._silent_s(process, now_s) < process.lease_s
-        }
-        self._confirm_s = max((process.lease_s for process in living.values()), default=0.0)
-        # A new node counts as reachable until the others have probed it again.
-        settle_s = self._confirm_s + max(_COMPLETE_S, _COMPLETE_LEASES * self._confirm_s)
-        new = self._new = frozenset(
-            name for name, process in living.items() if now_s - process.first_s < settle_s
-        )
+    def _is_live(self, process: NodeProcess, now_s: float) -> bool:
+        if process.mode is NodeMode.STOPPED:
+            return False
+        return self._silent_s(process, now_s) < process.lease_s
 
-        def link(name: str, other: str, peer: PeerReport) -> bool | None:
-            if peer.reachable or name in new or other in new:
+    def _find_new_nodes(self, live: Mapping[str, NodeProcess], now_s: float) -> frozenset[str]:
+        report_delay_s = max(_COMPLETE_BEAT_S, _COMPLETE_BEAT_LEASES * self._confirm_s)
+        new_for_s = self._confirm_s + report_delay_s
+        return frozenset(name for name, node in live.items() if now_s - node.first_s < new_for_s)
+
+    def _link_reports(self, live: Mapping[str, NodeProcess]) -> LinkReports:
+        """The links between the live nodes. Those of a new node count as working."""
+        new_nodes = self._new_nodes
+
+        def link(node_id: str, peer_id: str, peer: PeerReport) -> bool | None:
+            if peer.reachable or node_id in new_nodes or peer_id in new_nodes:
                 return True
             return False if peer.answered_at else None
 
         return {
-            name: {other: link(name, other, peer) for other, peer in process.peers.items()}
-            for name, process in living.items()
+            node_id: {peer_id: link(node_id, peer_id, peer) for peer_id, peer in node.peers.items()}
+            for node_id, node in live.items()
         }
 
     def findings(self, now_s: float) -> Iterator[Finding]:
         """The minorities that have been isolated for a lease."""
-        living = self._living(now_s)
-        sides = split(living)
+        live = {name: node for name, node in self._processes.items() if self._is_live(node, now_s)}
+        self._confirm_s = max((node.lease_s for node in live.values()), default=0.0)
+        self._new_nodes = self._find_new_nodes(live, now_s)
+        sides = split(self._link_reports(live))
         if sides != self._sides:
-            self._sides, self._settled_s = sides, now_s
-        for pair in [pair for pair in self._cuts if not living.keys() >= set(pair)]:
-            del self._cuts[pair]
-        self._since = {m: self._since.get(m, now_s) for m in sides.minorities}
-        for minority, since_s in self._since.items():
+            self._sides = sides
+            self._sides_changed_s = now_s
+        for node_id, peer_id in list(self._broken_links):
+            if node_id not in live or peer_id not in live:
+                del self._broken_links[node_id, peer_id]
+        self._isolated_since_s = {
+            minority: self._isolated_since_s.get(minority, now_s) for minority in sides.minorities
+        }
+        for minority, since_s in self._isolated_since_s.items():
             if now_s - since_s >= self._confirm_s:
-                yield from self._finding(minority, sides.majority, living.keys() - minority)
+                finding = self._finding(minority, sides.majority, others=live.keys() - minority)
+                if finding is not None:
+                    yield finding
 
     def _finding(
         self, minority: frozenset[str], majority: frozenset[str], others: set[str]
-    ) -> Iterator[Finding]:
-        across = [
-            cut
-            for (by, other), cut in sorted(self._cuts.items())
-            if (by in minority and other in others) or (by in others and other in minority)
+    ) -> Finding | None:
+        """None if no broken link is known between the minority and the ``others``."""
+        cut = [
+            link
+            for _, link in sorted(self._broken_links.items())
+            if link.connects(minority, others)
         ]
-        if not across:
-            return
+        if not cut:
+            return None
         names = ", ".join(sorted(minority))
-        yield Finding(
+        return Finding(
             type=self.type,
             component=partition_component(minority),
-            mark=(min(cut.mark for cut in across),),
+            mark=(min(link.mark for link in cut),),
             description=f"{names} cannot be reached by the other {len(others)} nodes",
-            first_symptom_at=min(cut.since_ms for cut in across),
+            first_symptom_at=min(link.since_ms for link in cut),
             context={
                 "minority": sorted(minority),
                 "majority": fitting(sorted(majority)),
                 # There may be thousands of links.
-                "cut": fitting([cut.by, cut.other] for cut in across),
+                "cut": fitting([link.node_id, link.peer_id] for link in cut),
             },
         )
 
     def is_own(self, event: FailureEvent) -> bool:
-        """Whether it is about a minority of the nodes."""
+        """Whether the failure is about a minority of the nodes."""
         return not event.subject and "minority" in event.context
 
     def cleared(self, event: FailureEvent, now_s: float) -> str:
         """Why a partition has ended: its links work again, or the sides have changed."""
-        minority = frozenset(event.component.partition(":")[2].split(","))
-        if minority in self._sides.minorities or now_s - self._settled_s < self._confirm_s:
+        _, _, node_ids = event.component.partition(":")
+        minority = frozenset(node_ids.split(","))
+        if minority in self._sides.minorities:
             return ""
-        if minority & self._new:
+        if now_s - self._sides_changed_s < self._confirm_s:
+            return ""  # the new sides are not confirmed yet
+        if minority & self._new_nodes:
             return ""  # one of its nodes was restarted, and has not been probed yet
-        living = self._sides.majority.union(*self._sides.minorities)
-        if not minority & living:
+        live = self._sides.majority.union(*self._sides.minorities)
+        live_members = minority & live
+        if not live_members:
             return "none of its nodes sends heartbeats"
-        if minority & living <= self._sides.majority:
+        if live_members <= self._sides.majority:
             return "its nodes belong to the majority"
         return "the partition has changed"

@@ -1,17 +1,22 @@
 """NODE_FAILURE: a process whose heartbeats have stopped: a node, a client or a service.
 
-A process has failed once its silence is *proved* to be longer than all of these (a canary that was
-sent later was read, see :class:`~.health.Canary`):
+A process has failed once its silence is verified: the detector has read back a canary that it sent
+after the heartbeat was due (:class:`~.health.Canary`). The silence must be longer than all of:
+
 - the limit of phi-accrual (:mod:`.phi`) for the regularity of its heartbeats, at most 2.5 leases;
 - its lease and a quarter of an interval, since no other process may claim its agents before;
 - slightly more than its longest recent gap.
 
-These times are extended while the detector itself is slow, and after the brokers delayed records. A
-node's process that was replaced by a new one without draining has also failed, without further
-proof. A client or a service whose last heartbeat says that it stopped has not failed.
+These times are extended while the detector itself is slow, and after the brokers delayed records.
 
-Nodes that have routes but never sent a heartbeat since the detector started have failed, too,
-perhaps while no detector ran; and so have clients that owned agents. Pure; times are in seconds.
+Three cases have their own rules:
+
+- A node's process that was replaced by a new one without draining has failed, without a canary.
+- A client or a service whose last heartbeat says that it stopped has not failed.
+- A node with routes, or a client with agents, has failed if it has sent no heartbeat since the
+  detector started. It may have died while no detector ran.
+
+Pure; times are in seconds.
 """
 
 from __future__ import annotations
@@ -37,17 +42,20 @@ from headwater.fleet.records import (
 from headwater.fleet.routes.table import RouteTable
 from headwater.fleet.sizes import fitting
 
-from .detector import Finding, Topic
+from .detector import DedupKey, Finding
 from .health import Canary, LocalHealth
 from .phi import THRESHOLD, HeartbeatIntervals
 
 _BEATS_A_LEASE = 3
 _LONGEST_LEASES = 2.5
-_WORSE = 1.3
-_LEFT_BYTES = 50_000
+"""However irregular its heartbeats are, they earn a process at most this many leases of silence."""
+_WORST_GAP_FACTOR = 1.3
+_OWNED_BYTES = 50_000
+"""The room for a client's agents in the record of its failure."""
 _CRASH_KEPT_S = 600.0
 _CHECK_DRAINED_S = 2.0
-_NAMED = 5
+_NAMED_AGENTS = 5
+"""The description of a client's failure names at most this many agents."""
 
 ProcessKey = str | bytes
 """Identifies a monitored process: a node by its id, any other process by its incarnation, since
@@ -57,24 +65,27 @@ several may have one name.
 
 @dataclass(slots=True)
 class MonitoredProcess:
-    """A process and its heartbeats. ``away_s`` is the total time for which the detector had been
-    suspended when the last heartbeat arrived. ``client`` has the agents of a client.
-    """
+    """A process and its heartbeats."""
 
     partition: int
     intervals: HeartbeatIntervals
     beat: Heartbeat
+    """Its last heartbeat."""
     lease_s: float
-    away_s: float
+    suspended_s: float
+    """The total time for which the detector had been suspended when ``beat`` arrived."""
     client: NodeProcess | None
+    """Unless it is a node: its entry in the `NodeTable`, which lists a client's agents. It is kept
+    here because the table forgets a client that has been silent for long.
+    """
 
     @property
     def key(self) -> ProcessKey:
-        """Its key."""
+        """The key under which it is monitored."""
         return _key(self.beat)
 
 
-class Crash(NamedTuple):
+class NodeCrash(NamedTuple):
     """A node's process that was replaced without draining, and when that was seen."""
 
     finding: Finding
@@ -88,10 +99,11 @@ def _key(beat: Heartbeat) -> ProcessKey:
 class NodeFailureDetector:
     """Finds processes that have gone silent, and nodes that crashed and restarted.
 
-    ``canaries`` are those of the partitions, ``health`` is the detector's own. ``has_work`` says
-    whether a node's process (by node id and incarnation; None for any) still has agents that no
-    other node has claimed, ``has_left`` whether a failed client still owns agents. ``table`` has
-    all processes.
+    - ``canaries`` are by partition of heartbeats, and ``health`` is the detector's own.
+    - ``has_work(node_id, incarnation)`` says whether a node's process still has agents that no
+      other node has claimed. The incarnation None stands for any process of the node.
+    - ``owns_agents(failure)`` says whether a failed client still owns agents.
+    - ``table`` has all processes.
     """
 
     type = FailureType.NODE_FAILURE
@@ -103,27 +115,34 @@ class NodeFailureDetector:
         has_work: Callable[[str, str | None], bool],
         threshold: float = THRESHOLD,
         *,
-        has_left: Callable[[FailureEvent], bool] = lambda _: True,
+        owns_agents: Callable[[FailureEvent], bool] = lambda _: True,
         table: NodeTable | None = None,
     ) -> None:
         self._canaries = canaries
         self._health = health
         self._has_work = has_work
-        self._has_left = has_left
+        self._owns_agents = owns_agents
         self._threshold = threshold
         self._table = table or NodeTable()
         self._processes: dict[ProcessKey, MonitoredProcess] = {}
-        # When to check each process again: one entry for each, replaced when it is due, so that a
-        # heartbeat does not change the heap. The number distinguishes equal times.
         self._heap: list[tuple[float, int, MonitoredProcess]] = []
-        self._entries = count()
+        """When to check each process again: the time, a tie-breaker and the process. An entry is
+        replaced only when it is due, so that a regular heartbeat does not change the heap. Suspects
+        and failed processes have no entry.
+        """
+        self._tie_breakers = count()
         self._suspects: set[ProcessKey] = set()
+        """Overdue processes whose silence no canary has verified yet. All are in ``_processes``."""
         self._drained: dict[ProcessKey, MonitoredProcess] = {}
         """Silent nodes that seem to have left no agent. A route to one may yet be read."""
-        self._away_s = self._drained_due_s = 0.0
-        self._crashed: dict[ProcessKey, Crash] = {}
+        self._drained_due_s = 0.0
+        self._suspended_s = 0.0
+        """The total time for which the detector has been suspended."""
+        self._crashed: dict[ProcessKey, NodeCrash] = {}
         self.failed: dict[ProcessKey, Finding] = {}
-        self.found = 0
+        """The processes whose silence is verified."""
+        self.failure_count = 0
+        """Grows with each failure that is found, so that the service can report it at once."""
 
     def __len__(self) -> int:
         return len(self._processes)
@@ -138,37 +157,43 @@ class NodeFailureDetector:
         if process is None or process.beat.incarnation != beat.incarnation:
             self.forget(key)
             if process is not None and process.beat.mode not in LEAVING:
-                self._crashed[key] = Crash(self._crash(process, beat, now_s), now_s)
-                self.found += 1
-            lease_s = beat.lease_ms / 1000
-            intervals = HeartbeatIntervals(lease_s / _BEATS_A_LEASE, now_s)
-            self._processes[key] = process = MonitoredProcess(
-                partition,
-                intervals,
-                beat,
-                lease_s,
-                self._away_s,
-                self._table.others.get(beat.incarnation),
-            )
-            self._check_later(process, now_s + lease_s)
+                self._crashed[key] = NodeCrash(self._crash_finding(process, beat, now_s), now_s)
+                self.failure_count += 1
+            self._monitor(beat, partition, now_s)
             return
-        if key in self.failed or key in self._suspects:
+        if key in self.failed or key in self._suspects:  # it has no entry in the heap
             self._check_later(process, now_s + process.lease_s)
         self.failed.pop(key, None)
         self._suspects.discard(key)
         process.beat = beat
-        held_up = self._canaries[partition].allowance_s(now_s) > 0 or self._away_s > process.away_s
-        process.intervals.beat(now_s, learn=not held_up)
-        process.away_s = self._away_s
+        # An interval that the brokers or the detector stretched says nothing about the process.
+        brokers_were_slow = self._canaries[partition].allowance_s(now_s) > 0
+        was_suspended = self._suspended_s > process.suspended_s
+        process.intervals.beat(now_s, learn=not (brokers_were_slow or was_suspended))
+        process.suspended_s = self._suspended_s
+
+    def _monitor(self, beat: Heartbeat, partition: int, now_s: float) -> None:
+        """Begin to monitor the process that sent this heartbeat."""
+        lease_s = beat.lease_ms / 1000
+        process = MonitoredProcess(
+            partition=partition,
+            intervals=HeartbeatIntervals(lease_s / _BEATS_A_LEASE, now_s),
+            beat=beat,
+            lease_s=lease_s,
+            suspended_s=self._suspended_s,
+            client=self._table.others.get(beat.incarnation),
+        )
+        self._processes[process.key] = process
+        self._check_later(process, now_s + lease_s)
 
     def ignore_suspension(self, late_s: float) -> None:
         """Do not count this time as silence, since the detector was suspended."""
-        self._away_s += late_s
+        self._suspended_s += late_s
         for canary in self._canaries.values():
             canary.forget(late_s)
 
     def _check_later(self, process: MonitoredProcess, at_s: float) -> None:
-        heapq.heappush(self._heap, (at_s, next(self._entries), process))
+        heapq.heappush(self._heap, (at_s, next(self._tie_breakers), process))
 
     def forget(self, key: ProcessKey) -> None:
         """Stop monitoring a process."""
@@ -184,74 +209,86 @@ class NodeFailureDetector:
                 self.forget(key)
 
     def patience_s(self, process: MonitoredProcess, now_s: float) -> float:
-        """How long a process may be silent."""
-        intervals, lease_s = process.intervals, process.lease_s
-        usual_s = max(
-            min(intervals.patience_s(self._threshold), _LONGEST_LEASES * lease_s),
-            lease_s * (1 + 1 / (4 * _BEATS_A_LEASE)),
-            min(_WORSE * intervals.worst_s, _LONGEST_LEASES * lease_s),
-        )
+        """How long a process may be silent, by the rules at the top of this module."""
+        longest_s = _LONGEST_LEASES * process.lease_s
+        by_phi_s = min(process.intervals.patience_s(self._threshold), longest_s)
+        by_lease_s = process.lease_s * (1 + 1 / (4 * _BEATS_A_LEASE))
+        by_worst_gap_s = min(_WORST_GAP_FACTOR * process.intervals.worst_s, longest_s)
+        usual_s = max(by_phi_s, by_lease_s, by_worst_gap_s)
         allowance_s = self._canaries[process.partition].allowance_s(now_s)
         return usual_s * self._health.stretch + allowance_s
 
-    def _due_s(self, process: MonitoredProcess, now_s: float) -> float:
-        away_s = self._away_s - process.away_s
-        return process.intervals.last_s + away_s + self.patience_s(process, now_s)
+    def _deadline_s(self, process: MonitoredProcess, now_s: float) -> float:
+        """The time by which the next heartbeat of a process must arrive."""
+        suspended_since_beat_s = self._suspended_s - process.suspended_s
+        return process.intervals.last_s + suspended_since_beat_s + self.patience_s(process, now_s)
 
     def next_s(self) -> float:
         """When the next process must be checked."""
-        return self._heap[0][0] if self._heap else float("inf")
+        if not self._heap:
+            return float("inf")
+        at_s, _, _ = self._heap[0]
+        return at_s
 
     def check(self, now_s: float) -> set[int]:
-        """Find the processes that have failed. Returns the partitions that need a canary, to prove
-        the silence of others.
+        """Find the processes that have failed. Returns the partitions that need a canary, to verify
+        the silence of the remaining suspects.
         """
-        while self._heap and self._heap[0][0] <= now_s:
-            process = heapq.heappop(self._heap)[-1]
+        self._suspect_overdue(now_s)
+        self._suspect_drained(now_s)
+        need_canary = set()
+        for key in tuple(self._suspects):
+            process = self._processes[key]
+            canary = self._canaries[process.partition]
+            deadline_s = self._deadline_s(process, now_s)
+            if deadline_s > now_s:
+                continue  # it has been given more time since it became a suspect
+            if canary.verified_until_s >= deadline_s:
+                self._handle_verified_silence(process, now_s)
+            elif canary.sent_s < deadline_s:
+                need_canary.add(process.partition)
+        return need_canary
+
+    def _suspect_overdue(self, now_s: float) -> None:
+        while self._heap and self.next_s() <= now_s:
+            _, _, process = heapq.heappop(self._heap)
             if self._processes.get(process.key) is not process:
-                continue
-            due_s = self._due_s(process, now_s)
-            if due_s <= now_s:
+                continue  # forgotten or replaced
+            deadline_s = self._deadline_s(process, now_s)
+            if deadline_s <= now_s:
                 self._suspects.add(process.key)
             else:
-                self._check_later(process, due_s)
-        self._check_drained(now_s)
-        wanted = set()
-        for key in tuple(self._suspects):
-            partition = self._judge(self._processes[key], now_s)
-            if partition is not None:
-                wanted.add(partition)
-        return wanted
+                self._check_later(process, deadline_s)
 
-    def _check_drained(self, now_s: float) -> None:
-        if now_s >= self._drained_due_s:
-            self._drained_due_s = now_s + _CHECK_DRAINED_S
-            for key, process in tuple(self._drained.items()):
-                if self._has_work(process.beat.node_id, None):
-                    self._processes[key] = self._drained.pop(key)
-                    self._suspects.add(key)
+    def _suspect_drained(self, now_s: float) -> None:
+        """Suspect the drained nodes again that turn out to have agents."""
+        if now_s < self._drained_due_s:
+            return
+        self._drained_due_s = now_s + _CHECK_DRAINED_S
+        for key, process in tuple(self._drained.items()):
+            if self._has_work(process.beat.node_id, None):
+                self._processes[key] = self._drained.pop(key)
+                self._suspects.add(key)
 
-    def _judge(self, process: MonitoredProcess, now_s: float) -> int | None:
-        canary, due_s = self._canaries[process.partition], self._due_s(process, now_s)
-        if due_s > now_s:
-            return None
-        if canary.proven_s < due_s:
-            return None if canary.sent_s >= due_s else process.partition
+    def _handle_verified_silence(self, process: MonitoredProcess, now_s: float) -> None:
+        """Count a silent process as failed, unless it was shutting down and left no agents."""
         key, beat = process.key, process.beat
         self._suspects.discard(key)
-        # It may have drained before it claimed the agents of the node's previous process.
+        # The agents of any incarnation count: the node may have drained before it claimed those of
+        # its previous process.
         if beat.mode in LEAVING and not self._has_work(beat.node_id, None):
             self.forget(key)
             if beat.role is ProcessRole.NODE:
                 self._drained[key] = process
-        else:
-            self.failed[key] = self._finding(process, now_s)
-            # The crash was reported before; a later report would count as a new failure.
-            self._crashed.pop(key, None)
-            self.found += 1
-        return None
+            return
+        self.failed[key] = self._finding(process, now_s)
+        # An earlier crash is already reported; a later report would count as a new failure.
+        self._crashed.pop(key, None)
+        self.failure_count += 1
 
-    def _crash(self, process: MonitoredProcess, successor: Heartbeat, now_s: float) -> Finding:
+    def _crash_finding(
+        self, process: MonitoredProcess, successor: Heartbeat, now_s: float
+    ) -> Finding:
         signal = successor.predecessor_killed_by
         how = f"was killed by {signal}" if signal else "ended unexpectedly"
         return self._finding(process, now_s, f"restarted; its previous process {how}")
@@ -259,58 +296,69 @@ class NodeFailureDetector:
     def _finding(self, process: MonitoredProcess, now_s: float, what: str = "") -> Finding:
         return process_failure(
             process.beat,
-            now_s - process.intervals.last_s,
-            what,
-            process.client,  # the table forgets one that has been silent for long
+            silent_s=now_s - process.intervals.last_s,
+            what=what,
+            client=process.client,
             allowed_ms=round(self.patience_s(process, now_s) * 1000),
             phi=round(min(process.intervals.phi(now_s), 1e6), 1),
             stretch=self._health.stretch,
         )
 
     def findings(self, now_s: float) -> Iterator[Finding]:
-        """Silent nodes, and the previous processes of nodes that crashed and restarted."""
+        """Silent processes, and the previous processes of nodes that crashed and restarted."""
         # Older crashes were reported before, and the node may have failed again since.
-        self._crashed = {k: c for k, c in self._crashed.items() if now_s - c.at_s < _CRASH_KEPT_S}
+        self._crashed = {
+            key: crash for key, crash in self._crashed.items() if now_s - crash.at_s < _CRASH_KEPT_S
+        }
         yield from self.failed.values()
         yield from (crash.finding for crash in self._crashed.values())
 
     def is_own(self, event: FailureEvent) -> bool:
-        """Whether it is about the heartbeats of a process."""
+        """Whether the failure is about the heartbeats of a process."""
         incarnation = event.context.get("incarnation")
         return incarnation is not None and event.subject in ("", incarnation)
 
     def cleared(self, event: FailureEvent, now_s: float) -> str:
         """Why a reported failure has ended; empty if it has not, or if that is unknown."""
-        role, name = role_of(event.component), event.component.partition(":")[2]
+        role = role_of(event.component)
+        component_type, _, name = event.component.partition(":")
         if role is ProcessRole.NODE:
             return self._node_cleared(event, name)
-        process = self._processes.get(bytes.fromhex(str(event.context["incarnation"])))
+        incarnation = bytes.fromhex(str(event.context["incarnation"]))
+        process = self._processes.get(incarnation)
         if process is not None and process.beat.sequence > int(event.context["sequence"]):
             return f"{process.beat.role.lower()} {name} sends heartbeats again"
         if role is ProcessRole.CLIENT:
             if "owned" not in event.context:
                 return "it owned no agents"
-            return "" if self._has_left(event) else "it owns no agents any more"
+            return "" if self._owns_agents(event) else "it owns no agents any more"
+        # The failure of a service ends as soon as any instance of that service runs.
         others = self._table.instances(role, now_s) if role else ()
-        return f"{event.component.partition(':')[0]} {others[0].node_id} runs" if others else ""
+        return f"{component_type} {others[0].node_id} runs" if others else ""
 
     def _node_cleared(self, event: FailureEvent, node_id: str) -> str:
         node = self._processes.get(node_id)
         if node is None:
             return ""
-        # Even if the new process has failed, too: that is another failure.
-        failed = str(event.context.get("incarnation", ""))
-        if node.beat.incarnation.hex() != failed:
-            crash = self._crashed.get(node_id)
-            later = self.failed.get(node_id) or (crash and crash.finding)
-            if later is not None and later.context["incarnation"] != failed:
-                return f"node {node_id} restarted, and failed again"
-            # The new process does not claim agents that may have caused the crash.
-            waiting = self._has_work(node_id, failed)
-            return "" if waiting else f"node {node_id} restarted"
-        if node.beat.sequence > int(event.context.get("sequence", -1)):
-            return f"node {node_id} sends heartbeats again"
-        return ""
+        failed_incarnation = str(event.context.get("incarnation", ""))
+        if node.beat.incarnation.hex() == failed_incarnation:
+            has_resumed = node.beat.sequence > int(event.context.get("sequence", -1))
+            return f"node {node_id} sends heartbeats again" if has_resumed else ""
+        # If the new process has failed too, that is another failure, and this one ends.
+        latest = self._latest_failure(node_id)
+        if latest is not None and latest.context["incarnation"] != failed_incarnation:
+            return f"node {node_id} restarted, and failed again"
+        # The new process does not claim agents that may have caused the crash.
+        if self._has_work(node_id, failed_incarnation):
+            return ""
+        return f"node {node_id} restarted"
+
+    def _latest_failure(self, node_id: str) -> Finding | None:
+        """The silence of a node's present process, or else the crash of its previous one."""
+        if node_id in self.failed:
+            return self.failed[node_id]
+        crash = self._crashed.get(node_id)
+        return None if crash is None else crash.finding
 
 
 def process_failure(
@@ -320,12 +368,14 @@ def process_failure(
     client: NodeProcess | None = None,
     **context: Any,
 ) -> Finding:
-    """The failure of a process whose last heartbeat was ``beat``; ``client`` has the agents that a
-    client owned.
+    """The failure of a process whose last heartbeat was ``beat``. ``what`` describes what happened,
+    if that was not silence. ``client`` has the agents that a client owned.
     """
-    left = {} if client is None else {a: r.kind for a, r in sorted(client.agents.items())}
-    if left:
-        context["owned"] = dict(fitting(left.items(), _LEFT_BYTES))
+    owned: dict[str, str] = {}
+    if client is not None:
+        owned = {agent_id: report.kind for agent_id, report in sorted(client.agents.items())}
+    if owned:
+        context["owned"] = dict(fitting(owned.items(), _OWNED_BYTES))
     silent_ms = round(silent_s * 1000)
     what = what or f"has sent no heartbeat for {silent_ms} ms"
     return Finding(
@@ -333,7 +383,7 @@ def process_failure(
         component=process_component(beat.role, beat.node_id),
         subject="" if beat.role is ProcessRole.NODE else beat.incarnation.hex(),
         mark=(beat.incarnation.hex(), str(beat.sequence)),
-        description=f"{beat.role.lower()} {beat.node_id} {what}{_named(left)}",
+        description=f"{beat.role.lower()} {beat.node_id} {what}{_describe_owned(owned)}",
         first_symptom_at=beat.sent_at,
         context={
             "node_id": beat.node_id,
@@ -348,20 +398,23 @@ def process_failure(
     )
 
 
-def _named(left: Collection[str]) -> str:
-    """The agents that a failed client left, for the description of its failure."""
-    if not left:
+def _describe_owned(agent_ids: Collection[str]) -> str:
+    """The agents that a failed client owned, for the description of its failure."""
+    if not agent_ids:
         return ""
-    more = f" and {len(left) - _NAMED} more" if len(left) > _NAMED else ""
-    return f"; it owned {', '.join(list(left)[:_NAMED])}{more}"
+    named = ", ".join(list(agent_ids)[:_NAMED_AGENTS])
+    unnamed = len(agent_ids) - _NAMED_AGENTS
+    more = f" and {unnamed} more" if unnamed > 0 else ""
+    return f"; it owned {named}{more}"
 
 
 def lost_clients(clients: Iterable[NodeProcess], lease_s: float) -> Iterator[Finding]:
-    """A finding for each of these processes that is a detector or owned agents when it fell
-    silent, and has a lease of less than ``lease_s``. No heartbeat of theirs was read since.
+    """Findings for processes that fell silent before the detector started. Only detectors and
+    owners of agents are reported, and only if their lease is shorter than ``lease_s``.
     """
     for client in clients:
-        if (client.agents or client.beat.role is ProcessRole.DETECTOR) and client.lease_s < lease_s:
+        is_reported = bool(client.agents) or client.beat.role is ProcessRole.DETECTOR
+        if is_reported and client.lease_s < lease_s:
             silent_s = (wall_ms() - client.beat.sent_at) / 1000
             yield process_failure(client.beat, silent_s, client=client)
 
@@ -369,24 +422,21 @@ def lost_clients(clients: Iterable[NodeProcess], lease_s: float) -> Iterator[Fin
 def unseen_nodes(
     routes: RouteTable,
     seen: Collection[str],
-    last: Callable[[Topic], FailureEvent | None],
+    last_failure: Callable[[DedupKey], FailureEvent | None],
     lease_s: float,
 ) -> Iterator[Finding]:
     """A finding for each node that has routes, is not in ``seen``, and has a lease of less than
-    ``lease_s``.
-
-    ``last`` returns the last failure of a topic. Its id is part of the new one's mark, since there
-    is no heartbeat to distinguish them.
+    ``lease_s``. ``last_failure`` returns the last failure with a key.
     """
     for node_id in sorted(routes.nodes() - set(seen)):
         waiting = routes.missing_from(node_id, {})
-        if waiting and max(r.lease_ms for r in waiting) < lease_s * 1000:
-            yield _finding(node_id, waiting, last)
+        if waiting and max(route.lease_ms for route in waiting) < lease_s * 1000:
+            yield _unseen_node_finding(node_id, waiting, last_failure)
 
 
 def is_later_failure(unseen: Finding, event: FailureEvent) -> bool:
-    """Whether an unseen node has claimed agents since an open failure. The recovery of that one may
-    have ended, so these agents need a failure of their own.
+    """Whether an unseen node has claimed agents since its open failure ``event``. The recovery of
+    that failure may have ended, so these agents need a failure of their own.
     """
     if unseen.component != event.component or unseen.first_symptom_at <= event.first_symptom_at:
         return False
@@ -394,19 +444,21 @@ def is_later_failure(unseen: Finding, event: FailureEvent) -> bool:
     return has_restarted or unseen.first_symptom_at > event.detected_at
 
 
-def _finding(
+def _unseen_node_finding(
     node_id: str,
     waiting: list[Route],
-    last: Callable[[Topic], FailureEvent | None],
+    last_failure: Callable[[DedupKey], FailureEvent | None],
 ) -> Finding:
     newest = max(waiting, key=lambda route: (route.updated_at, route.agent_id))
     component = node_component(node_id)
-    before = last((FailureType.NODE_FAILURE, component, ""))
+    # There is no heartbeat to tell this failure from the previous one, so the mark has that id.
+    previous = last_failure(DedupKey(FailureType.NODE_FAILURE, component, subject=""))
+    previous_id = "" if previous is None else previous.failure_id
     incarnation = newest.incarnation.hex()
     return Finding(
         type=FailureType.NODE_FAILURE,
         component=component,
-        mark=(incarnation, "unseen", before.failure_id if before is not None else ""),
+        mark=(incarnation, "unseen", previous_id),
         description=f"node {node_id} has {len(waiting)} agents, but sends no heartbeats",
         first_symptom_at=newest.updated_at,
         context={

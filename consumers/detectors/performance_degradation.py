@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median, quantiles
+from typing import NamedTuple
 
 from headwater.fleet.components import node_component
 from headwater.fleet.latency import quantile_ms
@@ -29,125 +30,180 @@ from headwater.fleet.records import (
 )
 
 from .broker_delay import BrokerDelay
-from .detector import Finding, Silence, since_read
-from .resource_exhaustion import is_gone
+from .detector import Finding, Silence, is_gone, since_read
 from .robust_statistics import spread
 
-_BASELINE = 60
-_ENOUGH = 12
-_IN_A_ROW = 3
-_SCORE = 6.0
-_FACTOR = 2.0
-_TAIL_FACTOR = 1.5
-_WINDOW_MS = 2000
-_LEAST_STEPS = 5
-_USUAL_AFTER = 150
+_BASELINE_WINDOWS = 60
+_LEAST_BASELINE_WINDOWS = 12
+_WINDOWS_IN_A_ROW = 3
+"""This many bad windows begin a failure, and this many good ones end it."""
+_NEW_BASELINE_AFTER = 150
 """After this many bad windows in a row, a new baseline starts."""
 
-LEAST_MS = {"step_ms": 5.0, "commit_ms": 50.0, "broker_rtt_ms": 20.0}
-"""The figures that are monitored, and their smallest relevant increase."""
+# A bad window is worse than the baseline's median by this many deviations, and by this factor.
+_BAD_DEVIATIONS = 6.0
+_BAD_FACTOR = 2.0
+_BAD_TAIL_FACTOR = 1.5
+"""The 95th percentile must also exceed its upper quartile in the baseline by this factor."""
 
-_WORDS = {
-    "step_ms": ("the median step time", "ms"),
-    "steps_per_s": ("the pace", "steps a second for each agent"),
-    "commit_ms": ("the compactors' median commit time", "ms"),
-    "broker_rtt_ms": ("the round trip to Kafka", "ms"),
-}
+_HEARTBEAT_WINDOW_MS = 2000
 _METRIC_WINDOW_MS = 5000
-_BROKER_FACTOR = 1.5
-_TRIPS = 5
+_LEAST_STEPS = 5
+"""A median needs this many samples, and the pace must fall by this many steps in a window."""
+
+_SLOW_BROKER_FACTOR = 1.5
+_ROUND_TRIPS_A_STEP = 5
 """How many round trips to Kafka a short step is assumed to make."""
+
+LEAST_MS = {"step_ms": 5.0, "commit_ms": 50.0, "broker_rtt_ms": 20.0}
+"""The metrics that are monitored, and their smallest relevant increase."""
+
+_INCREASE_IS_BAD = 1
+_DECREASE_IS_BAD = -1
+
+
+class _FigureWording(NamedTuple):
+    """A figure as the subject of a sentence, and its unit."""
+
+    what: str
+    unit: str
+
+
+_WORDINGS = {
+    "step_ms": _FigureWording("the median step time", "ms"),
+    "steps_per_s": _FigureWording("the pace", "steps a second for each agent"),
+    "commit_ms": _FigureWording("the compactors' median commit time", "ms"),
+    "broker_rtt_ms": _FigureWording("the round trip to Kafka", "ms"),
+}
+
+
+def _new_baseline() -> deque[float]:
+    return deque(maxlen=_BASELINE_WINDOWS)
 
 
 @dataclass(slots=True)
 class MetricSeries:
-    """One figure of one component. ``sign`` is -1 if a decrease is bad."""
+    """One figure of one component: its baseline, and how the latest windows compare with it."""
 
     sign: int
+    """1 if an increase is bad, as for a time; -1 if a decrease is bad, as for a pace."""
     least: float
-    values: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
-    brokers_ms: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
+    """The smallest change that is relevant."""
+    values: deque[float] = field(default_factory=_new_baseline)
+    """The baseline: the values of the latest good windows."""
+    brokers_ms: deque[float] = field(default_factory=_new_baseline)
     """The fleet's round trip to Kafka in the windows of ``values``."""
-    tails: deque[float] = field(default_factory=lambda: deque(maxlen=_BASELINE))
-    """If ``values`` are median step times, the 95th percentiles of the same windows."""
-    last_ms: int = -1
+    tails: deque[float] = field(default_factory=_new_baseline)
+    """If ``values`` are median step times, the 95th percentiles of the same windows; else zeros."""
+    last_start_ms: int = -1
     value: float = 0.0
-    bad: int = 0
-    good: int = 0
-    unusual: int = 0
-    """Bad windows in a row, including the ones that a slow Kafka explains."""
+    """The value of the last window, good or bad."""
+    good_windows: int = 0
+    """Good windows in a row."""
+    bad_windows: int = 0
+    """Bad windows since the last good one, without those that a slow Kafka explains."""
+    unusual_windows: int = 0
+    """Bad windows since the last good one, including those that a slow Kafka explains."""
     onset_ms: int = 0
+    """The start of the first of the ``bad_windows``."""
 
     def limit(self) -> float:
-        """The value from which on a window is bad; infinite without enough data."""
-        if len(self.values) < _ENOUGH:
+        """The value beyond which a window is bad; infinite while the baseline is too short."""
+        if len(self.values) < _LEAST_BASELINE_WINDOWS:
             return self.sign * float("inf")
         usual, deviation = spread(self.values)
-        by = _SCORE * deviation
-        if self.sign > 0:
-            return max(usual + by, usual + self.least, usual * _FACTOR)
-        # Subtracting would give an uneven rate a negative limit, which even a standstill meets.
-        share = math.exp(-by / usual) if usual > 0 else 0.0
-        return min(usual * share, usual - self.least, usual / _FACTOR)
+        margin = _BAD_DEVIATIONS * deviation
+        if self.sign == _INCREASE_IS_BAD:
+            return max(usual + margin, usual + self.least, usual * _BAD_FACTOR)
+        # The margin counts on a logarithmic scale. Subtracting it would give an uneven rate a
+        # negative limit, which even a standstill meets.
+        share = math.exp(-margin / usual) if usual > 0 else 0.0
+        return min(usual * share, usual - self.least, usual / _BAD_FACTOR)
 
     def take(
         self, start_ms: int, value: float, brokers: BrokerDelay | None = None, tail: float = 0.0
     ) -> None:
-        """Add the value of the window that started at ``start_ms``; a repeated window is
-        ignored.
+        """Add the value of the window that started at ``start_ms``; a repeated window is ignored.
+        ``tail`` is the window's 95th percentile, if ``value`` is a median step time.
         """
-        if start_ms <= self.last_ms:
+        if start_ms <= self.last_start_ms:
             return
-        self.last_ms, self.value = start_ms, value
-        if self.sign * value <= self.sign * self.limit() or self._is_usual_tail(tail):
-            self.values.append(value)
-            self.tails.append(tail)
-            self.brokers_ms.append(brokers.latest_ms if brokers else 0.0)
-            self.good, self.bad, self.unusual = self.good + 1, 0, 0
-            return
-        self.good, self.unusual = 0, self.unusual + 1
+        self.last_start_ms = start_ms
+        self.value = value
+        is_within_limit = self.sign * value <= self.sign * self.limit()
+        if is_within_limit or self._is_usual_tail(tail):
+            self._take_good_window(brokers, tail)
+        else:
+            self._take_bad_window(brokers)
+
+    def _take_good_window(self, brokers: BrokerDelay | None, tail: float) -> None:
+        self.values.append(self.value)
+        self.tails.append(tail)
+        self.brokers_ms.append(brokers.latest_ms if brokers else 0.0)
+        self.good_windows += 1
+        self.bad_windows = self.unusual_windows = 0
+
+    def _take_bad_window(self, brokers: BrokerDelay | None) -> None:
+        self.good_windows = 0
+        self.unusual_windows += 1
         if brokers is None or not self._is_explained_by(brokers.ms):
-            self.onset_ms = start_ms if not self.bad else self.onset_ms
-            self.bad += 1
-        if self.unusual >= _USUAL_AFTER:
+            if not self.bad_windows:
+                self.onset_ms = self.last_start_ms
+            self.bad_windows += 1
+        if self.unusual_windows >= _NEW_BASELINE_AFTER:
             self.values.clear()
             self.tails.clear()
             self.brokers_ms.clear()
-            self.bad = self.unusual = 0
+            self.bad_windows = self.unusual_windows = 0
 
     def _is_usual_tail(self, tail: float) -> bool:
-        """If a kind has quick and slow steps, the median jumps whenever the slow ones happen to be
-        the majority, although no step has become slower.
+        """Whether the slowest steps are as fast as usual. If a kind has quick and slow steps, the
+        median jumps whenever the slow ones happen to be the majority, although no step is slower.
         """
-        return 0 < tail <= _TAIL_FACTOR * quantiles(self.tails)[-1]
+        if tail <= 0:
+            return False
+        _, _, upper_quartile = quantiles(self.tails)
+        return tail <= _BAD_TAIL_FACTOR * upper_quartile
 
     def _is_explained_by(self, brokers_ms: float) -> bool:
-        """Whether Kafka is slower than in the baseline, by much or by enough for the last value.
-        ``brokers_ms`` is a recent peak, so on a busy Kafka it is always much above the median.
+        """Whether Kafka is slower than in the baseline: either by much, or by enough to account for
+        the last value.
         """
-        usual, (_, usual_ms, high_ms) = median(self.values), quantiles(self.brokers_ms)
-        if self.sign > 0:
-            excess_ms = self.value - usual
-        else:
-            excess_ms = 1000 / self.value - 1000 / usual if self.value > 0 else float("inf")
-        much_ms = max(_BROKER_FACTOR * high_ms, high_ms + LEAST_MS["broker_rtt_ms"])
-        enough_ms = max(_BROKER_FACTOR * usual_ms, usual_ms + excess_ms / _TRIPS)
-        return brokers_ms >= min(much_ms, enough_ms)
+        _, median_ms, upper_quartile_ms = quantiles(self.brokers_ms)
+        # `brokers_ms` is a recent peak, which on a busy Kafka is always much above the median. So
+        # "much slower" is measured from the upper quartile.
+        much_slower_ms = max(
+            _SLOW_BROKER_FACTOR * upper_quartile_ms, upper_quartile_ms + LEAST_MS["broker_rtt_ms"]
+        )
+        slow_enough_ms = max(
+            _SLOW_BROKER_FACTOR * median_ms, median_ms + self._excess_ms() / _ROUND_TRIPS_A_STEP
+        )
+        return brokers_ms >= min(much_slower_ms, slow_enough_ms)
+
+    def _excess_ms(self) -> float:
+        """How much longer than usual the work took in the last window."""
+        usual = median(self.values)
+        if self.sign == _INCREASE_IS_BAD:
+            return self.value - usual
+        if self.value > 0:  # a pace, in steps a second
+            return 1000 / self.value - 1000 / usual
+        return float("inf")
 
     @property
     def degraded(self) -> bool:
         """Whether several windows in a row were bad."""
-        return self.bad >= _IN_A_ROW
+        return self.bad_windows >= _WINDOWS_IN_A_ROW
 
 
 @dataclass(slots=True)
-class _Begun:
-    """The statistics of a kind on a node at the start of a window."""
+class _WindowStart:
+    """The cumulative statistics of a kind on a node at the start of a window."""
 
     incarnation: bytes
     at_ms: int
     steps: int
     latency: dict[int, int]
+    """The histogram of step times: the number of steps by bucket."""
 
 
 class PerformanceDegradationDetector:
@@ -164,59 +220,96 @@ class PerformanceDegradationDetector:
         self._brokers = brokers or BrokerDelay()
         self._processes = processes
         self._silent_s = silent_s
-        self._begun: dict[tuple[str, str], _Begun] = {}
+        self._window_starts: dict[tuple[str, str], _WindowStart] = {}
+        """By node id and kind."""
         self._series: dict[tuple[str, str], MetricSeries] = {}
+        """By component and figure. A figure from heartbeats names its kind: ``step_ms:Order``."""
 
     def take(self, process: NodeProcess) -> None:
         """Handle a complete heartbeat."""
         if process.mode is not NodeMode.RUNNING:
             return
-        for kind in process.kinds.values():
-            self._window(process, kind)
+        for report in process.kinds.values():
+            self._take_kind(process, report)
 
-    def _window(self, process: NodeProcess, kind: KindReport) -> None:
-        key, now_ms = (process.node_id, kind.kind), process.beat.sent_at
-        begun = self._begun.get(key)
-        latency = {each.bucket: each.count for each in kind.latency}
-        if begun is None or begun.incarnation != process.incarnation:
-            self._begun[key] = _Begun(process.incarnation, now_ms, kind.steps, latency)
+    def _take_kind(self, process: NodeProcess, report: KindReport) -> None:
+        """Close the window of a kind on a node if that is due, and start the next one."""
+        key = process.node_id, report.kind
+        now = _WindowStart(
+            incarnation=process.incarnation,
+            at_ms=process.beat.sent_at,
+            steps=report.steps,
+            latency={entry.bucket: entry.count for entry in report.latency},
+        )
+        start = self._window_starts.get(key)
+        if start is None or start.incarnation != process.incarnation:
+            self._window_starts[key] = now
+        elif now.at_ms - start.at_ms >= _HEARTBEAT_WINDOW_MS:
+            self._window_starts[key] = now
+            self._measure_step_time(process, report.kind, start, now)
+            self._measure_pace(process, report.kind, start, now)
+
+    def _measure_step_time(
+        self, process: NodeProcess, kind: str, start: _WindowStart, end: _WindowStart
+    ) -> None:
+        histogram = {}
+        for bucket, total in end.latency.items():
+            steps = total - start.latency.get(bucket, 0)
+            if steps > 0:
+                histogram[bucket] = steps
+        if sum(histogram.values()) < _LEAST_STEPS:
             return
-        took_ms = now_ms - begun.at_ms
-        if took_ms < _WINDOW_MS:
-            return
-        self._begun[key] = _Begun(process.incarnation, now_ms, kind.steps, latency)
-        counts = {b: n - begun.latency.get(b, 0) for b, n in latency.items()}
-        counts = {b: n for b, n in counts.items() if n > 0}
-        component = node_component(process.node_id)
-        if sum(counts.values()) >= _LEAST_STEPS:
-            series = self._of(component, f"step_ms:{kind.kind}", 1, LEAST_MS["step_ms"])
-            p50, p95 = quantile_ms(counts, 0.5), quantile_ms(counts, 0.95)
-            series.take(begun.at_ms, p50, self._brokers, p95)
-        # Steps per running agent: neither fewer agents nor idle ones are a degradation.
-        at_work = [
-            bool(a.step_started_at)
-            for a in process.busy.values()
-            if a.kind == kind.kind and a.state is AgentMode.RUNNING
+        series = self._series_for(
+            node_component(process.node_id),
+            f"step_ms:{kind}",
+            sign=_INCREASE_IS_BAD,
+            least=LEAST_MS["step_ms"],
+        )
+        median_ms = quantile_ms(histogram, 0.5)
+        series.take(start.at_ms, median_ms, self._brokers, tail=quantile_ms(histogram, 0.95))
+
+    def _measure_pace(
+        self, process: NodeProcess, kind: str, start: _WindowStart, end: _WindowStart
+    ) -> None:
+        """The pace is per running agent, so that fewer agents are no degradation."""
+        running = [
+            agent
+            for agent in process.busy.values()
+            if agent.kind == kind and agent.state is AgentMode.RUNNING
         ]
-        if at_work:
-            pace = (kind.steps - begun.steps) / (took_ms / 1000) / len(at_work)
-            least = _LEAST_STEPS / (took_ms / 1000) / len(at_work)
-            series = self._of(component, f"steps_per_s:{kind.kind}", -1, least)
-            if pace >= series.limit() or 2 * sum(at_work) >= len(at_work):
-                series.take(begun.at_ms, pace, self._brokers)
+        if not running:
+            return
+        window_s = (end.at_ms - start.at_ms) / 1000
+        pace = (end.steps - start.steps) / window_s / len(running)
+        series = self._series_for(
+            node_component(process.node_id),
+            f"steps_per_s:{kind}",
+            sign=_DECREASE_IS_BAD,
+            least=_LEAST_STEPS / window_s / len(running),
+        )
+        # A low pace counts only while at least half of the agents are in a step, so that idle
+        # agents do not look slow.
+        in_step = sum(1 for agent in running if agent.step_started_at)
+        if pace >= series.limit() or 2 * in_step >= len(running):
+            series.take(start.at_ms, pace, self._brokers)
 
     def take_metric(self, metric: Metric) -> None:
         """Handle a metric."""
-        least, of_node = LEAST_MS.get(metric.name), metric.component.startswith("node:")
-        if least is None or not metric.complete or metric.window_ms != _METRIC_WINDOW_MS:
+        if metric.name not in LEAST_MS or metric.window_ms != _METRIC_WINDOW_MS:
             return
-        # The steps of nodes are measured from heartbeats, which is faster.
-        if metric.count >= _LEAST_STEPS and not (of_node and metric.name == "step_ms"):
-            series = self._of(metric.component, metric.name, 1, least)
-            tail = metric.p95 if metric.name == "step_ms" else 0.0
-            series.take(metric.window_start, metric.p50, self._brokers, tail)
+        if not metric.complete or metric.count < _LEAST_STEPS:
+            return
+        is_step_time = metric.name == "step_ms"
+        if is_step_time and metric.component.startswith("node:"):
+            return  # the steps of nodes are measured from heartbeats, which is faster
+        series = self._series_for(
+            metric.component, metric.name, sign=_INCREASE_IS_BAD, least=LEAST_MS[metric.name]
+        )
+        tail = metric.p95 if is_step_time else 0.0
+        series.take(metric.window_start, metric.p50, self._brokers, tail)
 
-    def _of(self, component: str, figure: str, sign: int, least: float) -> MetricSeries:
+    def _series_for(self, component: str, figure: str, *, sign: int, least: float) -> MetricSeries:
+        """The series of a figure. ``sign`` and ``least`` apply only if it has to be created."""
         series = self._series.get((component, figure))
         if series is None:
             series = self._series[component, figure] = MetricSeries(sign, least)
@@ -224,45 +317,54 @@ class PerformanceDegradationDetector:
 
     def findings(self, now_s: float) -> Iterator[Finding]:
         """The components that are slower than usual."""
-        self._drop(key for key in self._series if self._is_gone(key[0], now_s))
+        for component, figure in list(self._series):
+            if self._is_gone(component, now_s):
+                del self._series[component, figure]
         for (component, figure), series in self._series.items():
             if series.degraded:
                 yield _finding(component, figure, series)
 
-    def _drop(self, keys: Iterable[tuple[str, str]]) -> None:
-        for key in tuple(keys):
-            del self._series[key]
-
     def _is_gone(self, component: str, now_s: float) -> bool:
-        kind, _, node_id = component.partition(":")
-        return kind == "node" and is_gone(self._processes.get(node_id), self._silent_s, now_s)
+        component_type, _, node_id = component.partition(":")
+        if component_type != "node":
+            return False
+        return is_gone(self._processes.get(node_id), self._silent_s, now_s)
 
     def is_own(self, event: FailureEvent) -> bool:
-        """Whether it is about a monitored figure."""
-        return event.subject.partition(":")[0] in _WORDS and "figure" in event.context
+        """Whether the failure is about a monitored figure."""
+        name, _, _ = event.subject.partition(":")
+        return name in _WORDINGS and "figure" in event.context
 
     def cleared(self, event: FailureEvent, now_s: float) -> str:
-        """Why a failure has ended: several windows in a row were within the limit that was
-        exceeded.
+        """Why a failure has ended: several windows in a row were good, and the last one is within
+        the limit that was exceeded.
         """
         if self._is_gone(event.component, now_s):
             return f"{event.component.replace(':', ' ', 1)} no longer reports metrics"
         series = self._series.get((event.component, event.subject))
-        if series is None or series.good < _IN_A_ROW:
+        if series is None or series.good_windows < _WINDOWS_IN_A_ROW:
             return ""
+        # Not the present limit: a new baseline may have taken the degradation as usual.
         if series.sign * series.value > series.sign * float(event.context["limit"]):
             return ""
         what, unit = _in_words(event.component, event.subject)
         return f"{what} is back at {_rounded(series.value)} {unit}"
 
 
-def _in_words(component: str, figure: str) -> tuple[str, str]:
-    """A figure as the subject of a sentence, and its unit."""
-    name, _, kind = figure.partition(":")
-    sort, _, which = component.partition(":")
-    what, unit = _WORDS[name]
-    where = {"node": f"on node {which}", "kind": f"of {which} agents"}.get(sort, "in the fleet")
-    return f"{what} of {kind} agents {where}" if kind else f"{what} {where}", unit
+def _in_words(component: str, figure: str) -> _FigureWording:
+    """The wording of a figure, with the kind and the component that it belongs to."""
+    figure_name, _, kind = figure.partition(":")
+    what, unit = _WORDINGS[figure_name]
+    if kind:
+        what = f"{what} of {kind} agents"
+    component_type, _, name = component.partition(":")
+    if component_type == "node":
+        where = f"on node {name}"
+    elif component_type == "kind":
+        where = f"of {name} agents"
+    else:
+        where = "in the fleet"
+    return _FigureWording(f"{what} {where}", unit)
 
 
 def _rounded(value: float) -> str:
@@ -272,7 +374,7 @@ def _rounded(value: float) -> str:
 def _finding(component: str, figure: str, series: MetricSeries) -> Finding:
     usual, deviation = spread(series.values)
     what, unit = _in_words(component, figure)
-    moved = "risen" if series.sign > 0 else "fallen"
+    moved = "risen" if series.sign == _INCREASE_IS_BAD else "fallen"
     return Finding(
         type=FailureType.PERFORMANCE_DEGRADATION,
         component=component,
@@ -286,6 +388,6 @@ def _finding(component: str, figure: str, series: MetricSeries) -> Finding:
             "usual": round(usual, 3),
             "deviation": round(deviation, 3),
             "limit": round(series.limit(), 3),
-            "windows": series.bad,
+            "windows": series.bad_windows,
         },
     )

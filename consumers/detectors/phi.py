@@ -19,9 +19,11 @@ THRESHOLD = 8.0
 """One false positive in 10^8 intervals, if they are normally distributed."""
 
 _LEAST_DEVIATION = 0.25
-_US = 1_000_000
-_FAR = 30.0
-_FORGET = 0.98
+"""As a share of the expected interval."""
+_US_PER_S = 1_000_000
+_ASYMPTOTIC_FROM_Z = 30.0
+_WORST_DECAY = 0.98
+"""The longest recent interval shrinks by this factor with each heartbeat."""
 
 
 def phi_at(z: float) -> float:
@@ -30,7 +32,7 @@ def phi_at(z: float) -> float:
     Beyond 30 deviations the function is too small for a float; its logarithm comes from the
     asymptotic series (Abramowitz and Stegun, 26.2.12).
     """
-    if z < _FAR:
+    if z < _ASYMPTOTIC_FROM_Z:
         return -math.log10(0.5 * math.erfc(z / math.sqrt(2)))
     series = math.log1p(-1 / z**2 + 3 / z**4)
     return (z * z / 2 + math.log(z * math.sqrt(2 * math.pi)) - series) / math.log(10)
@@ -38,13 +40,16 @@ def phi_at(z: float) -> float:
 
 @cache
 def deviations(phi: float) -> float:
-    """The inverse of :func:`phi_at`."""
+    """The inverse of :func:`phi_at`, by bisection."""
     low, high = -10.0, 10.0
     while phi_at(high) < phi:
         high *= 2
     for _ in range(60):
         middle = (low + high) / 2
-        low, high = (middle, high) if phi_at(middle) < phi else (low, middle)
+        if phi_at(middle) < phi:
+            low = middle
+        else:
+            high = middle
     return high
 
 
@@ -60,10 +65,13 @@ class HeartbeatIntervals:
 
     def __init__(self, expected_s: float, now_s: float) -> None:
         self.last_s = now_s
+        """When the last heartbeat arrived."""
         self.worst_s = 0.0
-        self._expected_us = max(1, round(expected_s * _US))
+        """The longest recent interval."""
+        self._expected_us = max(1, round(expected_s * _US_PER_S))
         self._ring = array("q")
         self._next = 0
+        """The index of the oldest interval, which the next one replaces once the ring is full."""
         self._sum = 0
         self._squares = 0
         # Start with two intervals that have the smallest deviation.
@@ -78,8 +86,8 @@ class HeartbeatIntervals:
         interval_s = max(0.0, now_s - self.last_s)
         self.last_s = now_s
         if learn:
-            self.worst_s = max(interval_s, self.worst_s * _FORGET)
-            self._add(round(interval_s * _US))
+            self.worst_s = max(interval_s, self.worst_s * _WORST_DECAY)
+            self._add(round(interval_s * _US_PER_S))
 
     def _add(self, interval_us: int) -> None:
         if len(self._ring) < WINDOW:
@@ -96,14 +104,15 @@ class HeartbeatIntervals:
     @property
     def mean_s(self) -> float:
         """The mean interval."""
-        return self._sum / len(self._ring) / _US
+        return self._sum / len(self._ring) / _US_PER_S
 
     @property
     def deviation_s(self) -> float:
         """The standard deviation, at least a quarter of the expected interval."""
         count = len(self._ring)
         variance = (self._squares * count - self._sum * self._sum) / (count * count)
-        return max(math.sqrt(max(0.0, variance)), self._expected_us * _LEAST_DEVIATION) / _US
+        deviation_us = math.sqrt(max(0.0, variance))
+        return max(deviation_us, self._expected_us * _LEAST_DEVIATION) / _US_PER_S
 
     def phi(self, now_s: float) -> float:
         """Phi at this time."""

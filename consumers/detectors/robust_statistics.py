@@ -8,16 +8,17 @@ the regression coefficient based on Kendall's tau", 1968.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import combinations
 from statistics import median
 
-_NORMAL = 1.4826
+_MAD_TO_DEVIATION = 1.4826
 """Converts a median absolute deviation to a standard deviation, for normal values."""
 
 
 def spread(values: Sequence[float]) -> tuple[float, float]:
     """The median, and the median absolute deviation scaled to a standard deviation."""
     middle = median(values)
-    return middle, _NORMAL * median(abs(value - middle) for value in values)
+    return middle, _MAD_TO_DEVIATION * median(abs(value - middle) for value in values)
 
 
 def score(value: float, values: Sequence[float], least: float) -> float:
@@ -32,16 +33,11 @@ def slope(points: Sequence[tuple[float, float]]) -> float:
     """The median slope between all pairs of points (x, y), which tolerates 29 % of outliers; 0
     without two different x.
     """
-    slopes = [
-        (y2 - y1) / (x2 - x1)
-        for i, (x1, y1) in enumerate(points)
-        for x2, y2 in points[i + 1 :]
-        if x2 != x1
-    ]
+    slopes = [(y2 - y1) / (x2 - x1) for (x1, y1), (x2, y2) in combinations(points, 2) if x2 != x1]
     return median(slopes) if slopes else 0.0
 
 
 def rising(points: Sequence[tuple[float, float]]) -> float:
     """The share of pairs of points that rise: 1 for a rising line, about 0.5 for noise."""
-    signs = [y2 > y1 for i, (_, y1) in enumerate(points) for _, y2 in points[i + 1 :]]
-    return sum(signs) / len(signs) if signs else 0.5
+    rises = [y2 > y1 for (_, y1), (_, y2) in combinations(points, 2)]
+    return rises.count(True) / len(rises) if rises else 0.5

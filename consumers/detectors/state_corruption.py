@@ -20,8 +20,10 @@ from headwater.state.values.codec import decode
 from .detector import Finding
 
 Transitions = Mapping[str, Sequence[str]]
+"""For each status, the statuses that may follow it."""
 
 _MOST_PROCESSES = 10_000
+"""The history keeps this many nodes and this many clients, and forgets the oldest."""
 
 
 def validate_snapshot(value: bytes, fetch: Fetch) -> str:
@@ -48,7 +50,8 @@ def validate_snapshot(value: bytes, fetch: Fetch) -> str:
 
 def agent_of(key: bytes) -> str:
     """The agent of a snapshot record, from its key."""
-    return key.partition(b"\0")[0].decode(errors="replace")
+    agent_id, _, _ = key.partition(b"\0")
+    return agent_id.decode(errors="replace")
 
 
 def is_declared(transitions: Transitions, before: str, after: str) -> bool:
@@ -61,29 +64,32 @@ def is_declared(transitions: Transitions, before: str, after: str) -> bool:
         return True
     if before in transitions:
         return after in transitions[before]
-    return not any(before in after_it for after_it in transitions.values())
+    is_final = any(before in successors for successors in transitions.values())
+    return not is_final
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatusChange:
-    """A change of an agent's status, and the version that made it. ``writer`` is the incarnation of
-    the owner, if there was one; ``made_at`` is in milliseconds since 1970.
-    """
+    """A change of an agent's status, and the version that made it."""
 
     version: int
     before: str
     after: str
     writer: bytes | None = None
+    """The incarnation of the owner, if there was one."""
     made_at: int = 0
+    """In milliseconds since 1970."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Declaration:
-    """The transitions of a node's process by kind, and when it is known to have run."""
+    """The transitions that one process of a node has declared, by kind."""
 
     kinds: dict[str, Transitions]
-    since: int
-    until: int
+    since_ms: int
+    """The time of the first heartbeat with the declaration."""
+    until_ms: int
+    """The end of the lease of the last heartbeat."""
 
 
 class TransitionHistory:
@@ -91,9 +97,11 @@ class TransitionHistory:
 
     def __init__(self) -> None:
         self.kinds: set[str] = set()
-        """Those for which any process has declared transitions."""
+        """The kinds for which any process has declared transitions."""
         self._nodes: dict[bytes, _Declaration] = {}
+        """By incarnation, the oldest first."""
         self._clients: dict[bytes, None] = {}
+        """The incarnations of clients, as an ordered set."""
 
     def take(self, beat: Heartbeat) -> None:
         """Apply a heartbeat; those of one process arrive in order."""
@@ -101,37 +109,48 @@ class TransitionHistory:
             return
         if beat.role is ProcessRole.CLIENT:
             self._clients[beat.incarnation] = None
-        known, until = self._nodes.get(beat.incarnation), beat.sent_at + beat.lease_ms
+        known = self._nodes.get(beat.incarnation)
+        until_ms = beat.sent_at + beat.lease_ms
         if known is not None:
-            self._nodes[beat.incarnation] = _Declaration(known.kinds, known.since, until)
+            self._nodes[beat.incarnation] = _Declaration(known.kinds, known.since_ms, until_ms)
         elif beat.kinds:
-            kinds: dict[str, Transitions] = {each.kind: each.transitions for each in beat.kinds}
-            self._nodes[beat.incarnation] = _Declaration(kinds, beat.sent_at, until)
+            kinds: dict[str, Transitions] = {
+                report.kind: report.transitions for report in beat.kinds
+            }
+            self._nodes[beat.incarnation] = _Declaration(kinds, beat.sent_at, until_ms)
             self.kinds.update(kind for kind, transitions in kinds.items() if transitions)
         for table in (self._nodes, self._clients):
             if len(table) > _MOST_PROCESSES:
-                del table[next(iter(table))]
+                oldest = next(iter(table))
+                del table[oldest]
 
     def forbids(self, kind: str, change: StatusChange) -> bool:
-        """Whether the transitions of its own time are known, and do not allow a change."""
-        declared = [each.kinds[kind] for each in self._in_force(change) if kind in each.kinds]
-        allowed = (is_declared(each, change.before, change.after) for each in declared)
-        return bool(declared) and not any(allowed)
+        """Whether transitions are known for the time of a change, and none of them allows it."""
+        declared = [node.kinds[kind] for node in self._in_force(change) if kind in node.kinds]
+        if not declared:
+            return False
+        return not any(
+            is_declared(transitions, change.before, change.after) for transitions in declared
+        )
 
     def _in_force(self, change: StatusChange) -> list[_Declaration]:
-        """That of the node that made a change; for a client's, those of all nodes at the time."""
+        """The declarations that apply to a change. A node's change follows that node's declaration.
+        A change by a client, or without an owner, follows those of all nodes that ran at the time.
+        """
         if change.writer is not None:
-            if (own := self._nodes.get(change.writer)) is not None:
-                return [own]
+            writer = self._nodes.get(change.writer)
+            if writer is not None:
+                return [writer]
             if change.writer not in self._clients:
-                return []
-        return [n for n in tuple(self._nodes.values()) if n.since <= change.made_at <= n.until]
+                return []  # an unknown process, which may have declared other transitions
+        nodes = tuple(self._nodes.values())
+        return [node for node in nodes if node.since_ms <= change.made_at <= node.until_ms]
 
 
 def corrupt_state(
     agent_id: str, mark: tuple[str, ...], why: str, at_ms: int, kind: str = ""
 ) -> Finding:
-    """The finding for an agent whose state cannot be proved."""
+    """The finding for an agent whose state cannot be verified."""
     return Finding(
         type=FailureType.STATE_CORRUPTION,
         component=agent_component(agent_id),
@@ -145,20 +164,20 @@ def corrupt_state(
 
 def undeclared_transition(agent_id: str, change: StatusChange, at_ms: int, kind: str) -> Finding:
     """The finding for an undeclared change of status."""
-    way = f"from {change.before!r} to {change.after!r}"
+    transition = f"from {change.before!r} to {change.after!r}"
     return Finding(
         type=FailureType.STATE_CORRUPTION,
         component=agent_component(agent_id),
         subject="transitions",
         mark=(str(change.version), str(change.made_at)),
-        description=f"agent {agent_id} changed {way} at version {change.version}, "
+        description=f"agent {agent_id} changed {transition} at version {change.version}, "
         f"a transition that {kind} does not declare",
         first_symptom_at=at_ms,
         context={
             "agent_id": agent_id,
             "kind": kind,
             "check": "transitions",
-            "problem": f"{way} is not declared",
+            "problem": f"{transition} is not declared",
             "version": change.version,
         },
     )

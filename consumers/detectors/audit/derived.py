@@ -1,8 +1,8 @@
 """STATE_CORRUPTION in what is derived from the log: life entries, the index's pages and lists,
 routes, checkpoints and the backup.
 
-A problem is reported once later checks have confirmed it. The context of its failure has all that
-such a check needs, so any instance can find that the failure has ended.
+A problem is reported once later checks have confirmed it. The context of the failure has
+everything that such a check needs, so any instance can find out that the failure has ended.
 """
 
 from __future__ import annotations
@@ -13,9 +13,8 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
-from functools import partial
 from itertools import zip_longest
-from typing import Any
+from typing import Any, NamedTuple
 
 from headwater.concurrency.clock import wall_ms
 from headwater.diagnostics.text import Content
@@ -27,233 +26,339 @@ from headwater.recovery import Recovery
 from headwater.recovery.pages import PagesOutdated
 
 from ..data_inconsistency import AuditScope
-from ..detector import Finding, Topic, topic_of
+from ..detector import DedupKey, Finding, dedup_key
 from .index_checks import IndexView, route_problems
 from .index_cursors import IndexPortion, read_portion
-from .samples import backup_problem, checkpoint_problem, draw_checkpoints
+from .samples import check_backup, checkpoint_problem, draw_checkpoints
 
 log = logging.getLogger("headwater.detectors")
 
-LIFE, INDEX, ROUTES, CHECKPOINTS, BACKUP = "life", "index", "routes", "checkpoints", "backup"
+# The subjects of these failures.
+LIFE = "life"
+INDEX = "index"
+ROUTES = "routes"
+CHECKPOINTS = "checkpoints"
+BACKUP = "backup"
+
 SAMPLE_S = 3600.0
 """The time between two samples of one partition."""
 _REPAIR_MS = 300_000
+"""The longest time for which the sweep waits for the repair of pages or lists."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Subject:
-    """A problem has to last for ``lasts_s``, and is checked ``every_s``. Routes, retention and the
-    backup change in several steps, of which a check may see only some.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ReportingRule:
+    """When and how the problems of one subject are reported."""
+
+    confirm_s: float
+    """How long a problem must last. Routes, retention and the backup change in several steps, of
+    which a check may see only some.
     """
-
-    lasts_s: float
-    every_s: float
-    text: str
+    recheck_s: float
+    """The time between two checks of a problem."""
+    description: str
+    """A template, which is filled from the context of the failure."""
     severity: Severity | None = None
 
 
-_SUBJECTS = {
-    LIFE: _Subject(1, 1, "the life entry of agent {agent_id} is corrupt"),
-    INDEX: _Subject(5, 3, "partition {partition} of the index is corrupt"),
-    ROUTES: _Subject(120, 10, "the routes disagree with partition {partition} of the index"),
-    CHECKPOINTS: _Subject(
-        30, 30, "checkpoint {checkpoint_id} of agent {agent_id} is corrupt", Severity.HIGH
+_RULES = {
+    LIFE: _ReportingRule(
+        confirm_s=1, recheck_s=1, description="the life entry of agent {agent_id} is corrupt"
     ),
-    BACKUP: _Subject(30, 30, "partition {partition} of the backup is corrupt", Severity.HIGH),
+    INDEX: _ReportingRule(
+        confirm_s=5, recheck_s=3, description="partition {partition} of the index is corrupt"
+    ),
+    ROUTES: _ReportingRule(
+        confirm_s=120,
+        recheck_s=10,
+        description="the routes disagree with partition {partition} of the index",
+    ),
+    CHECKPOINTS: _ReportingRule(
+        confirm_s=30,
+        recheck_s=30,
+        description="checkpoint {checkpoint_id} of agent {agent_id} is corrupt",
+        severity=Severity.HIGH,
+    ),
+    BACKUP: _ReportingRule(
+        confirm_s=30,
+        recheck_s=30,
+        description="partition {partition} of the backup is corrupt",
+        severity=Severity.HIGH,
+    ),
 }
-DERIVED_CHECKS = tuple(_SUBJECTS)
+DERIVED_CHECKS = tuple(_RULES)
 
 
-@dataclass(slots=True)
-class _Case:
-    """Every check since ``since_s`` has found ``problems``; None before this instance's first."""
+@dataclass(slots=True, kw_only=True)
+class _Suspicion:
+    """A problem that is checked again and again, both before and after it is reported."""
 
     context: Mapping[str, Any]
+    """The context of its failure. It always has ``partition``, ``offset`` and ``found_at``."""
     problems: set[str] | None
+    """The result of the last check. None for an open failure that this instance has not checked."""
     since_s: float
+    """Every check since this time has found problems."""
     checked_s: float = -math.inf
 
 
+class _PortionProblems(NamedTuple):
+    """What is wrong in one portion of the index."""
+
+    lives: dict[bytes, str]
+    """The problem of each damaged life entry, by its agent's key."""
+    by_subject: dict[str, set[str]]
+    """The problems of `INDEX` and `ROUTES`. A subject is missing if it could not be checked."""
+
+
 class DerivedAudit:
-    """Passes findings to ``report``, and the topics of ended ones to ``end``. For one thread."""
+    """Checks derived data. It passes findings to ``report``, and the keys of problems that are gone
+    to ``end``. For one thread.
+    """
 
     def __init__(
         self,
         recovery: Recovery,
         route: Callable[[str], Route | None],
         report: Callable[[Finding], None],
-        end: Callable[[FailureType, str, str], None],
+        end: Callable[[DedupKey], None],
     ) -> None:
-        self._recovery, self._route = recovery, route
-        self._report, self._end = report, end
-        self._cases: dict[Topic, _Case] = {}
-        self._sample_s: dict[int, float] = {}
+        self._recovery = recovery
+        self._route = route
+        self._report = report
+        self._end = end
+        self._suspicions: dict[DedupKey, _Suspicion] = {}
+        self._sample_due_s: dict[int, float] = {}
+        """By partition."""
         self.sampled = Counter({CHECKPOINTS: 0, BACKUP: 0})
-        self.unsampled = self.sampled.copy()
+        """How many samples were checked, by subject."""
+        self.sample_errors = self.sampled.copy()
         """How many samples could not be taken, by subject."""
 
     def check(self, portion: IndexPortion, scope: AuditScope, *, is_last: bool) -> None:
         """Check the agents of a portion; with the last one of a sweep, all pages and lists."""
-        view = IndexView(self._recovery, portion.number)
+        view = IndexView(self._recovery, portion.partition)
         if view.has_pages:
-            self._examine(view, portion, scope, is_last=is_last)
+            self._check_portion(view, portion, scope, is_last=is_last)
 
-    def _examine(
+    def _check_portion(
         self, view: IndexView, portion: IndexPortion, scope: AuditScope, *, is_last: bool
-    ) -> dict[str, set[str]]:
-        lives, others = self._problems(view, portion, scope, is_last=is_last)
-        place = {"partition": portion.number, "offset": view.end}
-        for key, why in lives.items():
-            self._doubt(LIFE, [why], **place, agent_id=key.decode(errors="replace"))
-        for subject, problems in others.items():
-            self._doubt(subject, problems, **place, range=[portion.start, portion.end])
-        return others
+    ) -> _PortionProblems:
+        """Find the problems of a portion, and begin to confirm the new ones."""
+        problems = self._find_problems(view, portion, scope, is_last=is_last)
+        place = {"partition": portion.partition, "offset": view.end}
+        for key, problem in problems.lives.items():
+            self._suspect(LIFE, [problem], **place, agent_id=key.decode(errors="replace"))
+        for subject, of_subject in problems.by_subject.items():
+            self._suspect(subject, of_subject, **place, range=[portion.start, portion.end])
+        return problems
 
-    def _problems(
+    def _find_problems(
         self, view: IndexView, portion: IndexPortion, scope: AuditScope, *, is_last: bool
-    ) -> tuple[dict[bytes, str], dict[str, set[str]]]:
-        """Those of life entries by agent, and the others by subject, as far as they are known."""
-        lives, others = dict[bytes, str](), {INDEX: set[str]()}
+    ) -> _PortionProblems:
+        lives: dict[bytes, str] = {}
+        index_problems: set[str] = set()
+        by_subject = {INDEX: index_problems}
         try:
-            others[INDEX].update(view.page_problems(portion.offsets))
-            if others[INDEX]:  # then look-ups would make intact entries seem damaged
-                return lives, others
+            index_problems.update(view.page_problems(portion.offsets))
+            if index_problems:  # look-ups in these pages would make intact entries seem damaged
+                return _PortionProblems(lives, by_subject)
             keys = {key.removeprefix(LIFE_KEY) for key in portion.offsets} | portion.doubtful
-            lives = view.life_problems(agents := view.agents(keys))
-            intact = [each for each in agents if each.key not in lives]
-            others[INDEX].update(view.row_problems(intact))
-            if scope.has_compactor:
-                found = route_problems(self._recovery, portion.number, intact, self._route)
-                others[ROUTES] = set(found)
+            agents = view.agents(keys)
+            lives = view.life_problems(agents)
+            # Rows and routes follow from life entries, so they are compared only with intact ones.
+            intact = [agent for agent in agents if agent.key not in lives]
+            index_problems.update(view.row_problems(intact))
+            if scope.has_compactor:  # which writes the routes
+                by_subject[ROUTES] = set(
+                    route_problems(self._recovery, portion.partition, intact, self._route)
+                )
             if is_last:
-                others[INDEX].update(view.structure_problems())
+                index_problems.update(view.structure_problems())
         except PagesOutdated:
-            others[INDEX].add("a page, a list or a record that they lead to is missing or damaged")
-        return lives, others
+            index_problems.add("a page, a list or a record that they lead to is missing or damaged")
+        return _PortionProblems(lives, by_subject)
 
     def sample(self, partitions: Collection[int]) -> None:
         """Sample the checkpoints and the backup of one of these partitions, if that is due."""
         now_s = time.monotonic()
-        due_s, number = min(((self._sample_s.get(p, 0.0), p) for p in partitions), default=(0, -1))
-        if number < 0 or now_s < due_s:
+        if not partitions:
             return
-        self._sample_s[number] = now_s + SAMPLE_S
-        for subject, take in (CHECKPOINTS, self._sample_checkpoints), (BACKUP, self._sample_backup):
+        due_s, partition = min((self._sample_due_s.get(p, 0.0), p) for p in partitions)
+        if now_s < due_s:
+            return
+        self._sample_due_s[partition] = now_s + SAMPLE_S
+        samplers = {CHECKPOINTS: self._sample_checkpoints, BACKUP: self._sample_backup}
+        for subject, take_sample in samplers.items():
             try:
-                take(number)
+                take_sample(partition)
             except HeadwaterError as error:
-                self.unsampled[subject] += 1
-                log.warning("partition %d: %s not sampled: %s", number, subject, Content(error))
+                self.sample_errors[subject] += 1
+                log.warning("partition %d: %s not sampled: %s", partition, subject, Content(error))
 
-    def _sample_checkpoints(self, number: int) -> None:
-        for agent_id, checkpoint_id, offset in draw_checkpoints(self._recovery, number):
-            why = checkpoint_problem(self._recovery, agent_id, checkpoint_id)
-            names = {"agent_id": agent_id, "checkpoint_id": checkpoint_id}
-            self._doubt(CHECKPOINTS, [why], partition=number, offset=offset, **names)
+    def _sample_checkpoints(self, partition: int) -> None:
+        for agent_id, checkpoint_id, offset in draw_checkpoints(self._recovery, partition):
+            problem = checkpoint_problem(self._recovery, agent_id, checkpoint_id)
+            self._suspect(
+                CHECKPOINTS,
+                [problem],
+                partition=partition,
+                offset=offset,
+                agent_id=agent_id,
+                checkpoint_id=checkpoint_id,
+            )
             self.sampled[CHECKPOINTS] += 1
 
-    def _sample_backup(self, number: int) -> None:
-        if (found := backup_problem(self._recovery, number)) is not None:
-            segment, why = found
-            end = self._recovery.undecided.topic("checkpoints").end(number)  # it has the progress
-            self._doubt(BACKUP, [why], partition=number, offset=end, segment=segment)
-            self.sampled[BACKUP] += 1
+    def _sample_backup(self, partition: int) -> None:
+        result = check_backup(self._recovery, partition)
+        if result is None:
+            return
+        # The backup records its progress in this topic, so the end offset serves as the mark.
+        end = self._recovery.undecided.topic("checkpoints").end(partition)
+        self._suspect(
+            BACKUP, [result.problem], partition=partition, offset=end, segment=result.segment
+        )
+        self.sampled[BACKUP] += 1
 
-    def _doubt(self, subject: str, problems: Iterable[str], **context: Any) -> None:
-        if found := set(filter(None, problems)):
-            now_s, agent_id = time.monotonic(), context.get("agent_id")
-            name = agent_component(agent_id) if agent_id else events_component(context["partition"])
-            topic = FailureType.STATE_CORRUPTION, name, subject
-            self._cases.setdefault(
-                topic, _Case(context | {"found_at": wall_ms()}, found, now_s, now_s)
-            )
+    def _suspect(self, subject: str, results: Iterable[str], **context: Any) -> None:
+        """Begin to confirm the problems among the results of a check, unless that has already
+        begun. An empty result is no problem.
+        """
+        problems = {problem for problem in results if problem}
+        if not problems:
+            return
+        now_s = time.monotonic()
+        if agent_id := context.get("agent_id"):
+            component = agent_component(agent_id)
+        else:
+            component = events_component(context["partition"])
+        suspicion = _Suspicion(
+            context=context | {"found_at": wall_ms()},
+            problems=problems,
+            since_s=now_s,
+            checked_s=now_s,
+        )
+        key = DedupKey(FailureType.STATE_CORRUPTION, component, subject)
+        self._suspicions.setdefault(key, suspicion)
 
-    def awaits_repair(self, number: int) -> bool:
+    def awaits_repair(self, partition: int) -> bool:
         """Whether a partition's pages or lists have a recent problem. The sweep waits for its
         repair, since look-ups may fail until then.
         """
-        case = self._cases.get((FailureType.STATE_CORRUPTION, events_component(number), INDEX))
-        return case is not None and wall_ms() < case.context["found_at"] + _REPAIR_MS
+        key = DedupKey(FailureType.STATE_CORRUPTION, events_component(partition), INDEX)
+        suspicion = self._suspicions.get(key)
+        return suspicion is not None and wall_ms() < suspicion.context["found_at"] + _REPAIR_MS
 
-    def is_confirming(self, number: int) -> bool:
-        """Whether a partition has a problem that is too recent to be reported."""
-        return any(
-            case.context["partition"] == number
-            and 0 <= wall_ms() - case.context["found_at"] <= 2000 * _SUBJECTS[name].lasts_s
-            for (_, _, name), case in self._cases.items()
-            if name in (LIFE, INDEX, ROUTES)
-        )
+    def is_confirming(self, partition: int) -> bool:
+        """Whether the sweep of a partition has found a problem so recently that it may not have
+        been reported yet: within twice the time that its confirmation takes.
+        """
+        for key, suspicion in self._suspicions.items():
+            is_from_sweep = key.subject in (LIFE, INDEX, ROUTES)
+            if is_from_sweep and suspicion.context["partition"] == partition:
+                age_ms = wall_ms() - suspicion.context["found_at"]
+                if 0 <= age_ms <= 2 * 1000 * _RULES[key.subject].confirm_s:
+                    return True
+        return False
 
     def recheck(self, scope: AuditScope) -> None:
         """Confirm or drop problems, and end the failures that are over."""
-        for event in scope.open:
-            if event.subject in _SUBJECTS and "found_at" in event.context:
-                # Another mark, in case that this failure has just ended and a new one is found.
-                context = event.context | {"offset": event.context["offset"] + 1}
-                self._cases.setdefault(topic_of(event), _Case(context, None, time.monotonic()))
-        due: defaultdict[tuple[int, str], list[Topic]] = defaultdict(list)
-        for topic, case in tuple(self._cases.items()):
-            if (number := case.context["partition"]) not in scope.partitions:
-                del self._cases[topic]
-            elif time.monotonic() >= case.checked_s + _SUBJECTS[topic[2]].every_s:
-                due[number, topic[2]].append(topic)
-                case.checked_s = time.monotonic()
-        for (number, subject), topics in due.items():
+        self._adopt_open_failures(scope)
+        for (partition, subject), keys in self._take_due(scope).items():
+            contexts = [self._suspicions[key].context for key in keys]
             try:
-                contexts = [self._cases[topic].context for topic in topics]
-                found = self._check_again(number, subject, contexts, scope)
+                results = self._check_again(partition, subject, contexts, scope)
             except (HeadwaterError, PagesOutdated) as error:
-                log.info("partition %d: %s checked later: %s", number, subject, Content(error))
-                found = []
-            for topic, problems in zip_longest(topics, found):
-                self._judge(topic, problems)
+                log.info("partition %d: %s checked later: %s", partition, subject, Content(error))
+                results = []
+            for key, problems in zip_longest(keys, results):
+                self._apply_result(key, problems)
+
+    def _adopt_open_failures(self, scope: AuditScope) -> None:
+        """Begin to check the open failures that this instance is not checking yet."""
+        for event in scope.open_failures:
+            if event.subject in _RULES and "found_at" in event.context:
+                # The offset is the mark. It must differ in case this failure has just ended, and a
+                # new one is found.
+                context = event.context | {"offset": event.context["offset"] + 1}
+                suspicion = _Suspicion(context=context, problems=None, since_s=time.monotonic())
+                self._suspicions.setdefault(dedup_key(event), suspicion)
+
+    def _take_due(self, scope: AuditScope) -> dict[tuple[int, str], list[DedupKey]]:
+        """Mark the suspicions that are due as checked, and return them by partition and subject.
+        Drops those of partitions that this instance no longer audits.
+        """
+        due: defaultdict[tuple[int, str], list[DedupKey]] = defaultdict(list)
+        for key, suspicion in tuple(self._suspicions.items()):
+            partition = suspicion.context["partition"]
+            if partition not in scope.partitions:
+                del self._suspicions[key]
+            elif time.monotonic() >= suspicion.checked_s + _RULES[key.subject].recheck_s:
+                due[partition, key.subject].append(key)
+                suspicion.checked_s = time.monotonic()
+        return due
 
     def _check_again(
-        self, number: int, subject: str, contexts: list[Mapping[str, Any]], scope: AuditScope
+        self, partition: int, subject: str, contexts: list[Mapping[str, Any]], scope: AuditScope
     ) -> list[set[str]]:
-        """The problems for each context; nothing if they are unknown."""
-        recovery, first = self._recovery, contexts[0]
+        """The problems for each context, in which an empty string is no problem. Returns an empty
+        list if they are unknown. Only `CHECKPOINTS` and `LIFE`, which are about single agents, can
+        have several contexts in one partition.
+        """
+        recovery = self._recovery
         if subject == CHECKPOINTS:
-            check = partial(checkpoint_problem, recovery)
-            return [{check(each["agent_id"], each["checkpoint_id"])} for each in contexts]
+            return [
+                {checkpoint_problem(recovery, context["agent_id"], context["checkpoint_id"])}
+                for context in contexts
+            ]
         if subject == BACKUP:
-            return [set((backup_problem(recovery, number, first["segment"]) or ())[1:])]
-        if not (view := IndexView(recovery, number)).has_pages:
+            result = check_backup(recovery, partition, contexts[0]["segment"])
+            return [set() if result is None else {result.problem}]
+        view = IndexView(recovery, partition)
+        if not view.has_pages:
             return []
         if subject == LIFE:
-            keys = [each["agent_id"].encode() for each in contexts]
+            keys = [context["agent_id"].encode() for context in contexts]
             lives = view.life_problems(view.agents(keys))
             return [{lives.get(key, "")} for key in keys]
-        index, (start, end) = recovery.near.topic("index"), first["range"]
-        start, end = max(start, index.range(number)[0]), min(end, view.end)
-        portion = read_portion(index, number, start, end)
-        others = self._examine(view, portion, scope, is_last=subject == INDEX)
-        return [others[subject]] if subject in others else []
+        index = recovery.near.topic("index")
+        start, end = contexts[0]["range"]
+        first, _ = index.range(partition)
+        portion = read_portion(index, partition, max(start, first), min(end, view.end))
+        by_subject = self._check_portion(view, portion, scope, is_last=subject == INDEX).by_subject
+        return [by_subject[subject]] if subject in by_subject else []
 
-    def _judge(self, topic: Topic, problems: set[str] | None) -> None:
-        case, (of, component, name), now_s = self._cases[topic], topic, time.monotonic()
-        if problems is None:  # unknown, and so no time for which a problem has lasted
-            case.since_s = now_s
+    def _apply_result(self, key: DedupKey, problems: set[str] | None) -> None:
+        """Drop, keep or report a suspicion. ``problems`` is None if the check had no result."""
+        suspicion = self._suspicions[key]
+        now_s = time.monotonic()
+        if problems is None:
+            suspicion.since_s = now_s  # the problem may not have lasted, so its time starts again
             return
         problems.discard("")
-        if name == ROUTES and case.problems is not None:
-            problems &= case.problems  # some agent or other is always about to get its route
-        subject, case.problems = _SUBJECTS[name], problems
+        if key.subject == ROUTES and suspicion.problems is not None:
+            # Only the same agent counts again: some agent is always about to get its route.
+            problems &= suspicion.problems
+        suspicion.problems = problems
         if not problems:
-            del self._cases[topic]
-            self._end(*topic)
-        elif now_s >= case.since_s + subject.lasts_s:
-            why = min(problems)
-            if len(problems) > 1:
-                why += f", and {len(problems) - 1} more"
-            finding = Finding(
-                type=of,
-                component=component,
-                subject=name,
-                severity=subject.severity,
-                mark=(str(case.context["offset"]),),
-                description=f"{subject.text.format_map(case.context)}: {why}",
-                first_symptom_at=case.context["found_at"],
-                context={**case.context, "check": name, "problem": why},
-            )
-            self._report(finding)
+            del self._suspicions[key]
+            self._end(key)
+        elif now_s >= suspicion.since_s + _RULES[key.subject].confirm_s:
+            self._report(_finding(key, suspicion.context, problems))
+
+
+def _finding(key: DedupKey, context: Mapping[str, Any], problems: set[str]) -> Finding:
+    rule = _RULES[key.subject]
+    why = min(problems)
+    if len(problems) > 1:
+        why += f", and {len(problems) - 1} more"
+    return Finding(
+        type=key.type,
+        component=key.component,
+        subject=key.subject,
+        severity=rule.severity,
+        mark=(str(context["offset"]),),
+        description=f"{rule.description.format_map(context)}: {why}",
+        first_symptom_at=context["found_at"],
+        context={**context, "check": key.subject, "problem": why},
+    )

@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Iterable
 from functools import partial
+from typing import NamedTuple
 
 from confluent_kafka import KafkaError, Message, TopicPartition
 
@@ -20,9 +21,18 @@ from ..state_corruption import agent_of, validate_snapshot
 
 log = logging.getLogger("headwater.detectors")
 
-_BATCH = 200
-_SHARE = 0.1
-_SAVED_S = 2.0
+_BATCH_RECORDS = 200
+_TIME_SHARE = 0.1
+_MOST_BUDGET_S = 2.0
+"""The most time for checks that can be saved up while there are no new snapshots."""
+
+
+class DamagedSnapshot(NamedTuple):
+    """A record of the snapshots topic that is invalid, and what is wrong with it."""
+
+    agent_id: str
+    key: str
+    problem: str
 
 
 class NewSnapshotChecker:
@@ -38,54 +48,69 @@ class NewSnapshotChecker:
         tuning = clients.FOLLOWING | clients.LONG_FETCHES
         self._consumer = AssignedConsumer(recovery.config, tuning, "following snapshots")
         self._partitions: frozenset[int] = frozenset()
-        self._budget_s = _SAVED_S
-        self._paid_s = time.monotonic()
+        self._budget_s = _MOST_BUDGET_S
+        """The time that is left for checks. It grows by `_TIME_SHARE` of the time between them."""
+        self._checked_s = time.monotonic()
         self.grown: set[int] = set()
         """Partitions that had new records. The caller removes them."""
         self.checked = 0
         self.skipped = 0
 
     def follow(self, partitions: Iterable[int]) -> None:
-        """Follow these partitions, new ones from their ends."""
+        """Follow these partitions. After any change of the set, all begin at their ends."""
         wanted = frozenset(partitions)
         if wanted == self._partitions:
             return
         topic = self._recovery.points.topic("snapshots")
-        places = [TopicPartition(self._topic, p, topic.range(p)[1]) for p in sorted(wanted)]
-        self._consumer.assign(places)
+        ends = []
+        for partition in sorted(wanted):
+            _, end = topic.range(partition)
+            ends.append(TopicPartition(self._topic, partition, end))
+        self._consumer.assign(ends)
         self._partitions = wanted
 
-    def read(self, timeout_s: float) -> list[tuple[str, str, str]]:
-        """Agent, snapshot and problem of each damaged snapshot among the new ones."""
+    def read(self, timeout_s: float) -> list[DamagedSnapshot]:
+        """Wait for new snapshots, and return the damaged ones."""
         if not self._partitions:
             time.sleep(timeout_s)
             return []
-        messages = self._consumer.read(timeout_s, _BATCH)
-        started = time.monotonic()
-        self._budget_s = min(_SAVED_S, self._budget_s + _SHARE * (started - self._paid_s))
-        broken = [found for m in messages if (found := self._check(m)) is not None]
-        self._paid_s = time.monotonic()
-        self._budget_s -= self._paid_s - started
-        return broken
+        messages = self._consumer.read(timeout_s, _BATCH_RECORDS)
+        started_s = time.monotonic()
+        earned_s = _TIME_SHARE * (started_s - self._checked_s)
+        self._budget_s = min(_MOST_BUDGET_S, self._budget_s + earned_s)
+        damaged = []
+        for message in messages:
+            if (error := message.error()) is not None:
+                self._handle_error(error)
+            elif (snapshot := self._check(message)) is not None:
+                damaged.append(snapshot)
+        self._checked_s = time.monotonic()
+        self._budget_s -= self._checked_s - started_s
+        return damaged
 
-    def _check(self, message: Message) -> tuple[str, str, str] | None:
-        error, key, value = message.error(), message.key(), message.value()
-        if error is not None:
-            if error.code() in OUT_OF_RANGE:  # the client has stopped fetching this partition
-                self._partitions = frozenset()
-            elif not is_retryable(error) and error.code() != KafkaError._PARTITION_EOF:
-                raise to_headwater(error, "following snapshots")
+    def _handle_error(self, error: KafkaError) -> None:
+        if error.code() in OUT_OF_RANGE:
+            # The client has stopped fetching this partition. The next `follow` assigns it again.
+            self._partitions = frozenset()
+        elif not is_retryable(error) and error.code() != KafkaError._PARTITION_EOF:
+            raise to_headwater(error, "following snapshots")
+
+    def _check(self, message: Message) -> DamagedSnapshot | None:
+        partition = message.partition() or 0
+        self.grown.add(partition)
+        key, value = message.key(), message.value()
+        if key is None or value is None:
             return None
-        self.grown.add(message.partition() or 0)
-        if key is None or value is None or key.startswith(b"!") or is_chunk_key(key):
-            return None
+        if key.startswith(b"!") or is_chunk_key(key):
+            return None  # no snapshot, or a chunk, which is checked with its snapshot
         if self._budget_s <= 0:
             self.skipped += 1
             return None
         self.checked += 1
-        partition = message.partition() or 0
-        why = validate_snapshot(value, partial(self._recovery.fetch, partition))
-        return (agent_of(key), key.decode(errors="replace"), why) if why else None
+        problem = validate_snapshot(value, partial(self._recovery.fetch, partition))
+        if not problem:
+            return None
+        return DamagedSnapshot(agent_of(key), key.decode(errors="replace"), problem)
 
     def close(self) -> None:
         """Close the consumer."""

@@ -15,30 +15,33 @@ from ..state_corruption import StatusChange
 
 @dataclass(slots=True)
 class ReplayResult:
-    """The replay of one agent.
-
-    ``hashes``: for each requested version the hashes of the state at it, in hexadecimal digits
-    (several if records that make no version changed the state). ``restored_at``: the version at
-    which the state was last replaced. ``error``: why the replay ended early.
-    """
+    """What the replay of one agent has shown."""
 
     version: int = 0
     hashes: dict[int, frozenset[str]] = field(default_factory=dict)
+    """For each requested version, the hashes of the state at it, in hexadecimal digits. There are
+    several if records that make no version have changed the state.
+    """
     statuses: list[StatusChange] = field(default_factory=list)
     restored_at: int = 0
+    """The version at which the state was last replaced."""
     error: str = ""
+    """Why the replay ended early."""
     _sequence: int = 0
     _status: str = ""
 
     def take(self, step: ReplayStep, versions: Collection[int] = ()) -> None:
         """Observe a step of the agent's replay, and hash the states at ``versions``."""
-        agent, change = step.replay.agent, step.change
-        head, after = agent.head, agent.document.get("status", "")
-        before, sequence = self._status, self._sequence
-        self._status, self._sequence = after, head.sequence
+        agent = step.replay.agent
+        change = step.change
+        head = agent.head
+        before = self._status
+        after = self._status = agent.document.get("status", "")
+        has_advanced = head.sequence != self._sequence
+        self._sequence = head.sequence
         if step.outcome in (BEGINS, BEGINS_AGAIN):
             self.restored_at = max(self.restored_at, head.version)
-        if change is None or head.sequence == sequence:
+        if change is None or not has_advanced:
             return
         if change.kind in ("RESTORE", "DELETE"):
             self.restored_at = head.version
@@ -70,13 +73,15 @@ def replay(
 def _replay(
     recovery: Recovery, partition: int, wanted: Mapping[str, set[int]], first: int
 ) -> dict[str, ReplayResult]:
-    found = {agent_id: ReplayResult() for agent_id in wanted}
+    results = {agent_id: ReplayResult() for agent_id in wanted}
     keys = {agent_id.encode() for agent_id in wanted}
     replays = PartitionReplay(recovery, partition, keys, first)
-    for step in replays.steps(keys, recovery.events_range(partition)[1]):
+    _, end = recovery.events_range(partition)
+    for step in replays.steps(keys, end):
         agent_id = (step.event.key() or b"").decode()
-        found[agent_id].take(step, wanted[agent_id])
-    for agent_id, result in found.items():
+        results[agent_id].take(step, wanted[agent_id])
+    for agent_id, result in results.items():
         last = replays.of(agent_id.encode())
-        result.version, result.error = last.agent.head.version, str(last.error or "")
-    return found
+        result.version = last.agent.head.version
+        result.error = str(last.error or "")
+    return results

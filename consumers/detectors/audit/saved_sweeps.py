@@ -1,4 +1,8 @@
-"""The positions of the audit's sweeps, as the offsets of the detectors' group in ``index``."""
+"""The saved positions of the audit's sweeps.
+
+They are the committed offsets of the detectors' group in the topic ``index``. The metadata of each
+offset has the whole position, as JSON.
+"""
 
 from __future__ import annotations
 
@@ -19,41 +23,48 @@ from .index_cursors import SweepPosition
 log = logging.getLogger("headwater.detectors")
 
 SAVE_S = 5.0
+"""The time between two saves."""
 
 
 def load_sweeps(config: Config, partitions: Collection[int]) -> dict[int, SweepPosition]:
-    """Those of these partitions that have one. Waits, and so has a consumer of its own."""
-    found: dict[int, SweepPosition] = {}
-    places = [TopicPartition(config.topic("index"), number) for number in sorted(partitions)]
-    if not places:
-        return found
+    """The saved positions of these partitions, as far as they have one. This call blocks, so it
+    uses a consumer of its own.
+    """
+    sweeps: dict[int, SweepPosition] = {}
+    wanted = [TopicPartition(config.topic("index"), partition) for partition in sorted(partitions)]
+    if not wanted:
+        return sweeps
     consumer = clients.consumer(config, {}, group_id=DETECTOR.group_id(config))
     with closing(consumer), mapped("reading the position of the audit"):
-        for each in consumer.committed(places, config.read_timeout.total_seconds()):
-            if each.error is not None:
-                raise KafkaException(each.error)
-            with suppress(msgspec.DecodeError):
-                found[each.partition] = msgspec.json.decode(each.metadata or "", type=SweepPosition)
-    return found
+        for committed in consumer.committed(wanted, config.read_timeout.total_seconds()):
+            if committed.error is not None:
+                raise KafkaException(committed.error)
+            metadata = committed.metadata or ""
+            with suppress(msgspec.DecodeError):  # a partition without a commit has no metadata
+                sweeps[committed.partition] = msgspec.json.decode(metadata, type=SweepPosition)
+    return sweeps
 
 
 class SweepSaver:
-    """Commits without waiting: a lost commit only makes a successor repeat some rounds."""
+    """Commits positions without waiting: a lost commit only makes a successor repeat rounds."""
 
     def __init__(self, config: Config) -> None:
         self._topic = config.topic("index")
         self._saved: Mapping[int, SweepPosition] = {}
 
     def save(self, member: Consumer, sweeps: Mapping[int, SweepPosition]) -> None:
-        """Commit the positions that have changed. Brokers accept that only from a ``member``."""
-        places = [
-            TopicPartition(self._topic, number, each.offset, msgspec.json.encode(each).decode())
-            for number, each in sweeps.items()
-            if each != self._saved.get(number) and each.end
-        ]
+        """Commit the positions that have changed. ``member`` must have joined the group, or the
+        brokers refuse the commit.
+        """
+        offsets = []
+        for partition, sweep in sweeps.items():
+            has_begun = bool(sweep.end)
+            if has_begun and sweep != self._saved.get(partition):
+                metadata = msgspec.json.encode(sweep).decode()
+                offsets.append(TopicPartition(self._topic, partition, sweep.offset, metadata))
         try:
-            if places:
-                member.commit(offsets=places, asynchronous=True)
+            if offsets:
+                member.commit(offsets=offsets, asynchronous=True)
             self._saved = sweeps
         except KafkaException as error:
             log.info("the position of the audit is saved later: %s", error)

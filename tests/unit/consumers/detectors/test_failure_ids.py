@@ -24,7 +24,7 @@ def test_the_id_of_a_corrupt_chain_has_its_offsets_and_no_hash(monkeypatch):
         pointers = [SimpleNamespace(offset=each) for each in offsets]
         entry = SimpleNamespace(snapshots=pointers, snapshot_hash=chain_hash)
         monkeypatch.setattr(audits._recovery, "lookup", lambda *_: (entry, 0))
-        return audits._mark("a")
+        return audits._chain_mark("a")
 
     try:
         assert mark_of(b"1", 5, 7) == mark_of(b"2", 5, 7) != mark_of(b"1", 5, 7, 9)

@@ -37,7 +37,7 @@ class SimulatedPartition:
             {0: self.canary},
             self.health,
             lambda node, inc: self.has_work and inc not in self.without_work,
-            has_left=lambda event: self.has_work,
+            owns_agents=lambda event: self.has_work,
             table=self.table,
         )
         self.broker_until_s = 0.0
@@ -386,7 +386,7 @@ def test_a_lost_canary_counts_from_when_it_was_sent() -> None:
     canary.sent(1, 0.0)
     canary.sent(2, 0.9)
     canary.received(2, 0.91)
-    assert canary.proven_s == 0.9
+    assert canary.verified_until_s == 0.9
     assert canary.held_up_s(1.0) == pytest.approx(0.91)
     assert canary.allowance_s(1.0) == pytest.approx(1.82)
     assert canary.allowance_s(60.0) == pytest.approx(0.0)

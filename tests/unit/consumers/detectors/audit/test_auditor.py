@@ -10,7 +10,7 @@ import pytest
 
 from consumers.detectors.audit import auditor
 from consumers.detectors.audit.auditor import StateAuditor
-from consumers.detectors.data_inconsistency import AuditScope, agrees, answers, copy_differs
+from consumers.detectors.data_inconsistency import AuditScope, agrees, copy_differs, reported_hashes
 from consumers.detectors.failure_log import FailureTable
 from consumers.detectors.node_failure import process_failure, unseen_nodes
 from consumers.detectors.state_corruption import (
@@ -143,7 +143,7 @@ def test_a_copy_is_compared_with_the_replay() -> None:
         agent_id="a", node_id="n", ok=True, version=4, detail={"state_hash": "ff"}
     )
     refused = CommandResult(agent_id="b", node_id="n", ok=False, error="it is not on this node")
-    (answer,) = answers([result, refused])
+    (answer,) = reported_hashes([result, refused])
     assert agrees(answer, {}) is None
     assert agrees(answer, {4: frozenset({"ff"})})
     assert agrees(answer, {4: frozenset({"ee"})}) is False
@@ -220,7 +220,7 @@ def test_an_agent_that_cannot_be_checked_keeps_no_other_from_it(
     nothing: Any = None
     monkeypatch.setattr(auditor, "verify", lambda *_: iter(()))
     audits = StateAuditor(Config(bootstrap_servers="127.0.0.1:1"), 1, nothing)
-    monkeypatch.setattr(audits, "_kind", lambda _: "")
+    monkeypatch.setattr(audits, "_routed_kind", lambda _: "")
     monkeypatch.setattr(audits._recovery, "lookup", lookup)
     audits.scope = AuditScope(partitions=frozenset({0}))
     audits._suspects = dict.fromkeys(["away", "damaged", "sound"], float("inf"))
@@ -241,11 +241,11 @@ def test_failures_end_though_their_detectors_clock_was_ahead(monkeypatch):
     client = process_failure(beat, 5.0, owned={"a": ""}).event(tomorrow_ms, "d")
     state, later = (corrupt_state("a", (n,), "broken", 0).event(tomorrow_ms, "d") for n in "12")
     audits = StateAuditor(Config(bootstrap_servers="127.0.0.1:1"), 1, lambda _: None)
-    audits.scope = AuditScope(open=(state,), left=(client,))
+    audits.scope = AuditScope(open_failures=(state,), client_failures=(client,))
     monkeypatch.setattr(auditor, "owned_heads", lambda *_: {})
-    assert not audits.is_correct(client) and not audits.is_correct(state)
+    assert not audits.is_over(client) and not audits.is_over(state)
     audits._check_owner(client)
     audits._mark_correct("a", state.subject)
     audits._recovery.close()
-    assert audits.is_correct(client) and audits.is_correct(state)
-    assert not audits.is_correct(later)
+    assert audits.is_over(client) and audits.is_over(state)
+    assert not audits.is_over(later)

@@ -63,7 +63,7 @@ def test_a_sweep_reaches_every_agent_and_begins_again_although_the_index_grows_f
     assert rounds == ["abc", "d", "ef", "abc"]
 
 
-def test_partitions_take_turns():
+def test_partitions_are_taken_round_robin():
     cursors = ListedIndex("a").cursors
     assert [cursors.next_changed({1, 5})[0] for _ in range(3)] == [1, 5, 1]
 
@@ -103,7 +103,7 @@ def test_a_position_beyond_the_end_of_the_index_is_dropped():
 
 
 def test_without_a_position_a_large_partition_is_swept_around_a_random_offset(monkeypatch):
-    monkeypatch.setattr(index_cursors, "_LARGE", 4)
+    monkeypatch.setattr(index_cursors, "_LARGE_RECORDS", 4)
     monkeypatch.setattr(index_cursors.random, "randrange", lambda *_: 4)
     index = ListedIndex("abcdefgh")
     assert [index.swept() for _ in range(5)] == ["efg", "h", "abc", "d", ""]

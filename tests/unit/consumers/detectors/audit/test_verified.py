@@ -43,22 +43,22 @@ class Logs:
 def test_an_agent_counts_as_verified_while_its_logs_are_intact(change, at_s, is_kept):
     logs = Logs()
     verified = VerifiedAgents(logs, logs)
-    verified.look({0}, 0)
-    verified.of(0).add("a")
-    assert not verified.look({0}, 1)
+    verified.check_offsets({0}, 0)
+    verified.agents(0).add("a")
+    assert not verified.check_offsets({0}, 1)
     vars(logs).update(change)
-    found = verified.look({0}, at_s), verified.of(0)
+    found = verified.check_offsets({0}, at_s), verified.agents(0)
     assert found == ((set(), {"a"}) if is_kept else ({0}, set()))
 
 
 @pytest.mark.parametrize(
     ("then", "doubted"), [({"index": (2, 11)}, set()), ({}, {0}), ({"events": (2, 30)}, {0})]
 )
-def test_a_compactor_has_until_the_next_look_to_commit_new_events(then, doubted):
+def test_a_compactor_has_until_the_next_check_to_commit_new_events(then, doubted):
     logs = Logs()
     verified = VerifiedAgents(logs, logs)
-    verified.look({0}, 0)
+    verified.check_offsets({0}, 0)
     logs.events = 2, 20
-    assert not verified.look({0}, 1, has_compactor=True)
+    assert not verified.check_offsets({0}, 1, has_compactor=True)
     vars(logs).update(then)
-    assert verified.look({0}, 2, has_compactor=True) == doubted
+    assert verified.check_offsets({0}, 2, has_compactor=True) == doubted
