@@ -1,9 +1,9 @@
 """Limits how many recoveries start, and decides which start first. Pure.
 
 Recoveries must not do more harm than the failure, even after many failures or false alarms. So they
-start at a limited rate, for the fleet and for each component; the most severe first, then by the
-priority of their strategies, then the oldest. The less severe ones, which may be many, leave half
-of the rate and three quarters of the places to the others.
+start at a limited rate, for the fleet and for each component. They are ordered by severity, then by
+the priority of their strategies, then by age. Minor failures may be many, so half of the fleet's
+burst and three quarters of the slots are reserved for HIGH and CRITICAL ones.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from headwater.fleet.records import Severity
 
 _RANK = {Severity.CRITICAL: 0, Severity.HIGH: 1, Severity.MEDIUM: 2, Severity.LOW: 3}
 _MINOR = frozenset({Severity.MEDIUM, Severity.LOW})
-_FORGET = 1024
+_PRUNE_BUCKETS_AT = 1024
+"""With this many components, the full buckets are dropped: a new bucket is full, too."""
 
 
 def is_worse(severity: Severity, than: Severity) -> bool:
@@ -33,23 +34,25 @@ class RecoveryRate:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryLimits:
-    """The limits of one instance; ``at_once`` is the number of recoveries in progress."""
+    """The limits of one instance of the strategies."""
 
     fleet: RecoveryRate = field(default_factory=lambda: RecoveryRate(burst=50, every_s=0.2))
     component: RecoveryRate = field(default_factory=lambda: RecoveryRate(burst=5, every_s=20.0))
     at_once: int = 64
+    """The most recoveries that may be in progress."""
 
 
 @dataclass(slots=True)
-class Bucket:
+class RateBucket:
     """A token bucket, full at first."""
 
     rate: RecoveryRate
     tokens: float
+    """The level at the time ``at_s``."""
     at_s: float
 
     @classmethod
-    def full(cls, rate: RecoveryRate, now_s: float) -> Bucket:
+    def full(cls, rate: RecoveryRate, now_s: float) -> RateBucket:
         """A full bucket."""
         return cls(rate, float(rate.burst), now_s)
 
@@ -60,17 +63,20 @@ class Bucket:
 
     def take(self, now_s: float) -> None:
         """Take a token; requires a :meth:`level` of 1 or more."""
-        self.tokens, self.at_s = self.level(now_s) - 1.0, now_s
+        self.tokens = self.level(now_s) - 1.0
+        self.at_s = now_s
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdmissionRequest:
-    """A recovery that could start. ``number`` is its place in the order of arrival."""
+    """A recovery that could start."""
 
     component: str
     severity: Severity
     number: int
+    """Its place in the order of arrival."""
     priority: int = 0
+    """The priority of its strategy: the lowest value comes first."""
 
     @property
     def rank(self) -> tuple[int, int, int]:
@@ -83,43 +89,49 @@ class RecoveryAdmission:
 
     def __init__(self, limits: RecoveryLimits, now_s: float) -> None:
         self._limits = limits
-        self._fleet = Bucket.full(limits.fleet, now_s)
-        self._components: dict[str, Bucket] = {}
+        self._fleet = RateBucket.full(limits.fleet, now_s)
+        self._components: dict[str, RateBucket] = {}
 
     def admit(
         self, waiting: Iterable[AdmissionRequest], running: Sequence[Severity], now_s: float
     ) -> list[AdmissionRequest]:
-        """The recoveries to start now, in order, while recoveries of the severities ``running`` are
-        in progress.
+        """The recoveries to start now, in order. ``running`` has the severity of each recovery that
+        is in progress.
         """
         admitted: list[AdmissionRequest] = []
-        under_way = list(running)
-        for each in sorted(waiting, key=lambda w: w.rank):
-            if not self._room(each.severity, under_way, now_s):
-                break
-            bucket = self._bucket(each.component, now_s)
+        in_progress = list(running)
+        for request in sorted(waiting, key=lambda request: request.rank):
+            if not self._has_room(request.severity, in_progress, now_s):
+                break  # the remaining requests are no more severe, so none of them has room
+            bucket = self._bucket(request.component, now_s)
             if bucket.level(now_s) < 1:
                 continue
             bucket.take(now_s)
             self._fleet.take(now_s)
-            admitted.append(each)
-            under_way.append(each.severity)
+            admitted.append(request)
+            in_progress.append(request.severity)
         return admitted
 
-    def _room(self, severity: Severity, under_way: Sequence[Severity], now_s: float) -> bool:
-        at_once, spare = self._limits.at_once, 0
+    def _has_room(self, severity: Severity, in_progress: Sequence[Severity], now_s: float) -> bool:
+        """Whether the fleet has a slot and a token for a recovery of this severity."""
+        slots = self._limits.at_once
+        reserved_tokens = 0
         if severity in _MINOR:
-            if sum(each in _MINOR for each in under_way) >= max(1, at_once // 4):
+            minor_in_progress = sum(1 for other in in_progress if other in _MINOR)
+            if minor_in_progress >= max(1, slots // 4):
                 return False
-            spare = self._limits.fleet.burst // 2
-        return len(under_way) < at_once and self._fleet.level(now_s) >= 1 + spare
+            reserved_tokens = self._limits.fleet.burst // 2
+        return len(in_progress) < slots and self._fleet.level(now_s) >= 1 + reserved_tokens
 
-    def _bucket(self, component: str, now_s: float) -> Bucket:
+    def _bucket(self, component: str, now_s: float) -> RateBucket:
         if component not in self._components:
-            if len(self._components) >= _FORGET:
-                burst = self._limits.component.burst
-                self._components = {
-                    name: b for name, b in self._components.items() if b.level(now_s) < burst
-                }
-            self._components[component] = Bucket.full(self._limits.component, now_s)
+            if len(self._components) >= _PRUNE_BUCKETS_AT:
+                self._drop_full_buckets(now_s)
+            self._components[component] = RateBucket.full(self._limits.component, now_s)
         return self._components[component]
+
+    def _drop_full_buckets(self, now_s: float) -> None:
+        burst = self._limits.component.burst
+        self._components = {
+            name: bucket for name, bucket in self._components.items() if bucket.level(now_s) < burst
+        }

@@ -3,6 +3,9 @@
 The record in ``outcomes`` is the only memory of a recovery. An instance that continues a recovery
 skips steps that are DONE and repeats one that was BEGUN, with the choices that were recorded then.
 Its commands have the same ids, so nodes do not execute them twice.
+
+The name of a step begins with the number of its attempt, as in ``2.restart``. Facts about the whole
+recovery, such as `RECEIVED` and `CLEARED`, are recorded as steps without a number.
 """
 
 from __future__ import annotations
@@ -29,11 +32,18 @@ from headwater.fleet.sizes import RECORD_BYTES, fitting, json_bytes
 from headwater.kafka.produce.delivery import DeliveryReport
 
 RECEIVED = "received"
+"""The first step of each recovery. Its detail has the failure."""
 CLEARED = "cleared"
+"""The detector has reported the end of the failure."""
 FOUND = "found"
+"""The agents that the recovery of a node failure has found on the failed process."""
 MUST_FINISH = "must-finish"
+"""Failed attempts are repeated even after the failure has cleared."""
 TO_ACKNOWLEDGE = "to-acknowledge"
+"""An escalation stays open after the recovery, unless the step's ``message`` is empty."""
+
 _ITEMS_BYTES = 150_000
+"""The room for the results of single agents in a record."""
 
 
 class Unrecorded(Unavailable):
@@ -56,21 +66,26 @@ class RecoveryJournal:
         self._clock = clock
         self._lock = threading.RLock()
         self._unsettled: list[DeliveryReport] = []
-        self._missing = False
+        """The records that were sent since the last :meth:`settle`."""
+        self._last_settle_failed = False
+        """If so, the log may lack steps that ``result`` has."""
         self.result = msgspec.structs.replace(result, handled_by=node_id)
 
     def step(self, name: str) -> RecoveryStep | None:
-        """A recorded step."""
+        """The recorded step with this name, if there is one."""
         with self._lock:
-            return next((each for each in self.result.steps if each.name == name), None)
+            return next((step for step in self.result.steps if step.name == name), None)
 
     def begun_before(self, attempt: int, *names: str) -> bool:
-        """Whether an earlier attempt began one of these steps. It may have ended before them."""
-        return any(self.step(f"{each}.{name}") for each in range(1, attempt) for name in names)
+        """Whether an earlier attempt began one of these steps. An attempt may have ended before it
+        reached them.
+        """
+        earlier_attempts = range(1, attempt)
+        return any(self.step(f"{earlier}.{name}") for earlier in earlier_attempts for name in names)
 
     def begin(self, name: str, detail: Mapping[str, Any]) -> RecoveryStep:
         """Record a step before it starts, and wait until everything so far is in the log. A step
-        that was recorded before is returned as it was.
+        that was recorded before is returned as it was, unless it has failed.
         """
         with self._lock:
             known = self.step(name)
@@ -81,7 +96,7 @@ class RecoveryJournal:
                 self._put_step(known)
                 self.write()
                 self.audit("step.begun", f"{_in_words(name)} began", {"step": name, **detail})
-            elif self._missing:
+            elif self._last_settle_failed:
                 self.write()
         self.settle()
         return known
@@ -101,9 +116,12 @@ class RecoveryJournal:
                 )
             )
             self.write()
-            said = _in_words(name) + (f" failed: {error}" if error else " is done")
-            what = {"step": name, **detail, **({"error": error} if error else {})}
-            self.audit("step.failed" if error else "step.done", said, what)
+            action = _in_words(name)
+            audited = {"step": name, **detail}
+            if error:
+                self.audit("step.failed", f"{action} failed: {error}", audited | {"error": error})
+            else:
+                self.audit("step.done", f"{action} is done", audited)
 
     def note(self, name: str, detail: Mapping[str, Any]) -> None:
         """Record a fact as a step that is done; it is written with the next change."""
@@ -116,26 +134,28 @@ class RecoveryJournal:
                 self._put_step(done)
 
     def update(self, **fields: Any) -> None:
-        """Change fields of the record; they are written with the next change. ``items`` may exceed
-        the size of a record: the metrics count all of them.
+        """Change fields of the record; they are written with the next change. ``items`` are cut to
+        the size of a record, but the metrics count all of them.
         """
         with self._lock:
             if "items" in fields:
                 items: list[RecoveryItem] = fields["items"]
                 agents = {item.agent_id for item in items}  # each copy may have an item
+                failed = {item.agent_id for item in items if not item.ok}
                 fields["items"] = bounded(items)
                 fields["metrics"] = {
                     **fields.get("metrics", self.result.metrics),
                     "agents": len(agents),
-                    "agents_recovered": len(agents - {i.agent_id for i in items if not i.ok}),
+                    "agents_recovered": len(agents - failed),
                 }
             self.result = msgspec.structs.replace(self.result, **fields)
 
     def write(self) -> None:
         """Send the record."""
         with self._lock:
-            r = bounded_record(self.result)
-            self._unsettled.append(self._sender.send("outcomes", r.failure_id, r, by=r.component))
+            record = bounded_record(self.result)
+            sent = self._sender.send("outcomes", record.failure_id, record, by=record.component)
+            self._unsettled.append(sent)
 
     def audit(self, action: str, message: str, detail: Mapping[str, Any] | None = None) -> None:
         """Write to the audit; the record is in the log after the next :meth:`settle`."""
@@ -158,13 +178,13 @@ class RecoveryJournal:
         try:
             self._sender.settle(*waiting)
         except RetryableError as error:
-            self._missing = True
+            self._last_settle_failed = True
             raise Unrecorded(f"recovery {self.result.failure_id}: {error}") from error
-        self._missing = False
+        self._last_settle_failed = False
 
     def finish(self, status: RecoveryStatus, message: str, error: str = "") -> None:
-        """Record the end of the recovery. Its audit record comes first, because it must not be
-        missing.
+        """Record the end of the recovery. Its audit record comes first, because no instance
+        continues a recovery whose outcome has ended, so none would write it later.
         """
         self.audit(
             "recovery.finished",
@@ -178,10 +198,11 @@ class RecoveryJournal:
         self.settle()
 
     def _put_step(self, step: RecoveryStep) -> None:
+        """Replace the step with the same name in its place, or else append the step."""
         steps = list(self.result.steps)
-        for at, each in enumerate(steps):
-            if each.name == step.name:
-                steps[at] = step
+        for position, recorded in enumerate(steps):
+            if recorded.name == step.name:
+                steps[position] = step
                 break
         else:
             steps.append(step)
@@ -189,21 +210,27 @@ class RecoveryJournal:
 
 
 def bounded(items: Iterable[RecoveryItem]) -> list[RecoveryItem]:
-    """The items that fit into a record, failed ones first; the routes tell of the others."""
+    """The items that fit into a record, failed ones first. For the rest, see their routes."""
     return fitting(sorted(items, key=lambda item: item.ok), _ITEMS_BYTES)
 
 
 def bounded_record(result: RecoveryResult, limit_bytes: int = RECORD_BYTES) -> RecoveryResult:
     """The record, if necessary without the details of its oldest steps, which are in the audit."""
-    excess = json_bytes(result) - limit_bytes
+    excess_bytes = json_bytes(result) - limit_bytes
     steps = list(result.steps)
-    for at, step in enumerate(steps):
-        # What a step under way is about, strikes, and the failure itself are known from here only.
-        needed = step.state is StepState.BEGUN or "strikes" in step.detail
-        if excess > 0 and not needed and step.name[:1].isdigit():
-            excess -= json_bytes(step.detail)
-            steps[at] = msgspec.structs.replace(step, detail={})
+    for position, step in enumerate(steps):
+        if excess_bytes > 0 and not _is_detail_needed(step):
+            excess_bytes -= json_bytes(step.detail)
+            steps[position] = msgspec.structs.replace(step, detail={})
     return msgspec.structs.replace(result, steps=steps)
+
+
+def _is_detail_needed(step: RecoveryStep) -> bool:
+    """Whether a step's detail must stay in the record, because it is read only from there: the
+    choices of a step in progress, strikes, and facts about the whole recovery, such as its failure.
+    """
+    belongs_to_attempt = step.name[:1].isdigit()
+    return step.state is StepState.BEGUN or "strikes" in step.detail or not belongs_to_attempt
 
 
 def first_result(failure: FailureEvent, now_ms: int) -> RecoveryResult:
@@ -255,6 +282,6 @@ def failure_of(result: RecoveryResult) -> FailureEvent:
 def _in_words(step: str) -> str:
     """A step's name, which may begin with its attempt, as the subject of a sentence."""
     attempt, _, name = step.partition(".")
-    return (
-        f"the action {name!r} of attempt {attempt}" if attempt.isdigit() else f"the action {step!r}"
-    )
+    if attempt.isdigit():
+        return f"the action {name!r} of attempt {attempt}"
+    return f"the action {step!r}"

@@ -7,6 +7,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import TypeGuard
 
 import msgspec
 
@@ -36,14 +37,27 @@ from .admission import AdmissionRequest, RecoveryAdmission, is_worse
 from .journal import CLEARED, RecoveryJournal, first_result
 from .recovery_run import RecoveryRun, RetryPolicy
 
+log = logging.getLogger("headwater.strategies")
+
+_KEPT_RESULTS = 1000
+"""How many results of its own ended recoveries a partition remembers."""
+_FIRST_REPEAT_S = 10.0
+"""The time after taking a partition over at which its notifications are first repeated."""
+_DELETE_EVERY_S = 3600.0
+_RETENTION_MS = 31 * 86_400_000
+"""The records of recoveries are deleted this long after their end."""
+_NEVER_BLOCKED = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
+"""These types are handled even while a person works on an earlier failure of the component."""
+
 
 @dataclass(slots=True)
 class QueuedFailure:
-    """A failure that waits. ``cleared`` says that it ended before its recovery started."""
+    """A failure that waits for its recovery, and the offset of its record."""
 
     failure: FailureEvent
     offset: int
     cleared: bool = False
+    """Whether it has ended before its recovery started."""
 
 
 @dataclass(slots=True)
@@ -53,19 +67,22 @@ class FailureQueue:
     """
 
     _waiting: dict[str, deque[QueuedFailure]] = field(default_factory=dict)
+    """By component. No queue is empty."""
     _by_id: dict[str, QueuedFailure] = field(default_factory=dict)
-    _held: dict[int, str] = field(default_factory=dict)
+    _held_offsets: dict[int, str] = field(default_factory=dict)
+    """The offsets that a successor must read again, each with the id under which it is released."""
 
     def add(self, failure: FailureEvent, offset: int) -> None:
-        """Add a failure. That of a node comes before others of the same node."""
+        """Add a failure. A node failure comes before the other types of the same component."""
         queued = QueuedFailure(failure, offset)
         queue = self._waiting.setdefault(failure.component, deque())
         if failure.type is FailureType.NODE_FAILURE:
-            queue.insert(sum(each.failure.type is failure.type for each in queue), queued)
+            node_failures = sum(1 for other in queue if other.failure.type is failure.type)
+            queue.insert(node_failures, queued)
         else:
             queue.append(queued)
         self._by_id[failure.failure_id] = queued
-        self._held[offset] = failure.failure_id
+        self._held_offsets[offset] = failure.failure_id
 
     def find(self, failure_id: str) -> QueuedFailure | None:
         """A waiting failure by its id."""
@@ -74,26 +91,29 @@ class FailureQueue:
     def heads(
         self,
         busy: Collection[str],
-        held: Callable[[FailureEvent], bool],
+        is_blocked: Callable[[FailureEvent], bool],
         strategies: Sequence[Strategy] = (),
     ) -> Iterator[tuple[AdmissionRequest, QueuedFailure]]:
-        """Of each component without a recovery in progress the first failure that is not held."""
+        """For each component that is not ``busy``, its first failure that is not blocked, with the
+        request to start its recovery.
+        """
         for component, queue in self._waiting.items():
-            free = (each for each in queue if not held(each.failure))
-            if component not in busy and (first := next(free, None)) is not None:
-                strategy = choose(strategies, first.failure.type)
-                yield (
-                    AdmissionRequest(
-                        component=component,
-                        severity=first.failure.severity,
-                        number=first.offset,
-                        priority=0 if strategy is None else strategy.priority,
-                    ),
-                    first,
-                )
+            if component in busy:
+                continue
+            first = next((queued for queued in queue if not is_blocked(queued.failure)), None)
+            if first is None:
+                continue
+            strategy = choose(strategies, first.failure.type)
+            request = AdmissionRequest(
+                component=component,
+                severity=first.failure.severity,
+                number=first.offset,
+                priority=0 if strategy is None else strategy.priority,
+            )
+            yield request, first
 
     def take(self, queued: QueuedFailure) -> None:
-        """Remove a failure whose recovery starts."""
+        """Remove a failure whose recovery starts. Its offset stays held until :meth:`release`."""
         component = queued.failure.component
         self._waiting[component].remove(queued)
         if not self._waiting[component]:
@@ -101,31 +121,23 @@ class FailureQueue:
         del self._by_id[queued.failure.failure_id]
 
     def hold(self, offset: int, failure_id: str) -> None:
-        """Keep an offset until the failure's recovery has ended."""
-        self._held[offset] = failure_id
+        """Keep an offset from being committed until the failure's recovery has ended."""
+        self._held_offsets[offset] = failure_id
 
     def release(self, failure_id: str) -> None:
         """Release the offsets of a failure."""
-        self._held = {at: each for at, each in self._held.items() if each != failure_id}
+        self._held_offsets = {
+            offset: holder for offset, holder in self._held_offsets.items() if holder != failure_id
+        }
 
     def next_offset(self, read: int) -> int:
         """The offset from which another instance must read; ``read`` is the next one to read
         here.
         """
-        return min(self._held, default=read)
+        return min(self._held_offsets, default=read)
 
     def __len__(self) -> int:
         return len(self._by_id)
-
-
-log = logging.getLogger("headwater.strategies")
-
-_ENDED = 1000
-_TAKEN_OVER_S = 10.0
-_FORGET_S = 3600.0
-_KEPT_MS = 31 * 86_400_000
-# These are handled even while a person works on an earlier failure of the component.
-_NEVER_HELD = (FailureType.NODE_FAILURE, FailureType.NETWORK_PARTITION)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,50 +149,71 @@ class RunFactory:
     escalator: Escalator
     patience: RetryPolicy
 
-    def run(self, result: RecoveryResult, *, resumed: bool) -> RecoveryRun:
-        """A recovery with the strategy that its record names, or with the one for its type."""
-        named = [s for s in self.strategies if s.name == result.strategy]
+    def create(self, result: RecoveryResult, *, resumed: bool) -> RecoveryRun:
+        """A recovery for this record, which has yet to be started."""
+        journal = RecoveryJournal(self.shared.sender, result, node_id=self.shared.config.node_id)
+        strategy = self._strategy_for(result)
         return RecoveryRun(
-            self.shared,
-            RecoveryJournal(self.shared.sender, result, node_id=self.shared.config.node_id),
-            named[0] if named else choose(self.strategies, result.type),
-            self.escalator,
-            self.patience,
-            resumed=resumed,
+            self.shared, journal, strategy, self.escalator, self.patience, resumed=resumed
         )
+
+    def _strategy_for(self, result: RecoveryResult) -> Strategy | None:
+        """The strategy that a record names, or else the one for its type of failure."""
+        for strategy in self.strategies:
+            if strategy.name == result.strategy:
+                return strategy
+        return choose(self.strategies, result.type)
+
+
+def _early_id(failure: FailureEvent, offset: int) -> str:
+    """The id under which the offset of an early record is held. It is unique to the record, so that
+    its release leaves the failure's other offsets held.
+    """
+    return f"{failure.failure_id}@{offset}"
+
+
+def _is_resolved(escalation: Escalation | None) -> TypeGuard[Escalation]:
+    return escalation is not None and escalation.status is EscalationStatus.RESOLVED
 
 
 class RecoveryPartition:
-    """The failures of a partition that this instance owns. For its main thread."""
+    """The failures of a partition that this instance owns. For the service's main thread.
+
+    It starts nothing until the same partition of ``outcomes`` was read up to ``outcomes_end``.
+    Those records show which recoveries a previous owner has begun or ended.
+    """
 
     def __init__(
-        self, number: int, making: RunFactory, admission: RecoveryAdmission, needed: int
+        self, number: int, factory: RunFactory, admission: RecoveryAdmission, outcomes_end: int
     ) -> None:
         self.number = number
         self.read = -1
+        """The next offset to read, which the service sets; -1 before the first record."""
         self.runs: dict[str, RecoveryRun] = {}
-        self._making = making
-        self._fleet = making.shared.fleet
+        """By failure id. A run whose thread has ended stays until the next :meth:`tend`."""
+        self._factory = factory
+        self._fleet = factory.shared.fleet
         self._admission = admission
-        # Start nothing before the outcomes were read up to this offset.
-        self._needed = needed
+        self._outcomes_end = outcomes_end
         self._ready = False
+        """Whether the outcomes were read up to ``_outcomes_end``."""
         self._early: list[tuple[FailureEvent, int]] = []
-        self._queues = FailureQueue()
-        # Results of this instance, which may not have been read from the topic yet.
+        """The records that arrived before it was ready, with their offsets."""
+        self._queue = FailureQueue()
         self._ended: dict[str, RecoveryResult] = {}
-        self._repeat_s = suspended_clock() + _TAKEN_OVER_S
-        self._forget_s = suspended_clock()
+        """The latest results of this instance, which may not have been read from the topic yet."""
+        self._repeat_due_s = suspended_clock() + _FIRST_REPEAT_S
+        self._delete_due_s = suspended_clock()
 
     @property
     def next_offset(self) -> int:
         """The offset from which another instance must read; -1 if nothing was read."""
-        return self._queues.next_offset(self.read)
+        return self._queue.next_offset(self.read)
 
     @property
     def waiting(self) -> int:
         """The number of failures that wait."""
-        return len(self._queues) + len(self._early)
+        return len(self._queue) + len(self._early)
 
     @property
     def is_idle(self) -> bool:
@@ -191,117 +224,127 @@ class RecoveryPartition:
         """Handle a record of the detectors."""
         if not self._ready:
             self._early.append((failure, offset))
-            self._queues.hold(offset, f"{failure.failure_id}@{offset}")
+            self._queue.hold(offset, _early_id(failure, offset))
             return
-        run, queued = self.runs.get(failure.failure_id), self._queues.find(failure.failure_id)
+        run = self.runs.get(failure.failure_id)
+        queued = self._queue.find(failure.failure_id)
         if run is not None and not run.ended:
             if failure.resolved:
                 run.context.clear()
-                self._queues.hold(offset, failure.failure_id)
+                self._queue.hold(offset, failure.failure_id)
             else:
                 run.update_failure(failure)
         elif queued is not None:
-            queued.cleared = queued.cleared or failure.resolved
-            self._queues.hold(offset, failure.failure_id)
+            if failure.resolved:
+                queued.cleared = True
+            self._queue.hold(offset, failure.failure_id)
         else:
-            self._take_new(failure, offset)
+            self._take_inactive(failure, offset)
 
     def tend(self, running: Sequence[Severity]) -> None:
-        """Start the recoveries that may start now, while those of the severities ``running`` are in
-        progress, and remove those that have ended.
+        """Remove the recoveries that have ended, and start those that may start now. ``running``
+        has the severity of each recovery that is in progress on this instance.
         """
         if not self._ready:
-            if self._fleet.outcomes_read(self.number) < self._needed:
+            if self._fleet.outcomes_read(self.number) < self._outcomes_end:
                 return
-            self._begin()
+            self._become_ready()
+        self._remove_ended_runs()
+        self._start_admitted(running)
+        if suspended_clock() >= self._repeat_due_s:
+            self._repeat_notifications()
+        if suspended_clock() >= self._delete_due_s:
+            self._delete_old_records()
+
+    def _remove_ended_runs(self) -> None:
         for failure_id, run in list(self.runs.items()):
-            if run.ended:
-                del self.runs[failure_id]
-                self._ended[failure_id] = run.journal.result
-                if len(self._ended) > _ENDED:
-                    del self._ended[next(iter(self._ended))]
-                self._queues.release(failure_id)
-                self._settle_escalated(run)
-        self._admit(running)
-        if suspended_clock() >= self._repeat_s:
-            self._repeat()
-        if suspended_clock() >= self._forget_s:
-            self._forget()
+            if not run.ended:
+                continue
+            del self.runs[failure_id]
+            self._ended[failure_id] = run.journal.result
+            if len(self._ended) > _KEPT_RESULTS:
+                oldest = next(iter(self._ended))
+                del self._ended[oldest]
+            self._queue.release(failure_id)
+            self._follow_up_escalated(run)
 
     def on_escalation(self, escalation: Escalation) -> None:
-        """Handle a change of an escalation. Other people are notified of what a person changed."""
-        if not self._has(escalation):
+        """Handle a change of an escalation. If a person made it, the others are notified."""
+        if not self._owns(escalation):
             return
         if escalation.by.startswith("user:"):
-            self._making.escalator.notify_later(escalation)
-        self._resume(escalation)
+            self._factory.escalator.notify_later(escalation)
+        self._resume_if_resolved(escalation)
 
-    def _forget(self) -> None:
-        """Delete the records of recoveries that ended long ago."""
-        self._forget_s = suspended_clock() + _FORGET_S
-        ahead_ms = max(broker_clock(self._making.shared.config).skew.proven_ms, 0)
-        before, sender = wall_ms() - ahead_ms - _KEPT_MS, self._making.shared.sender
+    def _delete_old_records(self) -> None:
+        """Write tombstones for the recoveries and the conditions that ended long ago."""
+        self._delete_due_s = suspended_clock() + _DELETE_EVERY_S
+        sender = self._factory.shared.sender
+        # A clock that is ahead of the brokers' must not delete anything early.
+        ahead_ms = max(broker_clock(self._factory.shared.config).skew.proven_ms, 0)
+        cutoff_ms = wall_ms() - ahead_ms - _RETENTION_MS
         for result in self._fleet.outcomes(self.number):
             escalation = self._fleet.escalation(result.failure_id)
-            if result.status in UNDER_WAY or not 0 < result.finished_at < before:
+            if result.status in UNDER_WAY or not 0 < result.finished_at < cutoff_ms:
                 continue
             if escalation is not None and escalation.status is EscalationStatus.OPEN:
                 continue
             sender.send("outcomes", result.failure_id, None, by=result.component)
-            if escalation is not None and escalation.status is EscalationStatus.RESOLVED:
+            if _is_resolved(escalation):
                 sender.send("escalations", result.failure_id, None)
-        for each in filter(self._has, self._fleet.escalations()):
-            over = each.status is EscalationStatus.RESOLVED and each.updated_at < before
-            if over and condition_name(each):
-                sender.send("escalations", each.failure_id, None)
+        # The escalation of a condition has no recovery with which it would be deleted.
+        for escalation in filter(self._owns, self._fleet.escalations()):
+            is_old = _is_resolved(escalation) and escalation.updated_at < cutoff_ms
+            if is_old and condition_name(escalation):
+                sender.send("escalations", escalation.failure_id, None)
 
-    def _has(self, escalation: Escalation) -> bool:
+    def _owns(self, escalation: Escalation) -> bool:
         return partition_for("recovery", escalation.component) == self.number
 
-    def _repeat(self) -> None:
+    def _repeat_notifications(self) -> None:
         """Repeat the notifications that were not delivered, or whose alerts would expire."""
-        self._repeat_s = suspended_clock() + REPEAT_S
-        for escalation in filter(self._has, self._fleet.escalations()):
-            self._making.escalator.notify_later(escalation, again=True)
+        self._repeat_due_s = suspended_clock() + REPEAT_S
+        for escalation in filter(self._owns, self._fleet.escalations()):
+            self._factory.escalator.notify_later(escalation, again=True)
 
-    def _settle_escalated(self, run: RecoveryRun) -> None:
-        """Handle what came while the recovery was ending: a person has resolved the escalation, or
-        the failure has cleared.
+    def _follow_up_escalated(self, run: RecoveryRun) -> None:
+        """Handle what happened while an escalated recovery was ending: a person has resolved the
+        escalation, or the failure has cleared.
         """
         result = run.journal.result
         if result.status is not RecoveryStatus.ESCALATED:
             return
         escalation = self._fleet.escalation(result.failure_id)
-        if escalation is not None and escalation.status is EscalationStatus.RESOLVED:
-            self._resume(escalation, result)
+        if _is_resolved(escalation):
+            self._resume_if_resolved(escalation, result)
         elif run.cleared_late:
             self._clear_escalated(result)
 
-    def _resume(self, escalation: Escalation, result: RecoveryResult | None = None) -> None:
-        """Start the recovery of an escalated failure again, after a person has resolved it."""
+    def _resume_if_resolved(
+        self, escalation: Escalation, result: RecoveryResult | None = None
+    ) -> None:
+        """Start the recovery of an escalated failure again, if a person has resolved it."""
         result = result or self._fleet.outcome(escalation.failure_id)
-        if (
-            self._ready
-            and result is not None
-            and result.status is RecoveryStatus.ESCALATED
-            and escalation.status is EscalationStatus.RESOLVED
-            and result.failure_id not in self.runs
-        ):
-            run = self._making.run(result, resumed=True)
-            run.begin_anew()
-            self._start(run)
+        if not self._ready or not _is_resolved(escalation):
+            return
+        if result is None or result.status is not RecoveryStatus.ESCALATED:
+            return
+        if result.failure_id in self.runs:
+            return  # `_follow_up_escalated` checks again once the run has ended
+        run = self._factory.create(result, resumed=True)
+        run.begin_anew()
+        self._start(run)
 
-    def await_outcomes(self, needed: int) -> None:
+    def await_outcomes(self, outcomes_end: int) -> None:
         """Start nothing until the outcomes were read up to this offset."""
-        self._needed = needed
+        self._outcomes_end = outcomes_end
         self._ready = False
 
     def knows(self, result: RecoveryResult) -> bool:
-        """Whether another instance's record of one of these recoveries is older than what is known
-        here.
+        """Whether this instance knows more of a recovery than ``result``, which another instance
+        has written: the recovery runs here, or it has ended here and ``result`` says that it runs.
         """
-        ended = self._ended.get(result.failure_id)
-        if ended is not None:
+        if result.failure_id in self._ended:
             return result.status is RecoveryStatus.RUNNING
         return result.failure_id in self.runs
 
@@ -316,7 +359,7 @@ class RecoveryPartition:
         )
         ended = self._ended.get(result.failure_id)
         if ended is not None:
-            sender = self._making.shared.sender
+            sender = self._factory.shared.sender
             sender.send("outcomes", ended.failure_id, ended, by=ended.component)
         elif result.failure_id in self.runs:
             self.runs[result.failure_id].journal.write()
@@ -329,48 +372,54 @@ class RecoveryPartition:
         for run in self.runs.values():
             run.join(max(0.0, deadline - time.monotonic()))
 
-    def _begin(self) -> None:
+    def _become_ready(self) -> None:
+        """Continue the recoveries that the outcomes show as unfinished, and then handle the records
+        that arrived early.
+        """
         self._ready = True
         for result in self._fleet.outcomes(self.number):
             if result.failure_id in self.runs:
                 continue
             if result.status is RecoveryStatus.RUNNING:
                 if result.failure_id in self._ended:
-                    continue
+                    continue  # it has ended here, so this record is outdated
                 log.info("recovery %s resumes on this instance", result.failure_id)
-                self._start(self._making.run(result, resumed=True))
+                self._start(self._factory.create(result, resumed=True))
             elif result.status is RecoveryStatus.ESCALATED:
                 escalation = self._fleet.escalation(result.failure_id)
                 if escalation is not None:
-                    self._resume(escalation)
+                    self._resume_if_resolved(escalation)
         early, self._early = self._early, []
         for failure, offset in early:
-            self._queues.release(f"{failure.failure_id}@{offset}")
+            self._queue.release(_early_id(failure, offset))
             self.take(failure, offset)
 
-    def _take_new(self, failure: FailureEvent, offset: int) -> None:
-        run = self.runs.get(failure.failure_id)
-        known = (
-            run.journal.result  # it has just ended
-            if run is not None
-            else self._ended.get(failure.failure_id) or self._fleet.outcome(failure.failure_id)
-        )
-        if known is None:
+    def _take_inactive(self, failure: FailureEvent, offset: int) -> None:
+        """Handle a record of a failure whose recovery neither runs nor waits."""
+        result = self._last_result(failure.failure_id)
+        if result is None:
             if not failure.resolved:
-                self._queues.add(failure, offset)
+                self._queue.add(failure, offset)
                 self._supersede(failure)
-        elif failure.resolved and known.status is RecoveryStatus.ESCALATED:
-            self._queues.hold(offset, failure.failure_id)
-            self._clear_escalated(known)
-        elif (
-            known.status is RecoveryStatus.SUCCEEDED
-            and not failure.resolved
-            and is_worse(failure.severity, known.severity)  # it has come back
-        ):
-            self._queues.add(failure, offset)
+        elif failure.resolved:
+            if result.status is RecoveryStatus.ESCALATED:
+                self._queue.hold(offset, failure.failure_id)
+                self._clear_escalated(result)
+        else:
+            # A more severe record means that the failure has come back. Any other is a duplicate.
+            has_come_back = is_worse(failure.severity, than=result.severity)
+            if has_come_back and result.status is RecoveryStatus.SUCCEEDED:
+                self._queue.add(failure, offset)
+
+    def _last_result(self, failure_id: str) -> RecoveryResult | None:
+        """The newest known record of a recovery that is not running here."""
+        run = self.runs.get(failure_id)
+        if run is not None:  # it has just ended
+            return run.journal.result
+        return self._ended.get(failure_id) or self._fleet.outcome(failure_id)
 
     def _supersede(self, failure: FailureEvent) -> None:
-        """End the other recoveries for a node that has failed."""
+        """If a node has failed, end the recoveries of its other types of failure."""
         if failure.type is not FailureType.NODE_FAILURE:
             return
         for run in self.runs.values():
@@ -378,43 +427,43 @@ class RecoveryPartition:
             if other.component == failure.component and other.type is not failure.type:
                 run.context.supersede(failure.failure_id)
 
-    def _clear_escalated(self, known: RecoveryResult) -> None:
-        run = self._making.run(known, resumed=True)
+    def _clear_escalated(self, result: RecoveryResult) -> None:
+        """Run an escalated recovery to its end, because its failure has cleared."""
+        run = self._factory.create(result, resumed=True)
         run.end_cleared()
         self._start(run)
 
-    def _admit(self, running: Sequence[Severity]) -> None:
+    def _start_admitted(self, running: Sequence[Severity]) -> None:
         busy = {run.component for run in self.runs.values()}
-        heads = dict(self._queues.heads(busy, self._held, self._making.strategies))
+        heads = dict(self._queue.heads(busy, self._is_blocked, self._factory.strategies))
         if heads:
-            for waiting in self._admission.admit(heads, running, suspended_clock()):
-                self._start_new(heads[waiting])
+            for request in self._admission.admit(heads, running, suspended_clock()):
+                self._start_new(heads[request])
 
-    def _held(self, failure: FailureEvent) -> bool:
-        """Whether automation waits, because a person handles the same failure of the component."""
-        if failure.type in _NEVER_HELD:
+    def _is_blocked(self, failure: FailureEvent) -> bool:
+        """Whether a failure must wait, because an earlier one of the same type and component is
+        escalated, and a person has yet to resolve it.
+        """
+        if failure.type in _NEVER_BLOCKED:
             return False
         if agent_with_effects(failure.component) is not None:
             return False  # the open alert names other effects, and lasts while the agent is stopped
         for result in self._fleet.outcomes(self.number):
-            if (
-                result.component == failure.component
-                and result.type is failure.type
-                and result.status is RecoveryStatus.ESCALATED
-            ):
+            is_same_problem = result.component == failure.component and result.type is failure.type
+            if is_same_problem and result.status is RecoveryStatus.ESCALATED:
                 escalation = self._fleet.escalation(result.failure_id)
                 if escalation is not None and escalation.status is not EscalationStatus.RESOLVED:
                     return True
         return False
 
     def _start_new(self, queued: QueuedFailure) -> None:
-        self._queues.take(queued)
+        self._queue.take(queued)
         now = wall_ms()
         result = first_result(queued.failure, now)
         if queued.cleared:
-            over = RecoveryStep(name=CLEARED, state=StepState.DONE, began_at=now, ended_at=now)
-            result = msgspec.structs.replace(result, steps=[*result.steps, over])
-        self._start(self._making.run(result, resumed=False))
+            cleared = RecoveryStep(name=CLEARED, state=StepState.DONE, began_at=now, ended_at=now)
+            result = msgspec.structs.replace(result, steps=[*result.steps, cleared])
+        self._start(self._factory.create(result, resumed=False))
 
     def _start(self, run: RecoveryRun) -> None:
         self.runs[run.failure_id] = run

@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from headwater.concurrency.clock import back_off, back_offs
 from headwater.diagnostics.crash_points import crash_point
@@ -15,7 +16,7 @@ from headwater.diagnostics.text import error_text
 from headwater.diagnostics.tracing import span
 from headwater.errors import HeadwaterError, RetryableError
 from headwater.fleet.components import NotAnAgent
-from headwater.fleet.records import FailureEvent, RecoveryStatus, Severity, StepState
+from headwater.fleet.records import FailureEvent, RecoveryStatus, RecoveryStep, Severity, StepState
 
 from ..alerts.escalation import Escalator
 from ..context import HandedOver, RecoveryContext, ServiceContext, Superseded
@@ -25,7 +26,10 @@ from .journal import MUST_FINISH, TO_ACKNOWLEDGE, RecoveryJournal, Unrecorded, f
 log = logging.getLogger("headwater.strategies")
 
 _ANEW = "anew"
-_AGAIN_S = 0.5
+"""The name of the steps that mark where the count of attempts begins again."""
+# The pauses before a recovery continues after an error of Headwater outside of its strategy.
+_FIRST_PAUSE_S = 0.5
+_LONGEST_PAUSE_S = 10.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,7 +54,7 @@ class RecoveryRun:
         journal: RecoveryJournal,
         strategy: Strategy | None,
         escalator: Escalator,
-        patience: RetryPolicy,
+        retries: RetryPolicy,
         *,
         resumed: bool,
     ) -> None:
@@ -58,11 +62,13 @@ class RecoveryRun:
         self.journal = journal
         self._strategy = strategy
         self._escalator = escalator
-        self._patience = patience
+        self._retries = retries
         self._resumed = resumed
+        """Whether the recovery continues from its record, and does not begin."""
         self.cleared_late = False
         """Whether the failure cleared while the recovery was being escalated."""
         self.context = self._new_context()
+        """The context of the present attempt. Each attempt has a new one."""
         self._thread = threading.Thread(
             target=self._run, name=f"recovery-{journal.result.failure_id[:8]}", daemon=True
         )
@@ -102,14 +108,15 @@ class RecoveryRun:
 
     def update_failure(self, failure: FailureEvent) -> None:
         """Handle a further record of the failure: escalate at once if it has become critical."""
-        if failure.severity is Severity.CRITICAL is not self.journal.result.severity:
+        was_critical = self.journal.result.severity is Severity.CRITICAL
+        if failure.severity is Severity.CRITICAL and not was_critical:
             self.journal.update(severity=failure.severity)
             self.journal.audit("failure.grew", failure.description)
             threading.Thread(target=self._escalate_critical, daemon=True).start()
 
     def end_cleared(self) -> None:
-        """End, or finish with new attempts if that is necessary: the failure cleared while it was
-        escalated.
+        """Prepare the end of an escalated recovery whose failure has cleared. A strategy that must
+        finish gets new attempts first.
         """
         if self._must_finish:
             self.begin_anew()
@@ -133,19 +140,18 @@ class RecoveryRun:
 
     def _first_attempt(self) -> int:
         """The first attempt since the recovery last began anew."""
-        steps = self.journal.result.steps
-        attempts = [s.detail["first_attempt"] for s in steps if s.name.startswith(f"{_ANEW}.")]
-        return max(attempts, default=1)
+        restarts = [step for step in self.journal.result.steps if step.name.startswith(f"{_ANEW}.")]
+        return max((step.detail["first_attempt"] for step in restarts), default=1)
 
     def _escalate(self, message: str) -> None:
         self._escalator.open(self.journal, message, wait=False)
 
     def _run(self) -> None:
-        pauses = back_offs(_AGAIN_S, 10.0)
+        pauses = back_offs(_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
         while True:
             try:
                 if self._resumed:
-                    with suppress(Superseded):  # which is handled as its end
+                    with suppress(Superseded):  # `_recover` records that as the recovery's end
                         self.context.check()
                 self._recover()
                 return
@@ -153,12 +159,9 @@ class RecoveryRun:
                 log.info("recovery %s was taken over by another instance", self.failure_id)
                 return
             except HeadwaterError as error:
-                # It continues from its record.
-                serious = not isinstance(error, RetryableError)
-                log.log(
-                    logging.ERROR if serious else logging.WARNING,
-                    "recovery %s is delayed: %s", self.failure_id, error,
-                )  # fmt: skip
+                # After a pause, the recovery continues from its record.
+                level = logging.WARNING if isinstance(error, RetryableError) else logging.ERROR
+                log.log(level, "recovery %s is delayed: %s", self.failure_id, error)
                 time.sleep(next(pauses))
                 self._resumed = True
             except Exception as error:
@@ -178,7 +181,8 @@ class RecoveryRun:
             log.error("recovery %s: escalation failed: %s", self.failure_id, why)
 
     def _recover(self) -> None:
-        journal, result = self.journal, self.journal.result
+        journal = self.journal
+        result = journal.result
         name = "" if self._strategy is None else self._strategy.name
         journal.update(strategy=name)
         if self._resumed:
@@ -193,20 +197,33 @@ class RecoveryRun:
             )
         crash_point("strategy.begun")
         try:
-            if self.context.cleared and not (self._must_finish or self._unfinished_attempt()):
+            if self._can_skip():
                 self._finish(RecoveryStatus.SKIPPED, "the failure has cleared")
             else:
                 self._run_attempts()
-        except Superseded as covered:
-            self._finish(RecoveryStatus.SKIPPED, f"superseded by failure {covered}")
+        except Superseded as covering_failure:
+            self._finish(RecoveryStatus.SKIPPED, f"superseded by failure {covering_failure}")
 
-    def _unfinished_attempt(self) -> bool:
-        """Whether an attempt has no result yet: it may have to undo something."""
-        steps = self.journal.result.steps
-        begun = {s.name.partition(".")[0] for s in steps if s.name[0].isdigit()}
-        return bool(begun - {s.name.partition(".")[0] for s in steps if s.name.endswith(".result")})
+    def _can_skip(self) -> bool:
+        """Whether the failure has cleared, and the strategy has nothing to finish or to undo."""
+        if not self.context.cleared or self._must_finish:
+            return False
+        return not self._has_unfinished_attempt()
+
+    def _has_unfinished_attempt(self) -> bool:
+        """Whether an attempt has recorded steps, but no result yet."""
+        begun = set()
+        finished = set()
+        for step in self.journal.result.steps:
+            attempt, _, _ = step.name.partition(".")
+            if step.name[0].isdigit():
+                begun.add(attempt)
+            if step.name.endswith(".result"):
+                finished.add(attempt)
+        return bool(begun - finished)
 
     def _run_attempts(self) -> None:
+        """Make attempts until one succeeds, the failure clears, or it has to be escalated."""
         if self.journal.result.severity is Severity.CRITICAL and self._strategy is not None:
             self._escalate_critical()
         while True:
@@ -215,84 +232,105 @@ class RecoveryRun:
                 self._finish(RecoveryStatus.SUCCEEDED, result.message)
                 return
             attempt = self.journal.result.attempt
-            made = attempt - self._first_attempt() + 1
-            if self.context.cleared and result.again and not (self._must_finish or result.healing):
+            attempts_made = attempt - self._first_attempt() + 1
+            if self._is_retry_needless(result):
                 self._finish(
                     RecoveryStatus.SKIPPED, f"the failure has cleared; last error: {result.error}"
                 )
                 return
-            if not result.again or made >= self._patience.attempts:
+            if not result.again or attempts_made >= self._retries.attempts:
                 self._end_escalated(result)
                 return
-            wait_s = self._patience.wait_s(made) if result.after_s is None else result.after_s
-            if self.context.cleared and self._must_finish:  # `sleep` would return at once
-                self.context.wait_for(lambda: False, wait_s)
-            else:
-                self.context.sleep(wait_s)
-            self.journal.update(attempt=attempt + 1)
-            cleared = self.context.cleared
-            over = self.context
-            self.context = self._new_context()
-            if cleared and not self.context.cleared:
-                self.context.clear()
-            over.check()
+            self._wait_before_retry(result, attempts_made)
+            self._begin_attempt(attempt + 1)
+
+    def _is_retry_needless(self, result: StrategyResult) -> bool:
+        """Whether a failed attempt would be repeated, but the failure has cleared meanwhile."""
+        if not self.context.cleared or not result.again:
+            return False
+        return not (self._must_finish or result.healing)
+
+    def _wait_before_retry(self, result: StrategyResult, attempts_made: int) -> None:
+        wait_s = self._retries.wait_s(attempts_made) if result.after_s is None else result.after_s
+        if self.context.cleared and self._must_finish:  # `sleep` would return at once
+            self.context.wait_for(lambda: False, wait_s)
+        else:
+            self.context.sleep(wait_s)
+
+    def _begin_attempt(self, attempt: int) -> None:
+        """Replace the context. The main thread may have signalled the previous one: that the
+        failure has cleared, or that the recovery is handed over or superseded.
+        """
+        self.journal.update(attempt=attempt)
+        was_cleared = self.context.cleared
+        previous = self.context
+        self.context = self._new_context()
+        if was_cleared and not self.context.cleared:
+            self.context.clear()
+        previous.check()
 
     def _escalate_critical(self) -> None:
+        """Notify people of a critical failure at once, unless it has an escalation already."""
         if self._shared.fleet.escalation(self.failure_id) is not None:
             return
         description = failure_of(self.journal.result).description
         try:
             self._escalate(f"critical, automatic recovery in progress: {description}")
         except HeadwaterError as error:
-            # The recovery continues without it.
+            # The recovery continues without the escalation.
             log.error("recovery %s: escalation failed: %s", self.failure_id, error)
 
     def _attempt(self) -> StrategyResult:
         """Make one attempt, or return its recorded result."""
-        journal = self.journal
-        name = f"{journal.result.attempt}.result"
-        known = journal.step(name)
-        if known is not None:
-            recorded = known.detail
-            return StrategyResult(
-                success=known.state is StepState.DONE and recorded["success"],
-                message=recorded["message"],
-                error=recorded["error"],
-                items=tuple(journal.result.items),
-                again=recorded["again"],
-                healing=recorded.get("healing", False),
-            )
+        step_name = f"{self.journal.result.attempt}.result"
+        recorded = self.journal.step(step_name)
+        if recorded is not None:
+            return self._recorded_result(recorded)
         began_s = time.monotonic()
-        result = self._guarded()
+        result = self._call_strategy()
         result = dataclasses.replace(result, seconds=time.monotonic() - began_s)
+        self._record_result(step_name, result)
+        return result
+
+    def _recorded_result(self, step: RecoveryStep) -> StrategyResult:
+        detail = step.detail
+        return StrategyResult(
+            success=step.state is StepState.DONE and detail["success"],
+            message=detail["message"],
+            error=detail["error"],
+            items=tuple(self.journal.result.items),
+            again=detail["again"],
+            healing=detail.get("healing", False),
+        )
+
+    def _record_result(self, step_name: str, result: StrategyResult) -> None:
+        journal = self.journal
+        seconds = round(result.seconds, 4)
         journal.update(
-            metrics={
-                **journal.result.metrics,
-                **result.metrics,
-                "attempt_seconds": round(result.seconds, 4),
-            }
+            metrics={**journal.result.metrics, **result.metrics, "attempt_seconds": seconds}
         )
         if result.items:
             journal.update(items=list(result.items))
-        journal.note(
-            name,
-            {
-                "success": result.success,
-                "message": result.message,
-                "error": result.error,
-                "again": result.again,
-                **({"healing": True} if result.healing else {}),
-                "seconds": round(result.seconds, 4),
-            },
-        )
+        detail: dict[str, Any] = {
+            "success": result.success,
+            "message": result.message,
+            "error": result.error,
+            "again": result.again,
+        }
+        if result.healing:
+            detail["healing"] = True
+        detail["seconds"] = seconds
+        journal.note(step_name, detail)
         if not result.success:
             journal.audit("attempt.failed", result.message, {"error": result.error})
-        return result
 
-    def _guarded(self) -> StrategyResult:
+    def _call_strategy(self) -> StrategyResult:
+        """Call the strategy once. An exception counts as a failed attempt, unless it interrupts the
+        whole recovery.
+        """
         if self._strategy is None:
-            what = self.journal.result.type
-            return StrategyResult(success=False, message=f"no strategy handles {what}", again=False)
+            message = f"no strategy handles {self.journal.result.type}"
+            return StrategyResult(success=False, message=message, again=False)
         try:
             with span("strategy", strategy=self._strategy.name, failure_id=self.failure_id):
                 return self._strategy.recover(self.context.failure, self.context)
@@ -318,24 +356,28 @@ class RecoveryRun:
 
     def _end_escalated(self, result: StrategyResult) -> None:
         self.context.check()
-        cleared = self.context.cleared
-        self._escalator.open(
-            self.journal, f"{result.message}: {result.error}" if result.error else result.message
-        )
+        was_cleared = self.context.cleared
+        message = f"{result.message}: {result.error}" if result.error else result.message
+        self._escalator.open(self.journal, message)
         self._finish(RecoveryStatus.ESCALATED, result.message, result.error)
-        self.cleared_late = self.context.cleared and not cleared
+        self.cleared_late = self.context.cleared and not was_cleared
 
     def _finish(self, status: RecoveryStatus, message: str, error: str = "") -> None:
+        """Record the end of the recovery."""
         if status is not RecoveryStatus.ESCALATED:
-            notice = self.journal.step(TO_ACKNOWLEDGE)
-            if notice is not None and notice.detail.get("message") != "":
-                self._escalator.open(self.journal, notice.detail.get("message", message), anew=True)
-            else:
-                self._escalator.close(self.journal, message)
-        started = self.journal.result.started_at
-        detected = failure_of(self.journal.result).detected_at
-        self.journal.update(
-            metrics={**self.journal.result.metrics, "received_ms": float(started - detected)}
-        )
+            self._close_escalation(message)
+        started_at = self.journal.result.started_at
+        detected_at = failure_of(self.journal.result).detected_at
+        received_ms = float(started_at - detected_at)
+        self.journal.update(metrics={**self.journal.result.metrics, "received_ms": received_ms})
         crash_point("strategy.before_finish")
         self.journal.finish(status, message, error)
+
+    def _close_escalation(self, message: str) -> None:
+        """Close the recovery's escalation, or open it anew if a person must acknowledge it."""
+        notice = self.journal.step(TO_ACKNOWLEDGE)
+        # An empty message withdraws the request for an acknowledgement.
+        if notice is None or notice.detail.get("message") == "":
+            self._escalator.close(self.journal, message)
+        else:
+            self._escalator.open(self.journal, notice.detail.get("message", message), anew=True)
