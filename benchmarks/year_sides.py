@@ -148,10 +148,10 @@ def audit_sweep(params: dict[str, Any]) -> dict[str, Any]:
     def counting(verifier: Any) -> None:
         began_s, wall_s = time.thread_time(), time.monotonic()
         sweep(verifier)
-        if (portion := audit._cursors.portion).end and portion.number not in done:
+        if (portion := audit._cursors.portion).end and portion.partition not in done:
             swept.update(agents=len(portion.ids), us=round((time.thread_time() - began_s) * 1e6))
             swept.update(wall_us=round((time.monotonic() - wall_s) * 1e6))
-            done.update([portion.number] * audit._cursors.sweeps[portion.number].is_over)
+            done.update([portion.partition] * audit._cursors.sweeps[portion.partition].is_over)
 
     vars(audit)["_sweep"] = counting
     (thread := threading.Thread(target=detector.run, args=[stop])).start()

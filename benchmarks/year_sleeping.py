@@ -29,11 +29,11 @@ from benchmarks.year_installation import (
     installation,
     is_ready,
 )
-from consumers.detectors.audit.auditor import FIRST
+from consumers.detectors.audit.auditor import AUDIT_AFTER
 from headwater.log.snapshots.index_lists import LifeStage
 
 WAKES = 40
-_SETTLE_S = FIRST.total_seconds() + 5
+_SETTLE_S = AUDIT_AFTER.total_seconds() + 5
 _PAUSE_S = 0.25
 """The compactor's interval: sends are spread over it."""
 _COMMANDS = {

@@ -118,7 +118,7 @@ def test_the_sweep_replays_unchanged_agents_only_after_a_loss(stage, monkeypatch
     routes = {"a": Route(agent_id="a", kind="K", node_id="n")}
     copies = Mock(**{"verify_next.return_value": ()})
     monkeypatch.setattr(auditor, "verify", verify := Mock(wraps=auditor.verify))
-    monkeypatch.setattr(auditor, "LOOK_S", 0)
+    monkeypatch.setattr(auditor, "OFFSET_CHECK_S", 0)
     with closing(auditor.StateAuditor(stage.config, 2, routes.get)) as audit:
         audit.scope = AuditScope(partitions=frozenset({0, 1}))
         for _ in range(6):
@@ -176,7 +176,7 @@ def audit(stage):
         for _ in range(2):
             made._sweep(made.copies)
         made.copies.reset_mock()
-        made._verified.clear()
+        made._counts.clear()
         yield made
 
 
@@ -184,8 +184,8 @@ def test_the_audit_reads_no_small_partition_alone(stage, audit, monkeypatch):
     change_all(stage)
     reads = single_reads(monkeypatch)
     for turns in 1, 2:
-        audit._take_turn(audit.copies)
-        assert (audit._verified["agents"], audit.copies.verify_next.call_count) == (6, turns)
+        audit._audit_changed_throttled(audit.copies)
+        assert (audit._counts["agents"], audit.copies.verify_next.call_count) == (6, turns)
     audit._sweep(audit.copies)
     assert (reads, audit._suspects, audit.copies.verify_next.call_count) == ([], {}, 3)
 
@@ -209,8 +209,8 @@ def test_shared_rounds_find_damage_and_leave_much_work_to_its_turn(stage, audit,
 def test_partitions_are_audited_alone_if_their_shared_requests_fail(audit, monkeypatch):
     monkeypatch.setattr(auditor, "fetch_changes", Mock(side_effect=Unavailable("no leader")))
     for _ in range(2):
-        audit._take_turn(audit.copies)
-    assert audit._verified["agents"] == 6
+        audit._audit_changed_throttled(audit.copies)
+    assert audit._counts["agents"] == 6
 
 
 def test_the_sweep_returns_to_a_partition_whose_changes_are_unreadable(audit, monkeypatch):
@@ -219,7 +219,7 @@ def test_the_sweep_returns_to_a_partition_whose_changes_are_unreadable(audit, mo
     for task in audit._audit_changed, audit._sweep:
         with pytest.raises(CorruptData):
             task(audit.copies)
-    assert [each.component for each in audit._found.values()] == ["events:0"]
+    assert [each.component for each in audit._findings.values()] == ["events:0"]
 
 
 @pytest.mark.parametrize("lookup_cost", [0, 1000])

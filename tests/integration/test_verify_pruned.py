@@ -195,12 +195,15 @@ def test_a_log_that_ends_early_is_damage_only_if_that_lasts(stage, monkeypatch):
     producer.flush(30)
     audit = auditor.StateAuditor(stage.config, 1, lambda _: None)
     with closing(audit._recovery):
-        for check in (partial(audit._wrong, 0, ["idle"], {}), partial(audit._judge, "idle")):
+        for check in (
+            partial(audit._failing_agents, 0, ["idle"], {}),
+            partial(audit._recheck_snapshots, "idle"),
+        ):
             with pytest.raises(LogEndsEarlier):
                 check()
-        monkeypatch.setattr(auditor, "_SHORT_S", 0)
-        assert audit._wrong(0, ["idle"], {}) == ["idle"]
-        audit._judge("idle")
+        monkeypatch.setattr(auditor, "_SHORT_LOG_S", 0)
+        assert audit._failing_agents(0, ["idle"], {}) == ["idle"]
+        audit._recheck_snapshots("idle")
     assert len(audit.findings(FailureType.STATE_CORRUPTION)) == 1
 
 
@@ -212,10 +215,10 @@ def test_damage_between_two_reads_of_the_audit_is_corruption(stage, monkeypatch)
     monkeypatch.setattr(auditor, "verify", spoil_and_verify)
     audit = auditor.StateAuditor(stage.config, 1, lambda _: None)
     with closing(audit._recovery):
-        audit._judge("idle")
+        audit._recheck_snapshots("idle")
         assert audit.findings(FailureType.DATA_INCONSISTENCY) == []
         (first,) = audit.findings(FailureType.STATE_CORRUPTION)
-        audit._judge("idle")
+        audit._recheck_snapshots("idle")
     (again,) = audit.findings(FailureType.STATE_CORRUPTION)
     assert "checksum" in first.description
     assert again.failure_id == first.failure_id
@@ -226,7 +229,7 @@ def test_the_audit_checks_states_and_transitions_in_one_replay(stage, monkeypatc
     audit, replayed = auditor.StateAuditor(stage.config, 1, lambda _: None), {}
     audit.transitions = Mock(kinds={""}, forbids=lambda kind, change: change.after == "busy")
     with closing(audit._recovery):
-        assert not audit._wrong(0, ["idle"], replayed)
+        assert not audit._failing_agents(0, ["idle"], replayed)
         assert (
             replayed["idle"].statuses
             == replay(audit._recovery, 0, {"idle": set()})["idle"].statuses

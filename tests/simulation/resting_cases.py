@@ -153,9 +153,9 @@ class RestingWorld(World):
             until(lambda: "recover" in allowed, 500)
             return call(*arguments)
 
-        guarded, step = RecoveryRun._guarded, RecoveryContext.step
+        guarded, step = RecoveryRun._call_strategy, RecoveryContext.step
         if self.moment == "reported":
-            RecoveryRun._guarded = lambda run: held(guarded, run)
+            RecoveryRun._call_strategy = lambda run: held(guarded, run)
         elif self.moment == "planned":
             RecoveryContext.step = lambda context, name, act, *detail: step(
                 context, name, partial(held, act) if name.startswith(planned) else act, *detail
