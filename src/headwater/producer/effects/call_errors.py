@@ -164,7 +164,7 @@ def _rebuilt(fields: dict[str, Any], base: type[Exception] | None = None) -> Exc
     args = fields["args"]
     if "group" in fields:
         args = [*args, [_rebuilt(member) for member in fields["group"]]]
-    # Only the nearest built-in class initialises the exception, so no code of the program runs.
+    # The nearest built-in class initialises the exception, so its own constructor does not run.
     builtin = next(parent for parent in cls.__mro__ if parent.__module__ == "builtins")
     error: Exception = builtin.__new__(cls, *args)
     builtin.__init__(error, *args)  # type: ignore[misc]

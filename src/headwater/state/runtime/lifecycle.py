@@ -312,8 +312,9 @@ def as_reason(reason: object) -> str:
 def set_cancelled(draft: RuntimeDraft, reason: str, *, cleans_up: bool) -> None:
     """Cancel an agent that has not finished. A repeated cancellation keeps the first reason.
 
-    Without ``cleans_up``, the agent ends at once. With it, the agent first runs its clean-up or
-    decides its unknown effects, if it has any. An ``on_failure`` that is running is left to finish.
+    Without ``cleans_up``, the agent ends at once, even during ``on_failure``. With it, the agent
+    first runs its clean-up or decides its unknown effects, if it has any, and a failing agent is
+    not cancelled: its ``on_failure`` is left to finish.
     """
     document = draft.document
     if outcome_of(document) is not None:
