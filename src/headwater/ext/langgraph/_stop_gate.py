@@ -168,7 +168,7 @@ class StopGate(BaseCallbackHandler, StopPoints):
 
     def _calls(self) -> set[object]:
         tools = {id_ for id_, is_running in self._tools.copy().items() if is_running()}
-        return tools | {k for k, b in self._blocks.copy().items() if b._turn.is_held_by(b._held)}
+        return tools | {k for k, b in self._blocks.copy().items() if b._mutex.is_held_by(b._held)}
 
     def _enclosing(self, *, of_middleware: bool) -> set[str]:
         found = ((key, self._blocks.get(key)) for _, key in _enclosing.get())
