@@ -129,8 +129,8 @@ class Detector(Protocol):
         ...
 
     def is_own(self, event: FailureEvent) -> bool:
-        """Whether this detector, in any instance or release, reported a failure of its type. Only
-        such a failure is passed to :meth:`cleared`.
+        """Whether ``event``, a failure of this detector's type, is one that the detector finds, in
+        any instance or release. Only such a failure is passed to :meth:`cleared`.
         """
         ...
 

@@ -65,7 +65,7 @@ class VersionPace:
     epoch: int
     version: int
     since_ms: int
-    """When the agent was first reported at ``version``, by the node's clock."""
+    """Since when the agent has been running at ``version``, by the node's clock."""
     seen_s: float
     """When the last change was read, by the detector's clock. A node's clock may jump, so a
     standstill must show on both clocks.

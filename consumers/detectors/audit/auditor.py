@@ -330,7 +330,7 @@ class StateAuditor:
             yield left_out
             has_fetched = bool(prefetch.spans)
         if has_fetched:
-            trim_heap()  # or the memory of these reads stays in the heaps of the client's threads
+            trim_heap()  # or glibc keeps the memory of these reads
 
     # -- the sweep
 

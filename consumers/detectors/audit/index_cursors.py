@@ -77,13 +77,9 @@ class IndexPortion:
 
     @property
     def ids(self) -> list[str]:
-        """The agents with an index entry in the range."""
-        return sorted(key.decode(errors="replace") for key in self.offsets if _is_agent_key(key))
-
-
-def _is_agent_key(key: bytes) -> bool:
-    """All keys of the index other than those of index entries begin with "!"."""
-    return not key.startswith(b"!")
+        """The agents with an index entry in the range. All other keys begin with "!"."""
+        keys = [key for key in self.offsets if not key.startswith(b"!")]
+        return sorted(key.decode(errors="replace") for key in keys)
 
 
 def read_portion(index: TopicReader, partition: int, start: int, end: int) -> IndexPortion:
@@ -104,7 +100,8 @@ def read_portion(index: TopicReader, partition: int, start: int, end: int) -> In
             if key.startswith(LIFE_KEY) and (not value or life_in(value).damage):
                 portion.doubtful.add(key.removeprefix(LIFE_KEY))
             if key and value is not None and is_paged(key):
-                if _is_agent_key(key) and key not in portion.offsets:
+                is_index_entry = not key.startswith(b"!")
+                if is_index_entry and key not in portion.offsets:
                     agents += 1
                 portion.offsets[key] = offset_of(record)
     return portion

@@ -18,7 +18,9 @@ from headwater.kafka.consume.reader import ReaderPool
 from .index_cursors import RECORDS_A_ROUND
 
 OFFSET_CHECK_S = 12.0
-"""The longest interval between two calls of :meth:`VerifiedAgents.check_offsets`."""
+"""The sweep calls :meth:`VerifiedAgents.check_offsets` again in its first round after this time,
+or sooner if it has few partitions.
+"""
 VALID_S = 600.0
 """After this time, the agents of a partition are verified again in any case."""
 

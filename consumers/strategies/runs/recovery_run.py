@@ -27,7 +27,7 @@ log = logging.getLogger("headwater.strategies")
 
 _ANEW = "anew"
 """The name of the steps that mark where the count of attempts begins again."""
-# The pauses before a recovery continues after an error of Headwater outside of its strategy.
+# The pauses before a recovery continues after an error that does not count as a failed attempt.
 _FIRST_PAUSE_S = 0.5
 _LONGEST_PAUSE_S = 10.0
 
