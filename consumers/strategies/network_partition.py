@@ -1,10 +1,12 @@
 """NETWORK_PARTITION: isolates the minority until the partition ends, then compares all states.
 
-While the partition lasts, the nodes of the minority are read-only and their agents get no automatic
-checkpoints. After some time the agents move to the other nodes. Both are repeated as long as there
-is something to do: a node may restart, and is writable again, or a node for the agents may start.
-Afterwards all copies of states, on both sides and in replicas, are compared with the log, and nodes
-read those again that differ.
+While the partition lasts, the nodes of the minority are read-only, and their agents get no
+automatic checkpoints. After some time the agents move to the other nodes. Both steps are repeated
+whenever they are needed: a node that restarts is writable again, and a node that accepts the agents
+may start late.
+
+After the partition, all copies of states are compared with the log, on both sides and in replicas.
+A node reloads each copy that differs.
 
 Ownership depends on none of this: an agent is claimed after its owner has released it, or after the
 owner's lease has expired.
@@ -16,7 +18,7 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from headwater.concurrency.clock import back_off, suspended_clock, wall_ms
 from headwater.errors import TerminalError
@@ -34,34 +36,47 @@ from headwater.fleet.records import (
 from headwater.fleet.sizes import fitting
 
 from .actions.agent_mover import WITHOUT_NODE, AgentMover, Origin
-from .actions.agent_steps import report_of, running
+from .actions.agent_steps import errors_of_present_agents, live_route, report_of
 from .context import RecoveryContext, unanswered
 from .strategy import StrategyResult
 
 PATIENCE = timedelta(seconds=30)
 """How long a partition may last before the agents of its minority move."""
 
-_LOOK_S = 0.5
-# After a move that failed for some agents.
-_PAUSE_S, _LONGEST_PAUSE_S = 5.0, 600.0
+_POLL_S = 0.5
+# The back-off after a move that failed for some agents.
+_FIRST_PAUSE_S = 5.0
+_LONGEST_PAUSE_S = 600.0
 _ROUTES_S = 5.0
-_ANSWER_S = 15.0
-_ANSWER_FOR_EACH_S = 0.05
-# Limits the agents in one step, since its record names them.
-_WAVE_BYTES = 250_000
-_DIFFERENT_BYTES = 50_000
+"""How long to wait for the new routes of agents that have moved."""
+_REPLY_S = 15.0
+_REPLY_PER_AGENT_S = 0.05
+_BATCH_BYTES = 250_000
+"""Limits the agents in one step, since its record names them."""
+_DIFFERING_BYTES = 50_000
+"""Limits the differing copies in the record of a node's comparison."""
+_ERRORS_SHOWN = 5
 
 
 @dataclass(slots=True)
 class Comparison:
-    """The comparison of copies with the log: how many were compared, and how many were not because
-    their agents were in a step; an item for each that differed; the errors of nodes without answer.
-    """
+    """The result of comparing the nodes' copies of states with the log."""
 
     compared: int = 0
+    """The number of copies that were compared."""
     busy: int = 0
+    """The number of copies that were skipped, because their agents were in a step."""
     differing: list[RecoveryItem] = field(default_factory=list)
+    """An item for each copy that differed. It is ``ok`` if reloading has repaired the copy."""
     errors: dict[str, str] = field(default_factory=dict)
+    """The error of each node that did not answer, or refused a command."""
+
+
+class PresentReplies(NamedTuple):
+    """The replies to commands, and the error of each present node that did not execute its own."""
+
+    replies: AgentReplies
+    errors: dict[str, str]
 
 
 class NetworkPartitionStrategy:
@@ -80,108 +95,144 @@ class NetworkPartitionStrategy:
         return failure_type is FailureType.NETWORK_PARTITION
 
     def recover(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
-        """Isolate, reconcile, resume."""
+        """Isolate the minority until the partition ends; then reconcile it and make it writable."""
         minority = nodes_of(failure.component)
-        context.must_finish()  # or its nodes would stay read-only
+        # A failed attempt must be repeated after the partition, or the nodes would stay read-only.
+        context.must_finish()
         self._isolate(context, minority)
-        moved = moved_from(context, minority)
-        found = Comparison()
-        compare(context, minority, found)
+        moved = _moved_from(context, minority)
+        comparison = Comparison()
+        _reconcile(context, minority, comparison)
         # A node that does not report its states stays read-only.
-        compared = [node_id for node_id in minority if node_id not in found.errors]
-        found.errors |= change_mode(context, THAW, CommandKind.READ_WRITE, compared)
+        compared = [node_id for node_id in minority if node_id not in comparison.errors]
+        comparison.errors |= _change_mode(context, THAW, CommandKind.READ_WRITE, compared)
         context.note("checkpoints.resumed", f"for the agents on {', '.join(compared) or 'no node'}")
         # The other nodes have worked all the time, so the minority does not wait for this.
-        compare(context, sorted(present_nodes(context) - set(minority)), found)
-        for node_id in found.errors.keys() & set(minority):
-            found.errors[node_id] += "; it may still be read-only"
-        left = [f"{i.agent_id} on {i.node_id}: {i.error}" for i in found.differing if not i.ok]
-        reconciled = len(found.differing) - len(left)
-        context.measure(
-            compared=found.compared, busy=found.busy, reconciled=reconciled, moved=len(moved)
-        )
-        return StrategyResult(
-            success=not (left or found.errors),
-            message=f"{found.compared} states compared with the log"
-            + (f" ({found.busy} were not: their agents were in a step)" if found.busy else "")
-            + f", {reconciled} reconciled; {len(moved)} agents of {', '.join(minority)} moved to "
-            "other nodes",
-            error="; ".join([*left[:5], *found.errors.values()]),
-            items=(*moved, *found.differing),
-        )
+        _reconcile(context, sorted(_present_nodes(context) - set(minority)), comparison)
+        for node_id in comparison.errors.keys() & set(minority):
+            comparison.errors[node_id] += "; it may still be read-only"
+        return _result(context, minority, moved, comparison)
 
     def _isolate(self, context: RecoveryContext, minority: Sequence[str]) -> None:
-        """Steps until the partition ends: freeze nodes, and move agents. A person is notified if
-        agents cannot move, or if the partition then lasts as long again.
+        """Freeze the minority's nodes and move their agents, until the partition ends.
+
+        The failure is escalated if agents cannot move, or if the partition lasts for twice the
+        patience.
         """
         frozen: set[bytes] = set()
-        left: dict[str, str] = {}
-        turn, failures, notified = 1, 0, False
-        # An instance that takes over does not wait from the beginning.
-        lasts_s = max(0.0, (wall_ms() - context.journal.result.started_at) / 1000)
-        move_s = suspended_clock() + max(0.0, self._patience_s - lasts_s)
-        notify_s = move_s + self._patience_s
+        stranded: dict[str, str] = {}  # the errors of the last move, by agent
+        moves = 0
+        failed_moves = 0  # in a row
+        has_escalated = False
+        # The patience counts from the start of the recovery, even if another instance took over.
+        elapsed_s = max(0.0, (wall_ms() - context.journal.result.started_at) / 1000)
+        move_at_s = suspended_clock() + max(0.0, self._patience_s - elapsed_s)
+        escalate_at_s = move_at_s + self._patience_s
         while not context.cleared:
-            freeze(context, minority, frozen)
-            if not notified and turn > 1 and (left or suspended_clock() >= notify_s):
-                escalate(context, minority, left)
-                notified = True
-            mover, name = mover_of(context, minority), f"move.{turn}"
-            due = suspended_clock() >= move_s
-            if due and turn > 1:
-                due = bool(mover.plan(mover.origins)["targets"])
-            # Another instance may have begun the step: then it is finished first.
-            if not (due or context.begun(name)):
-                context.sleep(_LOOK_S)
+            _freeze(context, minority, frozen)
+            needs_person = bool(stranded) or suspended_clock() >= escalate_at_s
+            if moves and needs_person and not has_escalated:
+                _escalate(context, minority, stranded)
+                has_escalated = True
+            mover = _mover_of(context, minority)
+            step = f"move.{moves + 1}"
+            is_due = suspended_clock() >= move_at_s
+            if is_due and moves:
+                # Each move adds a step to the record, so later ones need an agent that can move.
+                is_due = bool(mover.plan(mover.origins)["targets"])
+            # A step that another instance has begun is finished, even if it is not due.
+            if not is_due and not context.begun(step):
+                context.sleep(_POLL_S)
                 continue
-            left = move(context, mover, name, fitting(sorted(mover.origins), _WAVE_BYTES))
-            turn += 1
-            failures = failures + 1 if left else 0
-            pause_s = back_off(failures, _PAUSE_S, _LONGEST_PAUSE_S)
-            move_s = suspended_clock() + (pause_s if left else 0.0)
+            stranded = _move(context, mover, step, fitting(sorted(mover.origins), _BATCH_BYTES))
+            moves += 1
+            move_at_s = suspended_clock()
+            if stranded:
+                failed_moves += 1
+                move_at_s += back_off(failed_moves, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+            else:
+                failed_moves = 0
+
+
+def _result(
+    context: RecoveryContext,
+    minority: Sequence[str],
+    moved: Sequence[RecoveryItem],
+    comparison: Comparison,
+) -> StrategyResult:
+    """Record the recovery's metrics, and describe its result."""
+    unreconciled = [
+        f"{item.agent_id} on {item.node_id}: {item.error}"
+        for item in comparison.differing
+        if not item.ok
+    ]
+    reconciled = len(comparison.differing) - len(unreconciled)
+    context.measure(
+        compared=comparison.compared, busy=comparison.busy, reconciled=reconciled, moved=len(moved)
+    )
+    message = f"{comparison.compared} states compared with the log"
+    if comparison.busy:
+        message += f" ({comparison.busy} were not: their agents were in a step)"
+    message += f", {reconciled} reconciled; "
+    message += f"{len(moved)} agents of {', '.join(minority)} moved to other nodes"
+    return StrategyResult(
+        success=not unreconciled and not comparison.errors,
+        message=message,
+        error="; ".join([*unreconciled[:_ERRORS_SHOWN], *comparison.errors.values()]),
+        items=(*moved, *comparison.differing),
+    )
 
 
 # While the partition lasts.
 
 
-def freeze(context: RecoveryContext, minority: Sequence[str], frozen: set[bytes]) -> None:
-    """A step: make the nodes read-only whose present process is not in ``frozen``, and add it."""
-    processes = [context.fleet.process(node_id) for node_id in minority]
-    new = {p.incarnation: p.node_id for p in processes if p and p.incarnation not in frozen}
-    if new:
-        frozen.update(new)
-        names = sorted(new.values())
-        step = f"freeze.{hashlib.sha256(b''.join(sorted(new))).hexdigest()[:8]}"
-        if not context.begun(step):
-            context.note(
-                "checkpoints.paused", f"agents on {', '.join(names)} get no automatic checkpoints"
-            )
-        change_mode(context, step, CommandKind.READ_ONLY, names)
+def _freeze(context: RecoveryContext, minority: Sequence[str], frozen: set[bytes]) -> None:
+    """Make the minority's processes read-only, in a recorded step. ``frozen`` has the incarnations
+    that are read-only already, and gets the new ones.
+    """
+    writable: dict[bytes, str] = {}
+    for node_id in minority:
+        process = context.fleet.process(node_id)
+        if process is not None and process.incarnation not in frozen:
+            writable[process.incarnation] = process.node_id
+    if not writable:
+        return
+    frozen.update(writable)
+    node_ids = sorted(writable.values())
+    # The name depends on the incarnations, so a node that restarts gets a step of its own.
+    digest = hashlib.sha256(b"".join(sorted(writable))).hexdigest()
+    step = f"freeze.{digest[:8]}"
+    if not context.begun(step):
+        context.note(
+            "checkpoints.paused", f"agents on {', '.join(node_ids)} get no automatic checkpoints"
+        )
+    _change_mode(context, step, CommandKind.READ_ONLY, node_ids)
 
 
-def change_mode(
-    context: RecoveryContext, name: str, kind: CommandKind, node_ids: Sequence[str]
+def _change_mode(
+    context: RecoveryContext, name: str, mode: CommandKind, node_ids: Sequence[str]
 ) -> dict[str, str]:
-    """A step: make nodes read-only or writable. Returns the errors, see :func:`ask_present`. A node
-    that cannot be reached now does both when it is back, in this order.
+    """Make nodes read-only or writable, in a recorded step. Returns the errors of present nodes.
+
+    The commands do not expire. A node that is unreachable now executes them in order once it is
+    back, so it does not stay read-only.
     """
 
     def act(detail: dict[str, Any]) -> dict[str, Any]:
-        commands = [
-            command
-            for node_id in detail["nodes"]
-            for command in context.command(node_id, kind, name=name, expires_in_s=None)
-        ]
-        return {**detail, "errors": ask_present(context, commands, _ANSWER_S)[1]}
+        commands = []
+        for node_id in detail["nodes"]:
+            commands += context.command(node_id, mode, name=name, expires_in_s=None)
+        return {**detail, "errors": _ask_present(context, commands, _REPLY_S).errors}
 
     errors: dict[str, str] = context.step(name, act, lambda: {"nodes": list(node_ids)})["errors"]
     return errors
 
 
-def mover_of(context: RecoveryContext, minority: Sequence[str]) -> AgentMover:
-    """Moves the agents that the minority still has to nodes that no partition isolates. Their
-    owners are live, so the new nodes request them to release the agents. An agent in a call that is
-    not idempotent is left for a later move.
+def _mover_of(context: RecoveryContext, minority: Sequence[str]) -> AgentMover:
+    """A mover of the minority's remaining agents to nodes that no partition isolates.
+
+    The agents' owners are live, so the new nodes request them to release the agents. An agent in a
+    call that is not idempotent is left for a later move.
     """
     routes = [route for node_id in minority for route in context.fleet.routes(node_id)]
     routes = [route for route in routes if not _is_in_call(context, route.agent_id)]
@@ -194,18 +245,19 @@ def mover_of(context: RecoveryContext, minority: Sequence[str]) -> AgentMover:
 
 
 def _is_in_call(context: RecoveryContext, agent: str) -> bool:
-    """Only such a call keeps a read-only agent in its step."""
+    """Whether an agent on a present node is in a call that is not idempotent. Only such a call
+    keeps a read-only agent in its step.
+    """
     report = report_of(context, agent)
-    is_spared = (
-        report is not None and report.state is AgentMode.READ_ONLY and report.step_started_at
-    )
-    return bool(is_spared) and running(context, agent) is not None
+    if report is None or report.state is not AgentMode.READ_ONLY:
+        return False
+    return bool(report.step_started_at) and live_route(context, agent) is not None
 
 
-def move(
+def _move(
     context: RecoveryContext, mover: AgentMover, name: str, agents: Sequence[str]
 ) -> dict[str, str]:
-    """A step: move agents. Returns the errors of agents that did not move."""
+    """Move agents in recorded steps. Returns the errors of the agents that did not move."""
     mover.move(name, agents)
     errors = mover.errors()
     moved = [agent for agent in agents if agent not in errors]
@@ -214,129 +266,143 @@ def move(
     return {agent: errors[agent] for agent in agents if agent in errors}
 
 
-def moved_from(context: RecoveryContext, minority: Sequence[str]) -> list[RecoveryItem]:
-    """The agents that have moved to other nodes."""
-    items = (i for i in context.journal.result.items if i.node_id not in WITHOUT_NODE)
-    return [i for i in items if i.ok and not i.error and i.node_id not in minority]
+def _moved_from(context: RecoveryContext, minority: Sequence[str]) -> list[RecoveryItem]:
+    """The journal's items for the agents that have moved to nodes outside of the minority."""
+    moved = []
+    for item in context.journal.result.items:
+        # An item that is ok and has an error is a copy that an earlier attempt has reconciled.
+        is_move = item.ok and not item.error
+        if is_move and item.node_id not in WITHOUT_NODE and item.node_id not in minority:
+            moved.append(item)
+    return moved
 
 
-def escalate(context: RecoveryContext, minority: Sequence[str], left: Mapping[str, str]) -> None:
-    """Notify a person, who has to repair the network."""
+def _escalate(
+    context: RecoveryContext, minority: Sequence[str], stranded: Mapping[str, str]
+) -> None:
+    """Notify a person, who has to repair the network, unless the failure is escalated already."""
     if context.fleet.escalation(context.failure.failure_id) is not None:
         return
     message = f"{', '.join(minority)} cannot reach the other nodes, and are read-only; "
-    message += f"{len(moved_from(context, minority))} of their agents moved to other nodes; "
-    if left:
-        message += f"{len(left)} could not: {next(iter(left.values()))}; "
+    message += f"{len(_moved_from(context, minority))} of their agents moved to other nodes; "
+    if stranded:
+        message += f"{len(stranded)} could not: {next(iter(stranded.values()))}; "
     context.escalate(message + "repair the network, and the nodes resume by themselves")
 
 
 # After the partition.
 
 
-def compare(context: RecoveryContext, node_ids: Iterable[str], found: Comparison) -> None:
-    """Steps for each node: compare its agents and replicas with the log, and have it read those
-    again that differ. Adds the results to ``found``.
+def _reconcile(context: RecoveryContext, node_ids: Iterable[str], comparison: Comparison) -> None:
+    """Compare each node's agents and replicas with the log, and make the node reload the copies
+    that differ. Adds the results to ``comparison``.
     """
     for node_id in node_ids:
-        done = _compare_node(context, node_id)
-        found.compared += done["compared"]
-        found.busy += done["busy"]
-        found.errors |= done["errors"]
-        differing: dict[str, str] = done["differing"]
-        left = _read_again(context, node_id, sorted(differing)) if differing else {}
-        found.differing += [
+        record = _compare_node(context, node_id)
+        comparison.compared += record["compared"]
+        comparison.busy += record["busy"]
+        comparison.errors |= record["errors"]
+        differing: dict[str, str] = record["differing"]
+        if not differing:
+            continue
+        still_differing = _reload(context, node_id, sorted(differing))
+        comparison.differing += [
             RecoveryItem(
                 agent_id=agent,
-                ok=agent not in left,
+                ok=agent not in still_differing,
                 node_id=node_id,
-                error=left.get(agent, f"reconciled: {why}"),
+                error=still_differing.get(agent, f"reconciled: {difference}"),
             )
-            for agent, why in differing.items()
+            for agent, difference in differing.items()
         ]
 
 
 def _compare_node(context: RecoveryContext, node_id: str) -> dict[str, Any]:
-    """A step: compare all copies on a node with the log."""
+    """Compare all copies on a node with the log, in a recorded step. Returns the step's record."""
 
     def act(_: dict[str, Any]) -> dict[str, Any]:
         process = context.fleet.process(node_id)
-        count = 0 if process is None else len(process.agents)
-        # Agents in the middle of a step are skipped.
+        agent_count = 0 if process is None else len(process.agents)
+        # With a timeout of 0, the node skips the agents that are in the middle of a step.
         commands = context.command(
             node_id, CommandKind.VERIFY, name="compare", arguments={"timeout_s": 0}
         )
-        timeout_s = _ANSWER_S + _ANSWER_FOR_EACH_S * count
-        answers, errors = ask_present(context, commands, timeout_s)
-        differing = _differing(context, node_id, answers)
+        timeout_s = _REPLY_S + _REPLY_PER_AGENT_S * agent_count
+        replies, errors = _ask_present(context, commands, timeout_s)
+        differing = _differing(context, node_id, replies)
         return {
-            "compared": len(answers.ok),
-            "busy": len(answers.errors),
-            "differing": dict(fitting(differing.items(), _DIFFERENT_BYTES)),
-            "errors": errors if not answers.details else {},
+            "compared": len(replies.ok),
+            "busy": len(replies.errors),
+            "differing": dict(fitting(differing.items(), _DIFFERING_BYTES)),
+            # The node's error counts only if the node has reported no agent at all.
+            "errors": {} if replies.details else errors,
         }
 
-    done: dict[str, Any] = context.step(f"compare.{node_id}", act)
-    return done
+    record: dict[str, Any] = context.step(f"compare.{node_id}", act)
+    return record
 
 
-def _read_again(context: RecoveryContext, node_id: str, agents: Sequence[str]) -> dict[str, str]:
-    """A step: have a node read copies from the log again. Returns the copies that still differ."""
+def _reload(context: RecoveryContext, node_id: str, agents: Sequence[str]) -> dict[str, str]:
+    """Make a node read copies from the log again, in a recorded step. Returns the error of each
+    copy that was not reloaded or still differs.
+    """
+    timeout_s = _REPLY_S + _REPLY_PER_AGENT_S * len(agents)
+    without_kinds = [(agent, "") for agent in agents]
+
+    def ask(command_type: CommandKind) -> AgentReplies:
+        commands = context.command(node_id, command_type, without_kinds, name="reconcile")
+        return _ask_present(context, commands, timeout_s).replies
 
     def act(_: dict[str, Any]) -> dict[str, Any]:
-        timeout_s = _ANSWER_S + _ANSWER_FOR_EACH_S * len(agents)
+        # A copy that the node does not have any more needs no repair.
+        not_reloaded = errors_of_present_agents(ask(CommandKind.RESTART))
+        differing = _differing(context, node_id, ask(CommandKind.VERIFY))
+        return {"left": not_reloaded | differing}
 
-        def ask(kind: CommandKind) -> AgentReplies:
-            commands = context.command(node_id, kind, [(a, "") for a in agents], name="reconcile")
-            return ask_present(context, commands, timeout_s)[0]
-
-        answers = ask(CommandKind.RESTART)
-        # A copy that the node no longer has needs nothing.
-        left = {
-            a: e for a, e in answers.errors.items() if "absent" not in answers.details.get(a, ())
-        }
-        return {"left": left | _differing(context, node_id, ask(CommandKind.VERIFY))}
-
-    left: dict[str, str] = context.step(f"reconcile.{node_id}", act)["left"]
-    return left
+    errors: dict[str, str] = context.step(f"reconcile.{node_id}", act)["left"]
+    return errors
 
 
-def _differing(context: RecoveryContext, node_id: str, answers: AgentReplies) -> dict[str, str]:
-    """The copies on a node that differ from the log, and how."""
-    found = {}
-    for agent in answers.ok:
-        context.check()
-        said, route = answers.details[agent], context.fleet.route(agent)
-        if not said["replica"] and route is not None and route.node_id != node_id:
-            continue  # it has moved
+def _differing(context: RecoveryContext, node_id: str, replies: AgentReplies) -> dict[str, str]:
+    """The copies in a node's replies to VERIFY that differ from the log, and how."""
+    differing = {}
+    for agent in replies.ok:
+        context.check()  # each agent needs a read of the log, so this loop may take long
+        copy = replies.details[agent]
+        route = context.fleet.route(agent)
+        has_moved = route is not None and route.node_id != node_id
+        if not copy["replica"] and has_moved:
+            continue
         try:
-            expected = context.client.at(agent, int(said["version"])).state_hash.hex()
+            expected = context.client.at(agent, int(copy["version"])).state_hash.hex()
         except TerminalError as error:
-            found[agent] = str(error)
-        else:
-            if said["state_hash"] != expected:
-                copy = "replica" if said["replica"] else "state"
-                found[agent] = f"its {copy} at version {said['version']} differs from the log"
-    return found
+            differing[agent] = str(error)
+            continue
+        if copy["state_hash"] != expected:
+            noun = "replica" if copy["replica"] else "state"
+            differing[agent] = f"its {noun} at version {copy['version']} differs from the log"
+    return differing
 
 
-def present_nodes(context: RecoveryContext) -> set[str]:
-    """The nodes that are expected to reply. Others have failed, and their agents are moved."""
+def _present_nodes(context: RecoveryContext) -> set[str]:
+    """The nodes that are expected to reply. The others have stopped or failed."""
     nodes = context.fleet.nodes()
-    return {n.node_id for n in nodes if n.present and n.mode is not NodeMode.STOPPED}
+    return {node.node_id for node in nodes if node.present and node.mode is not NodeMode.STOPPED}
 
 
-def ask_present(
+def _ask_present(
     context: RecoveryContext, commands: Sequence[Command], timeout_s: float
-) -> tuple[AgentReplies, dict[str, str]]:
-    """Send commands, and wait for the replies of those nodes that are present. Returns the replies
-    by agent, and the errors of present nodes.
-    """
+) -> PresentReplies:
+    """Send commands, and wait only for the replies of nodes that are present."""
 
-    def missing(command: Command) -> bool:
-        return not context.final(command) and command.node_id in present_nodes(context)
+    def is_awaited(command: Command) -> bool:
+        return not context.final(command) and command.node_id in _present_nodes(context)
 
-    replies = context.ask(commands, timeout_s, lambda: not any(map(missing, commands)))
-    present = present_nodes(context)
-    errors = {c.node_id: unanswered([c], replies) for c in commands if c.node_id in present}
-    return replies, {n: error for n, error in errors.items() if error}
+    replies = context.ask(commands, timeout_s, lambda: not any(map(is_awaited, commands)))
+    present = _present_nodes(context)
+    errors = {
+        command.node_id: unanswered([command], replies)
+        for command in commands
+        if command.node_id in present
+    }
+    return PresentReplies(replies, {node_id: error for node_id, error in errors.items() if error})

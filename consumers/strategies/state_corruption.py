@@ -1,13 +1,16 @@
-"""STATE_CORRUPTION: stops the agent, restores the best state that can be proved, and starts it.
+"""STATE_CORRUPTION: stops the agent, restores the best state that can be verified, and starts it.
 
-The sources, in this order: the log with its snapshots and checkpoints, the warm replica on another
-node, the backup, and the owner's memory. State is discarded only after all of them have answered
-that they cannot prove it, and a person has to acknowledge that.
+The sources are, in this order: the log with its snapshots and checkpoints, the warm replica on
+another node, and the backup. If the owner's memory holds the last known copy, the owner writes that
+copy to the log before it stops the agent.
+
+State is discarded only after all sources have answered that they cannot verify it, and a person has
+to acknowledge the loss.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -32,18 +35,24 @@ from headwater.recovery.fallbacks import (
 )
 
 from ..detectors.audit import derived
-from .actions.agent_steps import replica_nodes, running, send_command, start, stop
+from .actions.agent_steps import live_route, replica_nodes, send_command, start, stop
 from .actions.index_repair import repair_life, repair_pages
 from .context import RecoveryContext
 from .strategy import StrategyResult
 
 LOST = "lost"
 """In the context of a drill's failure: the layers that it treats as lost."""
-_CLAIM = timedelta(seconds=20)
+_CLAIM_TIMEOUT = timedelta(seconds=20)
 _REMEDIES = {
     derived.CHECKPOINTS: "make a new checkpoint, and delete this one",
     derived.BACKUP: "`headwater backup verify` lists the agents that this affects",
 }
+"""What a person has to do about damage that no strategy repairs, by the failure's subject."""
+
+_Restore = Callable[[], dict[str, Any] | None]
+"""Restores an agent from one source. Returns the step's record, or None if the source has no state
+that can be verified.
+"""
 
 
 class StateCorruptionStrategy:
@@ -57,30 +66,33 @@ class StateCorruptionStrategy:
         return failure_type is FailureType.STATE_CORRUPTION
 
     def recover(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
-        """Stop, restore, start. What is only derived from the log is repaired without that."""
+        """Stop the agent, restore its state, and start it. Damage to the index or to routes, which
+        are derived from the log, is repaired without stopping any agent.
+        """
         if failure.subject in (derived.INDEX, derived.ROUTES):
             return repair_pages(context, failure.context["partition"])
         if failure.subject in _REMEDIES:
-            said = f"{failure.description}; {_REMEDIES[failure.subject]}"
-            return StrategyResult(success=False, message=said, again=False)
+            message = f"{failure.description}; {_REMEDIES[failure.subject]}"
+            return StrategyResult(success=False, message=message, again=False)
         agent = agent_of(failure.component)
         if failure.subject == derived.LIFE:
             return repair_life(context, agent)
         if failure.context.get("check") == "transitions":
-            # The state is proved, and others may have acted on it.
-            said = (
+            # A forbidden transition is not undone: the state is verified, and an effect may already
+            # depend on it.
+            message = (
                 f"{failure.description}; only reported: the change stays and the agent is not "
                 f"stopped, see {suggested('history', agent)}"
             )
-            context.require_acknowledgement(said)
-            return StrategyResult(success=True, message=said)
+            context.require_acknowledgement(message)
+            return StrategyResult(success=True, message=message)
         if not context.begun("stop"):
-            self._save_last_copy(context, agent)
-        place = stop(context, agent)
-        restored = context.step("restore", lambda _: self._restore(context, agent, failure))
+            _save_last_copy(context, agent)
+        origin = stop(context, agent)
+        restored = context.step("restore", lambda _: _restore(context, agent, failure))
         if restored["lost"]:
             context.note("state.lost", f"WARNING: {restored['message']}", agent_id=agent)
-        item = start(context, agent, place)
+        item = start(context, agent, origin)
         context.measure(version=restored["version"], versions_lost=restored["lost"])
         return StrategyResult(
             success=item.ok,
@@ -89,115 +101,142 @@ class StateCorruptionStrategy:
             items=(item,),
         )
 
-    def _save_last_copy(self, context: RecoveryContext, agent: str) -> None:
-        """Have the owner write its state if no other copy is known: stopping it would end that."""
-        route = running(context, agent)
-        if route is None:
-            return
-        with suppress(Unprovable, SourceUnanswered):
-            with suppress(AgentNotFound):
-                context.client.recover(agent, upgrade=False)
-            return
-        for node_id in replica_nodes(context, agent)[:1]:
-            if send_command(context, "ask", CommandKind.VERIFY, agent, node_id).get("replica"):
-                return
-        _write_copy(context, "owner", agent, route.node_id)
 
-    def _restore(
-        self, context: RecoveryContext, agent: str, failure: FailureEvent
-    ) -> dict[str, Any]:
-        sources = [
-            (LOG, partial(self._from, LOG, LOG_LAYERS)),
-            *((REPLICA, partial(self._from_replica, n)) for n in replica_nodes(context, agent)),
-            (BACKUP, partial(self._from, BACKUP, OTHER_LAYERS)),
-        ]
-        unanswered = []
-        for layer, restore in sources:
-            try:
-                if layer not in failure.context.get(LOST, ()) and (done := restore(context, agent)):
-                    return done
-            except SourceUnanswered as error:
-                unanswered.append(str(error))
-        if unanswered:
-            raise SourceUnanswered("; ".join(unanswered))
-        return self._repair(context, agent)
+def _save_last_copy(context: RecoveryContext, agent: str) -> None:
+    """Make the owner write its state to the log if no other copy is known. Stopping the agent would
+    destroy the copy in the owner's memory.
+    """
+    route = live_route(context, agent)
+    if route is None or not _may_be_lost(context, agent):
+        return
+    if holders := replica_nodes(context, agent):
+        reply = send_command(context, "ask", CommandKind.VERIFY, agent, holders[0])
+        if reply.get("replica"):
+            return
+    _write_copy(context, "owner", agent, route.node_id)
 
-    def _from(
-        self, name: str, searched: Collection[str], context: RecoveryContext, agent: str
-    ) -> dict[str, Any] | None:
-        """Restore the agent from these layers; None if they do not prove its state."""
+
+def _may_be_lost(context: RecoveryContext, agent: str) -> bool:
+    """Whether no stored source returns a verified state now, although the agent exists."""
+    try:
+        with suppress(AgentNotFound):
+            context.client.recover(agent, upgrade=False)
+    except Unprovable, SourceUnanswered:
+        return True
+    return False
+
+
+def _restore(context: RecoveryContext, agent: str, failure: FailureEvent) -> dict[str, Any]:
+    """Restore the agent from the first source that can verify its state, or else repair it. Returns
+    the step's record.
+    """
+    holders = replica_nodes(context, agent)
+    sources: list[tuple[str, _Restore]] = [
+        (LOG, partial(_from_layers, context, agent, LOG, LOG_LAYERS)),
+        *((REPLICA, partial(_from_replica, context, agent, node_id)) for node_id in holders),
+        (BACKUP, partial(_from_layers, context, agent, BACKUP, OTHER_LAYERS)),
+    ]
+    unanswered = []
+    for source, restore in sources:
+        if source in failure.context.get(LOST, ()):
+            continue
         try:
-            found = context.client.recover(agent, upgrade=False, layers=searched)
-        except AgentNotFound:
-            return _outcome("gone", 0, 0, f"{agent} was deleted in the meantime")
-        except Unprovable as error:
-            context.note("layer.failed", str(error), layer=name)
-            return None
-        # In full, it does not depend on anything before it.
-        version = lifecycle_of(context.client).repairer.rewrite(found, _CLAIM)
-        said = f"{agent}: recovered version {found.version} from the {name}, and wrote it in full"
-        return _outcome(name, version, 0, said)
+            if record := restore():
+                return record
+        except SourceUnanswered as error:
+            unanswered.append(str(error))
+    if unanswered:
+        # A source that has not answered may still have the state, so nothing may be discarded.
+        raise SourceUnanswered("; ".join(unanswered))
+    return _repair(context, agent)
 
-    def _from_replica(
-        self, node_id: str, context: RecoveryContext, agent: str
-    ) -> dict[str, Any] | None:
-        """Have a node write its warm replica to the log; None if it has none that is right."""
-        result = _write_copy(context, f"replica.{node_id}", agent, node_id)
-        if not result["ok"]:
-            context.note("layer.failed", result["error"], layer=REPLICA)
-            return None
-        said = f"{agent}: node {node_id} wrote its warm replica of the state in full"
-        return _outcome(REPLICA, result["version"], 0, said)
 
-    def _repair(self, context: RecoveryContext, agent: str) -> dict[str, Any]:
-        # Before: an instance that continues after a crash finds an agent that looks intact.
-        context.require_acknowledgement(
-            f"a repair of {agent} was interrupted, and may have discarded state; see "
-            f"{suggested('history', agent)} and `headwater dead-letters`"
-        )
-        repaired = context.client.repair(
-            agent, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM
-        )
-        outcome = self._describe(context, repaired)
-        context.require_acknowledgement(outcome["message"] if outcome["lost"] else "")
-        return outcome
+def _from_layers(
+    context: RecoveryContext, agent: str, source: str, layers: Collection[str]
+) -> dict[str, Any] | None:
+    """Restore the agent from the ``layers`` of a source; None if they cannot verify its state."""
+    try:
+        recovered = context.client.recover(agent, upgrade=False, layers=layers)
+    except AgentNotFound:
+        return _restore_record("gone", f"{agent} was deleted in the meantime", version=0)
+    except Unprovable as error:
+        context.note("layer.failed", str(error), layer=source)
+        return None
+    # Once the state is written in full, it depends on no earlier record.
+    version = lifecycle_of(context.client).repairer.rewrite(recovered, _CLAIM_TIMEOUT)
+    message = (
+        f"{agent}: recovered version {recovered.version} from the {source}, and wrote it in full"
+    )
+    return _restore_record(source, message, version=version)
 
-    def _describe(self, context: RecoveryContext, repaired: Repaired) -> dict[str, Any]:
-        agent = repaired.agent_id
-        if repaired.derived_from:
-            said = f"{agent} was derived again from {', '.join(repaired.derived_from)}"
-            context.note("state.repaired", said, sources=list(repaired.derived_from))
-            return _outcome("dependencies", repaired.version, 0, said)
-        lost = repaired.head - repaired.version
-        layer = repaired.tried[-1].layer if repaired.tried else "log"
-        context.note(
-            "state.repaired",
-            f"{agent} continues from version {repaired.version} ({layer})",
-            tried=[f"{a.layer} {a.version}: {a.refused}" for a in repaired.tried],
+
+def _from_replica(context: RecoveryContext, agent: str, node_id: str) -> dict[str, Any] | None:
+    """Make a node write its warm replica to the log; None if it has no valid replica."""
+    reply = _write_copy(context, f"replica.{node_id}", agent, node_id)
+    if not reply["ok"]:
+        context.note("layer.failed", reply["error"], layer=REPLICA)
+        return None
+    message = f"{agent}: node {node_id} wrote its warm replica of the state in full"
+    return _restore_record(REPLICA, message, version=reply["version"])
+
+
+def _repair(context: RecoveryContext, agent: str) -> dict[str, Any]:
+    """Derive the state again, or go back to the last verified version and lose the later ones."""
+    # This comes before the repair. An instance that continues after a crash would find an agent
+    # that looks intact, and so would report no loss.
+    context.require_acknowledgement(
+        f"a repair of {agent} was interrupted, and may have discarded state; see "
+        f"{suggested('history', agent)} and `headwater dead-letters`"
+    )
+    repaired = context.client.repair(
+        agent, reason=f"failure {context.failure.failure_id}", timeout=_CLAIM_TIMEOUT
+    )
+    record = _report_repair(context, repaired)
+    # Replace the provisional message, or withdraw it if nothing was lost.
+    context.require_acknowledgement(record["message"] if record["lost"] else "")
+    return record
+
+
+def _report_repair(context: RecoveryContext, repaired: Repaired) -> dict[str, Any]:
+    """Write the result of a repair to the audit, and return it as the step's record."""
+    agent = repaired.agent_id
+    if repaired.derived_from:
+        message = f"{agent} was derived again from {', '.join(repaired.derived_from)}"
+        context.note("state.repaired", message, sources=list(repaired.derived_from))
+        return _restore_record("dependencies", message, version=repaired.version)
+    lost = repaired.head - repaired.version
+    layer = repaired.tried[-1].layer if repaired.tried else "log"
+    context.note(
+        "state.repaired",
+        f"{agent} continues from version {repaired.version} ({layer})",
+        tried=[f"{tried.layer} {tried.version}: {tried.refused}" for tried in repaired.tried],
+    )
+    restore_command = suggested("restore", agent, repaired.head, dry_run=True)
+    hint = f"; if a backup appears, see {restore_command}"
+    if repaired.version == 0 and repaired.head:
+        message = (
+            f"{agent} has no recoverable state: it starts empty, and {lost} versions are "
+            f"lost; its events are in dead-letters{hint}"
         )
-        restore = suggested("restore", agent, repaired.head, dry_run=True)
-        undo = f"; if a backup appears, see {restore}"
-        if repaired.version == 0 and repaired.head:
-            said = (
-                f"{agent} has no recoverable state: it starts empty, and {lost} versions are "
-                "lost; its events are in dead-letters"
-            )
-            return _outcome("new", 0, lost, said + undo)
-        said = f"{agent} continues from version {repaired.version}"
-        if lost:
-            said += f", and the {lost} after it are lost; their events are in dead-letters{undo}"
-        return _outcome(layer, repaired.version, lost, said)
+        return _restore_record("new", message, version=0, lost=lost)
+    message = f"{agent} continues from version {repaired.version}"
+    if lost:
+        message += f", and the {lost} after it are lost; their events are in dead-letters{hint}"
+    return _restore_record(layer, message, version=repaired.version, lost=lost)
 
 
 def _write_copy(context: RecoveryContext, step: str, agent: str, node_id: str) -> dict[str, Any]:
-    """A step: have a node write its copy of a state in full. Raises :class:`SourceUnanswered`
-    unless it does, or replies that it has no copy that is right.
+    """Make a node write its copy of a state in full, as a recorded step.
+
+    Raises :class:`SourceUnanswered` unless the node has written the copy, or has replied that it
+    has no valid one.
     """
-    result = send_command(context, step, CommandKind.REPAIR, agent, node_id)
-    if not (result["ok"] or result.get("absent")):
-        raise SourceUnanswered(f"node {node_id} may have the state of {agent}: {result['error']}")
-    return result
+    reply = send_command(context, step, CommandKind.REPAIR, agent, node_id)
+    if not (reply["ok"] or reply.get("absent")):
+        raise SourceUnanswered(f"node {node_id} may have the state of {agent}: {reply['error']}")
+    return reply
 
 
-def _outcome(layer: str, version: int, lost: int, message: str) -> dict[str, Any]:
+def _restore_record(layer: str, message: str, *, version: int, lost: int = 0) -> dict[str, Any]:
+    """The record of the step "restore". ``lost`` is the number of versions that were discarded."""
     return {"layer": layer, "version": version, "lost": max(0, lost), "message": message}

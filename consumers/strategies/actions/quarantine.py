@@ -1,14 +1,18 @@
-"""Finds agents that crash their nodes. Pure.
+"""Finds the agents that crash their nodes. These functions are pure.
 
-An agent gets a strike for each node that failed before the agent completed a step there. With
-``limit`` strikes in a row it is quarantined. Agents that moved along with it get strikes, too, so
-agents with one strike fewer are started one at a time on each node: if that node fails, only one of
-them can be the cause. If several agents reach the limit together, none is quarantined until it has
-twice as many strikes.
+An agent gets a *strike* for each node that failed before the agent completed a step there. With
+``limit`` strikes in a row it is quarantined.
 
-The same holds if a signal like SIGSEGV killed the process: that may be a fault of the Kafka client.
-And it holds if another agent has reached the limit elsewhere since the process died: that one may
-have been there, too, and crashed it before any record said so.
+Agents that moved along with the culprit get strikes, too. So agents that are one strike short of
+the limit go on *trial*: they are started one at a time on each node. If that node fails, only one
+of them can be the cause.
+
+An agent needs twice as many strikes if the crash may have had another cause:
+
+- Several agents have reached the limit together.
+- A signal such as SIGSEGV killed the process, which may be a fault of the Kafka client.
+- Another agent has reached the limit elsewhere since the process died. That agent may have been in
+  this process, too, and crashed it before any record showed it there.
 """
 
 from __future__ import annotations
@@ -24,16 +28,16 @@ IN_NATIVE_CODE = frozenset({"SIGSEGV", "SIGBUS", "SIGABRT", "SIGILL", "SIGFPE"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CrashVerdict:
-    """What to do with the agents of a failed node.
-
-    ``strikes`` has the counts that changed; 0 for an agent that has completed a step. Agents in
-    ``quarantined`` are not started again, those in ``trial`` one at a time, and all others
-    normally.
+    """What to do with the agents of a failed node. Agents that are neither quarantined nor on trial
+    are started normally.
     """
 
     strikes: dict[str, int] = field(default_factory=dict)
+    """The counts that have changed; 0 for an agent that has completed a step."""
     quarantined: tuple[str, ...] = ()
+    """The agents that are not started again, if :func:`confirmed_crashers` confirms them."""
     trial: tuple[str, ...] = ()
+    """The agents that are started one at a time."""
 
 
 def count_strikes(
@@ -45,14 +49,22 @@ def count_strikes(
     """Judge the agents of a failed node by the steps that they ``completed`` there and by their
     ``strikes`` so far. With ``limit`` 0, none is quarantined.
     """
-    now = {a: 0 if completed.get(a, 0) > 0 else strikes.get(a, 0) + 1 for a in sorted(agents)}
-    verdict = {a: count for a, count in now.items() if count != strikes.get(a, 0)}
+    counts = {}
+    for agent in sorted(agents):
+        has_completed_step = completed.get(agent, 0) > 0
+        counts[agent] = 0 if has_completed_step else strikes.get(agent, 0) + 1
+    changed = {agent: count for agent, count in counts.items() if count != strikes.get(agent, 0)}
     if not limit:
-        return CrashVerdict(strikes=verdict)
-    confirmed_crashers = [agent for agent, count in now.items() if count >= limit]
-    out = [a for a in confirmed_crashers if len(confirmed_crashers) == 1 or now[a] >= 2 * limit]
-    short = [a for a, count in now.items() if count >= max(1, limit - 1) and a not in out]
-    return CrashVerdict(strikes=verdict, quarantined=tuple(out), trial=tuple(short))
+        return CrashVerdict(strikes=changed)
+    at_limit = [agent for agent, count in counts.items() if count >= limit]
+    if len(at_limit) == 1:
+        quarantined = at_limit
+    else:
+        quarantined = [agent for agent in at_limit if counts[agent] >= 2 * limit]
+    trial_from = max(1, limit - 1)
+    suspects = [agent for agent, count in counts.items() if count >= trial_from]
+    trial = [agent for agent in suspects if agent not in quarantined]
+    return CrashVerdict(strikes=changed, quarantined=tuple(quarantined), trial=tuple(trial))
 
 
 def confirmed_crashers(
@@ -63,8 +75,11 @@ def confirmed_crashers(
     *,
     other_suspect: bool = False,
 ) -> set[str]:
-    """Which agents to quarantine, once it is known which signal, if any, killed the process, and
-    whether another agent has reached the limit since.
+    """The agents that are still to be quarantined after other causes of the crash are considered.
+
+    ``signal`` is the signal that killed the process, or empty. ``other_suspect`` says whether
+    another agent has reached the limit since.
     """
-    enough = 2 * limit if other_suspect or signal in IN_NATIVE_CODE else limit
-    return {agent for agent in agents if strikes.get(agent, 0) >= enough}
+    may_have_other_cause = other_suspect or signal in IN_NATIVE_CODE
+    needed = 2 * limit if may_have_other_cause else limit
+    return {agent for agent in agents if strikes.get(agent, 0) >= needed}

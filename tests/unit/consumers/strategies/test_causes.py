@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from consumers.strategies.actions.agent_mover import ShedPolicy, heaviest, weight_of
+from consumers.strategies.actions.load_shedding import ShedPolicy, heaviest, weight_of
 from consumers.strategies.performance_degradation import ACTIONS, Action, Cause, diagnose
 from consumers.strategies.timeout import back_off_s
 from headwater.fleet.latency import quantile_ms
