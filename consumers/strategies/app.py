@@ -68,14 +68,13 @@ def run(
     Alerts go to the log, to the webhooks and to the ``commands``, which are split like
     shell words. Raises terminal errors.
     """
+    command_lines = [shlex.split(command) for command in commands]
     settings = ServiceSettings(
         patience=RetryPolicy(attempts=attempts),
-        notifiers=make_notifiers(
-            webhooks, [shlex.split(each) for each in commands], slack_webhooks, config
-        ),
+        notifiers=make_notifiers(webhooks, command_lines, slack_webhooks, config),
     )
-    own = built_in(quarantine_after=quarantine_after, partition_patience=partition_patience)
-    strategies = [*own, *user_strategies()]
+    strategies = built_in(quarantine_after=quarantine_after, partition_patience=partition_patience)
+    strategies += user_strategies()
     check_names(strategies)
     monitor = Monitor(config, ProcessRole.STRATEGIES)
     monitor.conditions = partial(_slowness, config, monitor, SlowBrokers())
@@ -86,24 +85,38 @@ def run(
         service.run(stop)
 
     def outage() -> Condition | None:
+        if monitor.reaches_kafka:
+            return None
         message = f"Kafka at {config.bootstrap_servers} acknowledges no writes of {config.node_id}"
-        return None if monitor.reaches_kafka else Condition("BrokersUnreachable", "kafka", message)
+        return Condition("BrokersUnreachable", "kafka", message)
 
     with LocalAlarm(config, settings.notifiers, outage, partial(_audit_outage, config)).running():
         serve(config, ProcessRole.STRATEGIES, work, monitor, stop)
 
 
 def _slowness(config: Config, monitor: Monitor, brokers: SlowBrokers) -> list[Condition] | None:
+    """The conditions for this instance's heartbeats: whether the brokers are slow. None if that is
+    unknown now.
+    """
     if monitor.heartbeats is None or not monitor.reaches_kafka:
         return None
     slowest = round_trips_of(config).slowest()
-    found = brokers.observe(suspended_clock(), monitor.heartbeats.round_trip_s, slowest)
-    return None if monitor.problem() else found  # a condition would hide ServiceStalled
+    conditions = brokers.observe(suspended_clock(), monitor.heartbeats.round_trip_s, slowest)
+    if monitor.problem():
+        return None  # a condition would hide the alert ServiceStalled
+    return conditions
 
 
-def _audit_outage(config: Config, over: Escalation) -> None:
-    with suppress(HeadwaterError), closing(FleetProducer(config)) as sender:  # the log has it, too
+def _audit_outage(config: Config, outage: Escalation) -> None:
+    """Write an outage of the brokers to the audit, once it is over."""
+    # A failure to do so is ignored, because the process's log has the alert, too.
+    with suppress(HeadwaterError), closing(FleetProducer(config)) as sender:
         audit(
-            sender, f"strategy:{config.node_id}", "alert.resolved", over.component,
-            failure_id=over.failure_id, message=over.message, detail={"fired_at": over.opened_at},
-        )  # fmt: skip
+            sender,
+            f"strategy:{config.node_id}",
+            "alert.resolved",
+            outage.component,
+            failure_id=outage.failure_id,
+            message=outage.message,
+            detail={"fired_at": outage.opened_at},
+        )

@@ -16,7 +16,8 @@ from .context import RecoveryContext
 log = logging.getLogger("headwater.strategies")
 
 ENTRY_POINTS = "headwater.strategies"
-_REPLACED_BELOW = 100
+_BUILT_IN_PRIORITY = 100
+"""The priority of every built-in strategy in :func:`choose`. Its own only orders recoveries."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,8 +25,8 @@ class StrategyResult:
     """The result of a strategy's attempt.
 
     ``items`` has the result for each agent, if the failure affects several. The names of
-    ``metrics`` include their units; ``seconds`` is set by the caller. ``again`` says whether
-    another attempt may help, and ``after_s`` how long to wait before it.
+    ``metrics`` include their units. The service measures and sets ``seconds``. ``again`` says
+    whether another attempt may help, and ``after_s`` how long to wait before that attempt.
     """
 
     success: bool
@@ -50,16 +51,16 @@ class Strategy(Protocol):
 
     @property
     def name(self) -> str:
-        """Its name in outcomes."""
+        """The strategy's name in outcomes."""
         ...
 
     @property
     def priority(self) -> int:
-        """Smaller first: in :func:`choose`, and among waiting recoveries of equal severity."""
+        """A lower value wins in :func:`choose`, and among waiting recoveries of equal severity."""
         ...
 
     def can_handle(self, failure_type: FailureType) -> bool:
-        """Whether it handles failures of this type."""
+        """Whether the strategy handles failures of this type."""
         ...
 
     def recover(self, failure: FailureEvent, context: RecoveryContext) -> StrategyResult:
@@ -68,38 +69,44 @@ class Strategy(Protocol):
 
 
 def choose(strategies: Iterable[Strategy], failure_type: FailureType) -> Strategy | None:
-    """The strategy for a type of failure: the lowest priority, then the first name. Any other
-    strategy with a priority below 100 replaces the built-in one.
+    """The strategy for a type of failure. The lowest priority value wins, and then the first name.
+    Built-in strategies count as 100 here, so any strategy with a lower value replaces them.
     """
-    able = [each for each in strategies if each.can_handle(failure_type)]
-    return min(able, key=_precedence, default=None)
+    candidates = [strategy for strategy in strategies if strategy.can_handle(failure_type)]
+    return min(candidates, key=_precedence, default=None)
 
 
 def _precedence(strategy: Strategy) -> tuple[int, str]:
-    built_in = type(strategy).__module__.rpartition(".")[0] == __name__.rpartition(".")[0]
-    return _REPLACED_BELOW if built_in else strategy.priority, strategy.name
+    is_built_in = _package_of(type(strategy).__module__) == _package_of(__name__)
+    priority = _BUILT_IN_PRIORITY if is_built_in else strategy.priority
+    return priority, strategy.name
+
+
+def _package_of(module: str) -> str:
+    package, _, _ = module.rpartition(".")
+    return package
 
 
 def user_strategies() -> list[Strategy]:
-    """Strategies that installed packages provide under the entry point group
-    ``headwater.strategies``: classes or functions, called without arguments.
+    """The strategies that installed packages provide under the entry point group
+    ``headwater.strategies``. Each entry is a class or function, which is called without arguments.
 
     Raises :class:`ConfigError` if one cannot be loaded.
     """
-    found: list[Strategy] = []
-    for name, made in installed_plugins(ENTRY_POINTS):
-        if not isinstance(made, Strategy):
+    strategies: list[Strategy] = []
+    for name, plugin in installed_plugins(ENTRY_POINTS):
+        if not isinstance(plugin, Strategy):
             raise ConfigError(
-                f"{name}: makes a {type(made).__name__}, which has not all of name, priority, "
+                f"{name}: makes a {type(plugin).__name__}, which has not all of name, priority, "
                 "can_handle and recover"
             )
-        found.append(made)
-    return found
+        strategies.append(plugin)
+    return strategies
 
 
 def check_names(strategies: Sequence[Strategy]) -> None:
     """Raise :class:`ConfigError` if two strategies have the same name."""
-    names = [each.name for each in strategies]
+    names = [strategy.name for strategy in strategies]
     for name in names:
         if names.count(name) > 1:
             raise ConfigError(f"two strategies are called {name!r}; give one another name")
