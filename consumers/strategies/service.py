@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
@@ -59,14 +60,28 @@ from .strategy import Strategy, check_names
 
 log = logging.getLogger("headwater.strategies")
 
-_BATCH = 100
-_POLL_S, _IDLE_POLL_S = 0.05, STALL_S / 3
+_POLL_RECORDS = 100
+_POLL_S = 0.05
+_IDLE_POLL_S = STALL_S / 3
+"""Short enough that an idle poll does not count as a stall."""
 _COMMIT_S = 1.0
-_END_S = 3.0
-_WATCH_S, _READ_S = 1.0, 2.0
+_CLOSE_S = 3.0
+"""How long to wait for a partition's recoveries to end, before the partition is given up."""
+_RETRY_S = 0.5
+_UNKNOWN_OFFSET = sys.maxsize
+"""Stands for the end of a partition's outcomes until that is known, so no recovery starts."""
+
+# For `DetectorWatch`.
+_WATCH_S = 1.0
+_READ_S = 2.0
 _GRACE_LEASES = 2
-_AGAIN_S = 0.5
-_UNKNOWN = sys.maxsize
+
+
+class OutcomeUpdate(NamedTuple):
+    """A record that was read from the topic ``outcomes``."""
+
+    partition: int
+    result: RecoveryResult
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +104,7 @@ class DetectorWatch:
         """The last heartbeat before the silence that is being checked, or was reported."""
 
     def tend(self) -> None:
-        """Report it in the background, once."""
+        """If the last detector has fallen silent, check and report that once, in the background."""
         now_s = suspended_clock()
         if now_s < self._due_s:
             return
@@ -100,6 +115,7 @@ class DetectorWatch:
             threading.Thread(target=self._report, args=(lost,), daemon=True).start()
 
     def _report(self, lost: NodeProcess) -> None:
+        """Report a lost detector. Resetting ``_suspected`` makes :meth:`tend` try again."""
         if not self._stays_silent(lost):
             self._suspected = None
             return
@@ -114,14 +130,22 @@ class DetectorWatch:
             self._suspected = None
 
     def _stays_silent(self, lost: NodeProcess) -> bool:
-        """Its silence may have been an outage of the brokers, or of its partition alone. So once
-        all leaders answer, it gets time to find them.
+        """Whether the detector is still silent after a grace period.
+
+        An outage of the brokers, or of the detector's partition alone, may have caused the silence.
+        So once all leaders answer, the detector gets time to find them.
         """
-        fleet, beat, grace_s = self._fleet, lost.beat, _GRACE_LEASES * lost.lease_s
-        read_all = partial(fleet.read_to_ends, ["heartbeats"], _READ_S + grace_s)
-        if not read_all() or fleet.wait_for(lambda: lost.beat is not beat, grace_s):
+        fleet = self._fleet
+        last_beat = lost.beat
+        grace_s = _GRACE_LEASES * lost.lease_s
+        catch_up = partial(fleet.read_to_ends, ["heartbeats"], _READ_S + grace_s)
+        if not catch_up():
             return False
-        return read_all() and fleet.lost(ProcessRole.DETECTOR) is lost and lost.beat is beat
+        if fleet.wait_for(lambda: lost.beat is not last_beat, grace_s):
+            return False
+        if not catch_up():
+            return False
+        return fleet.lost(ProcessRole.DETECTOR) is lost and lost.beat is last_beat
 
 
 class RecoveryService:
@@ -141,19 +165,25 @@ class RecoveryService:
         check_names(self._strategies)
         self._settings = settings or ServiceSettings()
         self._topic = config.topic("recovery")
-        self._live: dict[int, RecoveryPartition] = {}
-        self._news: queue.SimpleQueue[tuple[int, RecoveryResult] | Escalation] = queue.SimpleQueue()
-        self._committed: dict[int, int] = {}
+        self._partitions: dict[int, RecoveryPartition] = {}
+        """The assigned partitions of the recovery topic, by number."""
+        self._newly_assigned: set[int] = set()
+        """The partitions for which the end of their outcomes has not been looked up yet."""
+        self._updates: queue.SimpleQueue[OutcomeUpdate | Escalation] = queue.SimpleQueue()
+        """Records that the thread of the fleet view has read, for the main thread to handle."""
         self._polled: deque[Message] = deque()
-        self._new: set[int] = set()
-        """Partitions of which it is not known yet how far their outcomes must be read."""
-        self._commit_at = 0.0
+        """Records that were polled, and not yet passed to their partitions."""
+        self._committed: dict[int, int] = {}
+        """The offset in each partition's last commit. An asynchronous one may have failed."""
+        self._commit_at_s = 0.0
         self.ready = threading.Event()
+        """Set once the consumer group has made its first assignment."""
         self._ran_s: float | None = None
+        """When the main loop last completed a round; None before that, and after the shutdown."""
         self._loops = LoopThreads()
 
     def problem(self) -> str:
-        """Why it handles no failures; empty if it does."""
+        """Why the service handles no failures; empty if it does."""
         ran_s = self._ran_s
         return loop_problem(ran_s, joined=ran_s is not None and self._member.joined)
 
@@ -167,12 +197,13 @@ class RecoveryService:
         if demand := self._overdue.metrics(suspended_clock()):
             yield from demand
             # Autoscalers take this gauge as the proof that a kind without a series has no demand.
-            running = sum(len(each.runs) for each in tuple(self._live.values()))
+            partitions = tuple(self._partitions.values())  # the main thread may change the dict
+            running = sum(len(partition.runs) for partition in partitions)
             yield gauge("recoveries_running", "Recoveries of failures in progress.", running)
 
-    def _is_mine(self, component: str) -> bool:
+    def _owns_component(self, component: str) -> bool:
         # After a stall, another instance may have the partition.
-        return partition_for("recovery", component) in self._live and not self.problem()
+        return partition_for("recovery", component) in self._partitions and not self.problem()
 
     def run(self, stop: threading.Event) -> None:
         """Handle failures until ``stop`` is set; other instances continue the recoveries in
@@ -180,62 +211,76 @@ class RecoveryService:
 
         Raises terminal errors: wrong settings, topics or access rights.
         """
-        partitions = connect_fleet(self._config)
-        self._sender = FleetProducer(self._config)
-        self._fleet = FleetView(self._config, partitions)
-        self._shared = ServiceContext(
-            self._config, self._sender, self._fleet, lambda: Client(self._config)
-        )
-        self._readers = ReaderPool(self._config, clients.POINT_READS)
-        escalator = Escalator(
-            self._sender, self._fleet, self._settings.notifiers, self._config.node_id, self._config
-        )
-        self._making = RunFactory(
-            shared=self._shared,
-            strategies=self._strategies,
-            escalator=escalator,
-            patience=self._settings.patience,
-        )
-        self._escalator = escalator
-        self._admission = RecoveryAdmission(self._settings.limits, suspended_clock())
-        self._fleet.on_outcome = lambda partition, result: self._news.put((partition, result))
-        self._fleet.on_escalation = self._news.put
-        self._fleet.resting = lambda name: resting(self._shared.lifecycle.recovery, name)
-        self._fleet.exists = lambda name: (
-            self._shared.lifecycle.recovery.recover_or_empty(name).head.exists
-        )
-        self._fleet.on_receipt = escalator.receipts.take
-        self._detectors = DetectorWatch(self._config, self._fleet)
-        self._member = self._join()
+        self._connect()
         try:
             self._warm_up()
             self._fleet.start()
-            alerts = AlertWatch(self._config, self._fleet, escalator, self._is_mine)
-            self._overdue = alerts.overdue
-            self._loops.every("alerts", lambda: alerts.tend(suspended_clock()), Restart(), LOOK_S)
-            self._loops.start("overdue", self._overdue.read_log, Restart())
-            self._loops.start("sources", alerts.sources.read_groups, Restart())
-            log.info(
-                "strategies %s started: %s",
-                self._config.node_id, ", ".join(each.name for each in self._strategies),
-            )  # fmt: skip
+            self._start_alerts()
+            names = ", ".join(strategy.name for strategy in self._strategies)
+            log.info("strategies %s started: %s", self._config.node_id, names)
             while not stop.is_set():
                 try:
                     self._run_once()
                     self._ran_s = suspended_clock()
                 except RetryableError as error:
                     log.warning("handling failures was interrupted, retrying: %s", error)
-                    stop.wait(_AGAIN_S)
+                    stop.wait(_RETRY_S)
         finally:
             self._shut_down()
 
+    def _connect(self) -> None:
+        """Create the clients and the parts that use them, and join the consumer group."""
+        config = self._config
+        partitions = connect_fleet(config)
+        self._sender = FleetProducer(config)
+        self._fleet = FleetView(config, partitions)
+        self._shared = ServiceContext(config, self._sender, self._fleet, lambda: Client(config))
+        self._readers = ReaderPool(config, clients.POINT_READS)
+        self._escalator = Escalator(
+            self._sender, self._fleet, self._settings.notifiers, config.node_id, config
+        )
+        self._run_factory = RunFactory(
+            shared=self._shared,
+            strategies=self._strategies,
+            escalator=self._escalator,
+            patience=self._settings.patience,
+        )
+        self._admission = RecoveryAdmission(self._settings.limits, suspended_clock())
+        self._set_fleet_callbacks()
+        self._detectors = DetectorWatch(config, self._fleet)
+        self._member = self._join()
+
+    def _set_fleet_callbacks(self) -> None:
+        fleet = self._fleet
+        shared = self._shared
+
+        def on_outcome(partition: int, result: RecoveryResult) -> None:
+            self._updates.put(OutcomeUpdate(partition, result))
+
+        def exists(agent_id: str) -> bool:
+            return shared.lifecycle.recovery.recover_or_empty(agent_id).head.exists
+
+        fleet.on_outcome = on_outcome
+        fleet.on_escalation = self._updates.put
+        fleet.on_receipt = self._escalator.receipts.take
+        fleet.resting = lambda agent_id: resting(shared.lifecycle.recovery, agent_id)
+        fleet.exists = exists
+
+    def _start_alerts(self) -> None:
+        """Start the threads that watch for conditions to alert about."""
+        alerts = AlertWatch(self._config, self._fleet, self._escalator, self._owns_component)
+        self._overdue = alerts.overdue
+        self._loops.every("alerts", lambda: alerts.tend(suspended_clock()), Restart(), LOOK_S)
+        self._loops.start("overdue", self._overdue.read_log, Restart())
+        self._loops.start("sources", alerts.sources.read_groups, Restart())
+
     def _warm_up(self) -> None:
-        """Do in advance what is slow the first time, so that the first failure does not wait for
-        it.
+        """Connect to the topics and encode a result and a command. These are slow the first
+        time, and the first failure should not wait for that.
         """
         self._sender.warm("outcomes", "audit", "commands", "escalations", "routes")
         now = wall_ms()
-        for_nothing = FailureEvent(
+        dummy = FailureEvent(
             failure_id="",
             type=FailureType.NODE_FAILURE,
             severity=Severity.LOW,
@@ -245,7 +290,7 @@ class RecoveryService:
             detected_at=now,
             detected_by="",
         )
-        first_result(for_nothing, now).encode()
+        first_result(dummy, now).encode()
         new_command("", now, "", CommandKind.START).encode()
 
     def _join(self) -> GroupMember:
@@ -265,48 +310,58 @@ class RecoveryService:
         return self._member.consumer
 
     def _run_once(self) -> None:
-        if suspended_clock() - self._shared.polled_s > STALL_S and not self._still_ours():
+        has_stalled = suspended_clock() - self._shared.polled_s > STALL_S
+        if has_stalled and not self._confirm_ownership():
             # The partitions may be lost; the next poll reports that.
             self._read()
             return
         self._shared.polled_s = suspended_clock()
         self._read()
-        for number in self._new & self._live.keys():
+        for number in self._newly_assigned & self._partitions.keys():
             # The previous owner's outcomes must be read first.
-            self._live[number].await_outcomes(self._outcomes_end(number))
-            self._new.discard(number)
-        self._handle_news()
+            self._partitions[number].await_outcomes(self._outcomes_end(number))
+            self._newly_assigned.discard(number)
+        self._handle_updates()
         self._fleet.check()
         self._detectors.tend()
-        for partition in self._live.values():
-            runs = [run for each in self._live.values() for run in each.runs.values()]
-            under_way = [run for run in runs if not run.context.idle]
-            partition.tend([run.journal.result.severity for run in under_way])
+        for partition in self._partitions.values():
+            # Counted again for each partition, since the previous one may have started recoveries.
+            partition.tend(self._running_severities())
         self._sender.poll()
-        if suspended_clock() >= self._commit_at:
-            self._commit_at = suspended_clock() + _COMMIT_S
+        if suspended_clock() >= self._commit_at_s:
+            self._commit_at_s = suspended_clock() + _COMMIT_S
             self._commit(asynchronous=True)
 
-    def _still_ours(self) -> bool:
-        """After a delay, ask the group whether this instance still owns its partitions; start
-        nothing before the other instances' outcomes were read.
+    def _running_severities(self) -> list[Severity]:
+        """The severity of each recovery that runs in this instance, and is not idle."""
+        runs = [run for partition in self._partitions.values() for run in partition.runs.values()]
+        return [run.journal.result.severity for run in runs if not run.context.idle]
+
+    def _confirm_ownership(self) -> bool:
+        """After a stall, whether this instance still owns its partitions. A synchronous commit asks
+        the group. No recovery starts until the outcomes of other instances have been read.
         """
-        for number, partition in self._live.items():
+        for number, partition in self._partitions.items():
             partition.await_outcomes(self._outcomes_end(number))
         return self._commit(asynchronous=False)
 
     def _outcomes_end(self, number: int) -> int:
-        return self._readers.topic("outcomes").range(number)[1]
+        _first, end = self._readers.topic("outcomes").range(number)
+        return end
 
     def _poll(self) -> list[Message]:
-        is_idle = not self._new and all(each.is_idle for each in self._live.values())
+        partitions = self._partitions.values()
+        is_idle = not self._newly_assigned and all(partition.is_idle for partition in partitions)
         if not is_idle:
             self._fleet.hurry()
-        return self._member.read(_IDLE_POLL_S if is_idle else _POLL_S, _BATCH)
+        return self._member.read(_IDLE_POLL_S if is_idle else _POLL_S, _POLL_RECORDS)
 
     def _read(self) -> None:
-        """Take new failures. One that cannot be handled now stays the first of the next call."""
-        messages = self._poll()  # first: its callbacks may replace `_polled`
+        """Poll for failures, and pass each to its partition. If that raises, the next call begins
+        with the same failure.
+        """
+        # Poll before `_polled` is looked up, because the rebalance callbacks replace that deque.
+        messages = self._poll()
         self._polled.extend(messages)
         while self._polled:
             self._take(self._polled[0])
@@ -318,8 +373,9 @@ class RecoveryService:
             if error.code() != KafkaError._PARTITION_EOF and not is_retryable(error):
                 raise to_headwater(error, "reading failures")
             return
-        number, offset = message.partition() or 0, offset_of(message)
-        partition = self._live.get(number)
+        number = message.partition() or 0
+        offset = offset_of(message)
+        partition = self._partitions.get(number)
         if partition is None:
             return
         partition.read = offset + 1
@@ -329,20 +385,23 @@ class RecoveryService:
         elif message.value() is not None:
             log.error("recovery[%d] offset %d is not a readable failure", number, offset)
 
-    def _handle_news(self) -> None:
+    def _handle_updates(self) -> None:
         while True:
             try:
-                news = self._news.get_nowait()
+                update = self._updates.get_nowait()
             except queue.Empty:
                 return
-            if isinstance(news, Escalation):
-                for partition in self._live.values():
-                    partition.on_escalation(news)
-            elif news[1].handled_by != self._config.node_id:
-                self._check_owner(*news)
+            if isinstance(update, Escalation):
+                for partition in self._partitions.values():
+                    partition.on_escalation(update)
+            elif update.result.handled_by != self._config.node_id:
+                self._check_owner(update.partition, update.result)
 
     def _check_owner(self, number: int, result: RecoveryResult) -> None:
-        partition = self._live.get(number)
+        """If another instance has written an outdated record of one of this instance's recoveries,
+        and this instance owns the partition, write the current record again.
+        """
+        partition = self._partitions.get(number)
         if partition is None or not partition.knows(result):
             return
         # Two instances act as owners of the partition. If this one is not the owner, the group
@@ -351,34 +410,42 @@ class RecoveryService:
             partition.write_again(result)
 
     def _commit(self, *, asynchronous: bool, numbers: Iterable[int] | None = None) -> bool:
-        """Commit the offsets from which another instance must read; whether the group accepted
-        them.
+        """Commit the offsets from which another instance must read, for the partitions ``numbers``
+        or for all. Returns False if the commit has failed.
         """
-        origins = []
-        for number in list(self._live) if numbers is None else numbers:
-            partition = self._live.get(number)
-            if partition is None or (at := partition.next_offset) < 0:
+        if numbers is None:
+            numbers = list(self._partitions)
+        offsets = []
+        for number in numbers:
+            partition = self._partitions.get(number)
+            if partition is None:
                 continue
-            if not asynchronous or self._committed.get(number) != at:
-                origins.append(TopicPartition(self._topic, number, at))
-        if not origins:
+            offset = partition.next_offset
+            if offset < 0:
+                continue  # nothing was read yet
+            # A synchronous commit also tests the ownership, so it repeats unchanged offsets.
+            if not asynchronous or self._committed.get(number) != offset:
+                offsets.append(TopicPartition(self._topic, number, offset))
+        if not offsets:
             return True
         try:
             if asynchronous:
-                self._consumer.commit(offsets=origins)
+                self._consumer.commit(offsets=offsets)
             else:
-                self._member.commit(origins)
+                self._member.commit(offsets)
         except KafkaException as error:
             log.warning("offsets not committed: %s", error)
             return False
-        self._committed.update({place.partition: place.offset for place in origins})
+        self._committed.update({tp.partition: tp.offset for tp in offsets})
         return True
 
     def _on_assign(self, consumer: Consumer, assigned: list[TopicPartition]) -> None:
         numbers = [tp.partition for tp in assigned if tp.partition < partitions_of("recovery")]
         for number in numbers:
-            self._live[number] = RecoveryPartition(number, self._making, self._admission, _UNKNOWN)
-            self._new.add(number)
+            self._partitions[number] = RecoveryPartition(
+                number, self._run_factory, self._admission, _UNKNOWN_OFFSET
+            )
+            self._newly_assigned.add(number)
         consumer.incremental_assign(assigned)
         log.info("assigned: recovery%s", numbers)
         self.ready.set()
@@ -387,7 +454,7 @@ class RecoveryService:
         numbers = [tp.partition for tp in revoked]
         self._committed.clear()  # an earlier commit may have failed
         self._commit(asynchronous=True, numbers=numbers)  # the rebalance waits for it
-        self._drop(numbers, _END_S)
+        self._drop(numbers, _CLOSE_S)
         consumer.incremental_unassign(revoked)
         log.info("revoked: recovery%s", numbers)
 
@@ -398,11 +465,14 @@ class RecoveryService:
         log.warning("lost: recovery%s", numbers)
 
     def _drop(self, numbers: Iterable[int], timeout_s: float) -> None:
-        gone = set(numbers)
-        self._polled = deque(m for m in self._polled if m.partition() not in gone)
-        for number in gone:
+        """Forget partitions and their unhandled records, and hand their recoveries over."""
+        dropped = set(numbers)
+        self._polled = deque(
+            message for message in self._polled if message.partition() not in dropped
+        )
+        for number in dropped:
             self._committed.pop(number, None)
-            partition = self._live.pop(number, None)
+            partition = self._partitions.pop(number, None)
             if partition is not None:
                 partition.close(timeout_s)
 
@@ -410,7 +480,7 @@ class RecoveryService:
         self._ran_s = None
         self._loops.stop(0.0)
         self._commit(asynchronous=False)
-        self._drop(list(self._live), _END_S)
+        self._drop(list(self._partitions), _CLOSE_S)
         self._member.close()
         self._escalator.stop()
         self._fleet.close()

@@ -53,7 +53,7 @@ def service(partition: Partition, *, stalled_s: float) -> Any:
     """An instance that has two records to read, and whose group does not answer."""
     made: Any = RecoveryService(Config(bootstrap_servers="none:1"), built_in())
     polled = [record(1), record(2)]
-    made._live = {0: partition}
+    made._partitions = {0: partition}
     made._poll = lambda: [polled.pop(0) for _ in range(len(polled))]
     made._commit = lambda **_: False
     made._outcomes_end = lambda _: 0
