@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from consumers.strategies import StrategyResult
-from consumers.strategies.actions.agent_mover import AgentMover, Origin, move_away
+from consumers.strategies.actions.agent_mover import AgentMover, Origin
+from consumers.strategies.actions.load_shedding import move_away
 from consumers.strategies.alerts.escalation import Escalator
 from consumers.strategies.context import RecoveryContext
 from consumers.strategies.runs.journal import RecoveryJournal, first_result
